@@ -25,7 +25,7 @@ def test_chart_and_changelog_name_this_release() -> None:
     """`members` tells the nodes of two releases apart by it."""
     root = Path(__file__).resolve().parents[2]
     chart = (root / "deploy/chart/Chart.yaml").read_text()
-    latest = re.search(r"^## (\S+)", (root / "CHANGELOG.md").read_text(), re.MULTILINE)
+    latest = re.search(r"^## (\d\S*)", (root / "CHANGELOG.md").read_text(), re.MULTILINE)
 
     assert re.findall(r"^(?:appVersion|version): (\S+)$", chart, re.MULTILINE) == [__version__] * 2
     assert latest is not None
