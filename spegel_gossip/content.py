@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidManifestError
+from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reference import TagName
 
 if TYPE_CHECKING:
@@ -370,3 +372,16 @@ class ContentWriter(Protocol):
         Raises:
             ContentStoreUnavailableError: the store cannot be written.
         """
+
+
+async def local_manifest(store: ContentStore, digest: Digest) -> Manifest | None:
+    """Return a stored manifest, or None if the blob is missing, corrupt or not a manifest."""
+    try:
+        reader = await store.open(digest)
+        try:
+            content = await read_whole(reader) if reader.size <= MAX_MANIFEST_BYTES else b""
+        finally:
+            await reader.aclose()
+        return parse_manifest_untrusted(content) if digest.matches(content) else None
+    except (ContentStoreError, InvalidManifestError):
+        return None

@@ -16,9 +16,8 @@ from spegel_gossip.config.values import Store
 from spegel_gossip.content import (
     ContentNotFoundError,
     ContentStore,
-    ContentStoreError,
     ContentStoreUnavailableError,
-    read_whole,
+    local_manifest,
 )
 from spegel_gossip.discovery.seeds import NamedSeeds, Seeds, SeedSource
 from spegel_gossip.discovery.srv import SrvSeeds
@@ -30,10 +29,9 @@ from spegel_gossip.lookup.reaching import Reacher
 from spegel_gossip.lookup.router import Lookup, LookupConfig
 from spegel_gossip.node.advertising import Advertising
 from spegel_gossip.node.checks import Readiness, plaintext_remedy
+from spegel_gossip.node.inspected import InspectedParts
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidManifestError
-from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.pulling import ImagePuller
 from spegel_gossip.registry.metrics import answers
@@ -65,29 +63,16 @@ from spegel_gossip.wire.tls import PeerTls
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Parts:
-    """The parts of one node; nothing runs yet."""
+class Parts(InspectedParts):
+    """All components of a node, built but not yet started."""
 
-    config: NodeConfig
     status_listener: socket.socket
-    store: ContentStore
     credentials: Credentials
     datagrams: Datagrams
     peer_server: PeerServer
     peer_client: PeerClient
     peer_tls: PeerTls | None
-    gossip: Gossip
-    lookup: Lookup
-    pump: Pump
-    registry: RegistryServer
-    readiness: Readiness
-    fetcher: PeerBlobFetcher
-    reports: Reports
-    transfer_server: TransferServer
     puller: ImagePuller
-    reach: Reach
-    diagnosis: Diagnosis
-    """Each room that knows what is wrong adds its `findings` here."""
 
 
 async def build(config: NodeConfig, stack: ExitStack) -> Parts:
@@ -331,16 +316,3 @@ async def make_store(config: NodeConfig, *, on_wrong_blob: Callable[[Digest], No
             except ContentStoreUnavailableError as exc:
                 raise ConfigError(f"--layout-root: {exc}") from exc
             return LayoutStore(LayoutConfig(root=root))
-
-
-async def local_manifest(store: ContentStore, digest: Digest) -> Manifest | None:
-    """Return a manifest that is here; None if it is not, or is none."""
-    try:
-        reader = await store.open(digest)
-        try:
-            content = await read_whole(reader) if reader.size <= MAX_MANIFEST_BYTES else b""
-        finally:
-            await reader.aclose()
-        return parse_manifest_untrusted(content) if digest.matches(content) else None
-    except (ContentStoreError, InvalidManifestError):
-        return None

@@ -15,8 +15,9 @@ import trio
 
 from spegel_gossip.admin.server import ArgumentError, Command
 from spegel_gossip.admin.shapes import KeyringShape, PrefetchNodeShape, PrefetchShape, PurgeShape
+from spegel_gossip.content import local_manifest
 from spegel_gossip.lookup.router import Lookup
-from spegel_gossip.node.assembly import Parts, local_manifest
+from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.prefetch.campaign import MAX_AT_ONCE, Campaign, Campaigns, choose

@@ -24,11 +24,12 @@ from spegel_gossip.admin.shapes import (
     ExplainShape,
     PullShape,
 )
+from spegel_gossip.content import local_manifest
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.findings import Check, some_of
 from spegel_gossip.lookup.views import HolderView, KeyView
-from spegel_gossip.node.assembly import Parts, local_manifest
 from spegel_gossip.node.checks import MirrorUse
+from spegel_gossip.node.inspected import InspectedParts
 from spegel_gossip.node.snapshots import each
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -82,7 +83,7 @@ class _ImagePart:
 class Explainer:
     """Explains images."""
 
-    def __init__(self, parts: Parts, use: MirrorUse | None) -> None:
+    def __init__(self, parts: InspectedParts, use: MirrorUse | None) -> None:
         """Take the running parts, and who knows whether containerd asks the mirror, if there is one."""
         self._parts = parts
         self._use = use

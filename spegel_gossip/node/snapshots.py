@@ -31,12 +31,12 @@ from spegel_gossip.admin.shapes import (
     finding_shape,
 )
 from spegel_gossip.bounded import BoundedTable
-from spegel_gossip.content import TagChanged
+from spegel_gossip.content import TagChanged, local_manifest
 from spegel_gossip.directory.keys import PackedKey, unpack_key_untrusted
 from spegel_gossip.directory.messages import MAX_HOLDERS_ANSWERED
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.gossip.tcp_watch import TcpTrouble
-from spegel_gossip.node.assembly import Parts, local_manifest
+from spegel_gossip.node.inspected import InspectedParts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import ManifestKind
@@ -68,7 +68,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 class Snapshots:
     """Makes the shapes of `admin.shapes` from the parts, each time anew."""
 
-    def __init__(self, parts: Parts, *, started_at: float) -> None:
+    def __init__(self, parts: InspectedParts, *, started_at: float) -> None:
         """Take the running parts, and when they were started."""
         self._parts = parts
         self._started_at = started_at
