@@ -19,7 +19,7 @@ from fakes.settled import start_settled
 from spegel_gossip.directory.advertisement import Advertisement
 from spegel_gossip.directory.codec import encode
 from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.inquiry import InquiryResult, view_of
+from spegel_gossip.directory.hedged_lookup import LookupOutcome, view_of
 from spegel_gossip.directory.keys import PackedKey, pack_key
 from spegel_gossip.directory.membership import RingChange
 from spegel_gossip.directory.messages import (
@@ -367,7 +367,7 @@ def churn(
             if asker == down or one in cluster.members[asker].held:
                 continue
             wrong.asked += 1
-            wrong.missing += cluster.look_up(asker, one) is not InquiryResult.FOUND
+            wrong.missing += cluster.look_up(asker, one) is not LookupOutcome.FOUND
             named = cluster.names_found(asker, one)
             wrong.dead += bool(named - cluster.members.keys())
             wrong.useless += bool(named) and not named & cluster.members.keys()

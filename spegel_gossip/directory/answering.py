@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from spegel_gossip.directory.inquiry import view_of
+from spegel_gossip.directory.hedged_lookup import view_of
 from spegel_gossip.directory.keys import PackedKey, is_tag, token_of
 from spegel_gossip.directory.membership import RingChange, RingHistory, Roster
 from spegel_gossip.directory.messages import (

@@ -14,7 +14,7 @@ from typing import Final
 from spegel_gossip.directory.advertisement import SPREAD_INTERVAL, Advertisement
 from spegel_gossip.directory.answering import DescribeSpread, KeyOwner, NoteHolder
 from spegel_gossip.directory.codec import decode_untrusted, encode, encode_answer_within
-from spegel_gossip.directory.inquiry import view_of
+from spegel_gossip.directory.hedged_lookup import view_of
 from spegel_gossip.directory.keys import PackedKey, is_tag, token_of
 from spegel_gossip.directory.membership import RING_CHANGE_INTERVAL, RingChange, RingHistory, Roster
 from spegel_gossip.directory.messages import (

@@ -38,7 +38,7 @@ _MAX_IN_FLIGHT = 256
 
 
 @dataclass(slots=True)
-class _Experience:
+class _HolderStats:
     """What this node has seen of one holder."""
 
     rate: float | None = None
@@ -58,7 +58,7 @@ class HolderChoice:
         self._fails_over_tcp = fails_over_tcp
         self._zone = zone
         self._rng = rng
-        self._seen: BoundedTable[str, _Experience] = BoundedTable(MAX_REMEMBERED)
+        self._seen: BoundedTable[str, _HolderStats] = BoundedTable(MAX_REMEMBERED)
 
     def order(self, peers: Sequence[Peer], now: float) -> list[Peer]:
         """Return the holders worth trying, best first; none where all are skipped."""
@@ -117,15 +117,15 @@ class HolderChoice:
             seen.started_at.popleft()
         return len(seen.started_at), 0.0 if seen.rate is None else 1.0 / seen.rate
 
-    def _of(self, name: str) -> _Experience:
-        return self._seen.get(name) or _Experience()
+    def _of(self, name: str) -> _HolderStats:
+        return self._seen.get(name) or _HolderStats()
 
-    def _ended(self, name: str) -> _Experience:
+    def _ended(self, name: str) -> _HolderStats:
         seen = self._experience(name)
         if seen.started_at:
             seen.started_at.popleft()
         return seen
 
-    def _experience(self, name: str) -> _Experience:
+    def _experience(self, name: str) -> _HolderStats:
         seen = self._seen[name] = self._of(name)
         return seen

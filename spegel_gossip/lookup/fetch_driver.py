@@ -23,14 +23,14 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.fetching import SlotYieldedError
 from spegel_gossip.lookup import metrics
 from spegel_gossip.lookup.choice import HolderChoice
-from spegel_gossip.lookup.finding import Asker, unix_ms
+from spegel_gossip.lookup.queries import DirectoryClient, unix_ms
 from spegel_gossip.lookup.transport import MAX_STREAMS, Transport
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
 from spegel_gossip.routing import FetchLeasedError, Holders, NoHolderError, OwnersUnreachableError
 from spegel_gossip.swarm.codec import decode_fetch_untrusted, encode_fetch, is_fetch_message
 from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.request import SwarmRequest, Then
+from spegel_gossip.swarm.request import NextAction, SwarmRequest
 from spegel_gossip.wire.datagrams import Sender
 from spegel_gossip.wire.server import PeerExchange, PeerRequest
 
@@ -73,9 +73,9 @@ class FetchDriver:
         self._has = has
         self._set_note = set_note
         self._on_purged = on_purged
-        self.asker = Asker(directory, transport, self.wake_for_streams)
+        self.asker = DirectoryClient(directory, transport, self.wake_for_streams)
         self.node = SwarmNode(directory, first_id=first_id, can_yield=can_yield, can_reach=self.can_reach)
-        directory.look_after_spreads_by(self.node.describe, self.node.holder_came)
+        directory.look_after_spreads_by(self.node.describe, self.node.holder_added)
         self._requests: dict[SwarmRequest, trio.Event] = {}
         """Those that wait for an owner's word."""
 
@@ -146,23 +146,25 @@ class FetchDriver:
             await decided.wait()
         finally:
             del self._requests[request]
-            self.node.ask_no_more(request)
+            self.node.cancel(request)
         digest, source = request.digest, request.source
-        match request.then:
-            case Then.FETCH:
+        match request.next_action:
+            case NextAction.FETCH:
                 raise FetchLeasedError(digest)
-            case Then.GIVE_BACK:
+            case NextAction.YIELD_SLOT:
                 raise SlotYieldedError(digest, request.total)
-            case Then.SEARCH:
+            case NextAction.SEARCH:
                 raise OwnersUnreachableError(digest)
-            case Then.READ if source is not None and (peer := self._transport.peer(source.name)) is not None:
+            case NextAction.READ if (
+                source is not None and (peer := self._transport.peer(source.name)) is not None
+            ):
                 return Holders(digest, (peer,), source.size)
             case _:
                 raise NoHolderError(digest)
 
     def left(self, digest: Digest) -> None:
         """Take in that a request ended before its blob did; its owners then keep no place for it."""
-        self.node.receptions.left(digest)
+        self.node.downloads.left(digest)
         self.wake()
 
     def can_reach(self, name: str) -> bool:
@@ -172,15 +174,15 @@ class FetchDriver:
 
     def on_content(self, event: ContentEvent) -> None:
         """Follow the ingests of the local store."""
-        receptions = self.node.receptions
+        downloads = self.node.downloads
         match event:
             case PartialChanged(digest, status):
                 now = trio.current_time()
-                receptions.changed(digest, offset=status.offset, total=status.total, now=now)
+                downloads.changed(digest, offset=status.offset, total=status.total, now=now)
             case BlobAdded(digest):
-                receptions.ended(digest, is_done=True)
+                downloads.ended(digest, is_done=True)
             case PartialRemoved(digest) | PartialLeft(digest):
-                receptions.ended(digest, is_done=False)
+                downloads.ended(digest, is_done=False)
             case _:
                 return
         # An ingest grows fifty times a second, and is told of twice.

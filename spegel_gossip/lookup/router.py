@@ -29,7 +29,7 @@ from spegel_gossip.directory.messages import EngineCounts, KeyAnswer, PurgeItem
 from spegel_gossip.lookup import metrics
 from spegel_gossip.lookup.choice import HolderChoice
 from spegel_gossip.lookup.fetch_driver import FetchDriver
-from spegel_gossip.lookup.finding import Finder, unix_ms
+from spegel_gossip.lookup.queries import HolderFinder, unix_ms
 from spegel_gossip.lookup.reaching import Reacher
 from spegel_gossip.lookup.tags import Tagging
 from spegel_gossip.lookup.transport import BATCH_PATH, Transport
@@ -146,7 +146,7 @@ class Lookup:
             can_yield=config.can_yield,
         )
         self._asker = self._driver.asker
-        self._finder = Finder(self._directory, self._asker, rng=rng)
+        self._finder = HolderFinder(self._directory, self._asker, rng=rng)
         self._tagging = Tagging(self._directory, config.state_dir, wake_driver=self._driver.wake)
         self._unreached: dict[Digest, int] = {}
         if reacher is not None:

@@ -23,7 +23,7 @@ from spegel_gossip.directory.keys import pack_key, unpack_key_untrusted
 from spegel_gossip.directory.messages import PurgeItem
 from spegel_gossip.durable import Memory
 from spegel_gossip.lookup import metrics
-from spegel_gossip.lookup.finding import unix_ms
+from spegel_gossip.lookup.queries import unix_ms
 from spegel_gossip.lookup.views import PurgeView
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError

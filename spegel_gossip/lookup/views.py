@@ -11,7 +11,7 @@ from spegel_gossip.directory.engine import Directory
 from spegel_gossip.directory.keys import Key, PackedKey, pack_key, unpack_key_untrusted
 from spegel_gossip.directory.messages import Arrival, KeyAnswer, Spreading
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.lookup.finding import Asker
+from spegel_gossip.lookup.queries import DirectoryClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 
@@ -114,7 +114,9 @@ class PurgeView:
     """Members that have acknowledged it."""
 
 
-async def survey(key: Key, directory: Directory, asker: Asker, *, zone_of: Callable[[str], str]) -> KeyView:
+async def survey(
+    key: Key, directory: Directory, asker: DirectoryClient, *, zone_of: Callable[[str], str]
+) -> KeyView:
     """Ask all owners at once; those who do not answer within a second are shown as such."""
     packed = pack_key(key)
     owners = directory.owners(packed)

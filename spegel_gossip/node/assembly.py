@@ -167,8 +167,8 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         peer_server,
         transfer,
         pump=pump,
-        place_of=lookup.fetches.node.receptions.place_of if config.swarm else None,
-        is_given_up=lookup.fetches.node.receptions.is_given_up,
+        place_of=lookup.fetches.node.downloads.place_of if config.swarm else None,
+        is_given_up=lookup.fetches.node.downloads.is_given_up,
     )
     reports = Reports(partial(local_manifest, store), store.blobs().__contains__)
     swarm = SwarmLookups(lookup.fetches, store, is_read=transfer_server.is_read) if config.swarm else None

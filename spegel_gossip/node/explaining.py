@@ -127,7 +127,7 @@ class Explainer:
         upstream, peers = arrivals.upstream_and_peers(pull.digests)
         senders = [name for digest in pull.digests for name in parts.fetcher.senders(digest)]
         # Of what still arrives, the bytes that nobody has counted yet are of whoever sends it now.
-        coming = {one.digest: one for one in parts.lookup.fetches.node.receptions.arriving()}
+        coming = {one.digest: one for one in parts.lookup.fetches.node.downloads.arriving()}
         for digest in pull.digests:
             if (status := partials.get(digest)) is None:
                 continue

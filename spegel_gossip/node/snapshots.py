@@ -167,7 +167,7 @@ class Snapshots:
                 }
                 for view in leases.views(trio.current_time())
             ],
-            "fetching": [str(one.digest) for one in fetches.node.receptions.leases()],
+            "fetching": [str(one.digest) for one in fetches.node.downloads.leases()],
             "waiting": leases.waiting(),
             "counts": {
                 "granted": leases.counts["granted"],
@@ -290,7 +290,7 @@ class Snapshots:
             total = parts.store.blobs().get(served, 0) if growing is None else growing.total
             for reader in readers:
                 yield _moving(text, "node", own, reader, None, total)
-        sources = {one.digest: one for one in fetches.node.receptions.arriving()}
+        sources = {one.digest: one for one in fetches.node.downloads.arriving()}
         for blob, status in parts.store.partials().items():
             known = sources.get(blob)
             parent = "" if known is None else known.parent

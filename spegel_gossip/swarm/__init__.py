@@ -6,7 +6,7 @@ Decisions only: messages, events and the time go in, and messages come out. docs
     request      one request of containerd's: its sources, and when it leaves one
     asking       its question to the blob's owners
     slots        when it gives containerd's download slot back
-    receptions   what arrives at this node, what its owners hear, and when it gives a lease back
+    downloads   what arrives at this node, what its owners hear, and when it gives a lease back
     owner        who fetches, and who reads from whom
     messages     what members send each other
     codec        those messages as bytes

@@ -9,14 +9,14 @@ from spegel_gossip.directory.codec import array, pack, packed_key, uint, unpack_
 from spegel_gossip.directory.messages import MAX_U64
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.swarm.messages import (
-    MAX_FAILED_TOLD,
+    MAX_FAILED_SOURCES,
     MAX_PROGRESS_ITEMS,
-    MAX_SOURCES_TOLD,
-    FetchAsk,
+    MAX_SOURCES,
     FetchKind,
     FetchMessage,
     FetchNeed,
-    FetchTold,
+    FetchRequest,
+    FetchResponse,
     Progress,
     ProgressItem,
 )
@@ -27,8 +27,8 @@ MAX_FETCH_BYTES: Final = 4_096
 _MAX_SMALL = 0xFFFF
 _MAX_FIELDS = 64
 _FLAG_MUST_DECIDE = 1
-_FLAG_BLIND = 8
-_FLAG_GIVES_WAY = 16
+_FLAG_NO_PARTIAL = 8
+_FLAG_LEASE_ONLY = 16
 _SHORT_ARRAY = 0x90
 """msgpack's head of an array of up to 15 items, the number in its lower half."""
 
@@ -48,13 +48,13 @@ def is_fetch_message(data: bytes) -> bool:
 def encode_fetch(message: FetchMessage) -> bytes:
     """Return a message as it stands in a datagram or a request body."""
     match message:
-        case FetchAsk():
+        case FetchRequest():
             need = message.need
             fields: list[object] = [message.key, message.view, need.offset, need.total, _flags(message)]
             # The zeros are for what older releases want to know, and this one does not say.
-            fields += [list(need.failed), list(need.stalled), 0, [], need.together]
+            fields += [list(need.failed), list(need.stalled), 0, [], need.missing_bytes]
             return pack(FetchKind.ASK, message.id, fields)
-        case FetchTold():
+        case FetchResponse():
             numbers = [message.size, message.token, message.stamp, message.depth]
             return pack(FetchKind.TOLD, message.id, [message.verdict, list(message.sources), *numbers])
         case Progress():
@@ -65,8 +65,8 @@ def encode_fetch(message: FetchMessage) -> bytes:
             return pack(FetchKind.PROGRESS, message.id, [message.sharing, int(message.is_growing), items])
 
 
-def _flags(ask: FetchAsk) -> int:
-    own = _FLAG_BLIND * ask.need.is_blind | _FLAG_GIVES_WAY * ask.need.gives_way
+def _flags(ask: FetchRequest) -> int:
+    own = _FLAG_NO_PARTIAL * (not ask.need.can_serve_partial) | _FLAG_LEASE_ONLY * ask.need.is_lease_only
     return own | _FLAG_MUST_DECIDE * ask.must_decide
 
 
@@ -88,21 +88,21 @@ def _decode_ask(id_: int, fields: Sequence[object]) -> FetchMessage:
     need = FetchNeed(
         uint(offset, MAX_U64),
         uint(total, MAX_U64),
-        failed=_numbers(failed, MAX_FAILED_TOLD),
-        stalled=_numbers(stalled, MAX_FAILED_TOLD),
-        is_blind=bool(said & _FLAG_BLIND),
-        together=uint(more[2], MAX_U64) if len(more) > 2 else 0,
-        gives_way=bool(said & _FLAG_GIVES_WAY),
+        failed=_numbers(failed, MAX_FAILED_SOURCES),
+        stalled=_numbers(stalled, MAX_FAILED_SOURCES),
+        can_serve_partial=not said & _FLAG_NO_PARTIAL,
+        missing_bytes=uint(more[2], MAX_U64) if len(more) > 2 else 0,
+        is_lease_only=bool(said & _FLAG_LEASE_ONLY),
     )
-    return FetchAsk(id_, packed_key(key), uint(view, MAX_U64), need, bool(said & _FLAG_MUST_DECIDE))
+    return FetchRequest(id_, packed_key(key), uint(view, MAX_U64), need, bool(said & _FLAG_MUST_DECIDE))
 
 
 def _decode_told(id_: int, fields: Sequence[object]) -> FetchMessage:
     verdict, sources, size, token, stamp, depth, *_ = array(fields, at_least=6, at_most=_MAX_FIELDS)
-    return FetchTold(
+    return FetchResponse(
         id_,
         uint(verdict, _MAX_SMALL),
-        _numbers(sources, MAX_SOURCES_TOLD),
+        _numbers(sources, MAX_SOURCES),
         size=uint(size, MAX_U64),
         token=uint(token, MAX_U64),
         stamp=uint(stamp, MAX_U64),

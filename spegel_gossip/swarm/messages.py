@@ -11,10 +11,10 @@ from typing import Final
 
 from spegel_gossip.directory.keys import PackedKey
 
-MAX_FAILED_TOLD: Final = 8
+MAX_FAILED_SOURCES: Final = 8
 """Sources that an asker names as failed, the last ones of more."""
 
-MAX_SOURCES_TOLD: Final = 8
+MAX_SOURCES: Final = 8
 """Sources named in one answer; whoever needs another asks again."""
 
 MAX_PROGRESS_ITEMS: Final = 16
@@ -67,13 +67,13 @@ class FetchNeed:
     stalled: tuple[int, ...] = ()
     """Of those that sent nothing, or hardly anything, which need not be their fault."""
 
-    is_blind: bool = False
+    can_serve_partial: bool = True
     """Whether nobody can read what is here before it is whole: the content root cannot be read."""
 
-    together: int = 0
+    missing_bytes: int = 0
     """Bytes that it lacked of the image when it began; 0 if unknown."""
 
-    gives_way: bool = False
+    is_lease_only: bool = False
     """Whether its slot is wanted here: it takes a lease, and neither waits nor reads.
 
     An older owner may have it read, too.
@@ -81,7 +81,7 @@ class FetchNeed:
 
 
 @dataclass(frozen=True, slots=True)
-class FetchAsk:
+class FetchRequest:
     """Asker to owner: I have an open ingest of this; from whom do I get the bytes?"""
 
     id: int
@@ -94,7 +94,7 @@ class FetchAsk:
 
 
 @dataclass(frozen=True, slots=True)
-class FetchTold:
+class FetchResponse:
     """Owner to asker: what to do."""
 
     id: int
@@ -153,4 +153,4 @@ class Progress:
     items: tuple[ProgressItem, ...]
 
 
-FetchMessage = FetchAsk | FetchTold | Progress
+FetchMessage = FetchRequest | FetchResponse | Progress

@@ -1,7 +1,7 @@
 """One node in the swarm: what its requests do next, what its owners hear, and what it says as an owner.
 
 Messages, events and the time go in. Messages come out, and each request says what it does
-(`SwarmRequest.then`).
+(`SwarmRequest.next_action`).
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ from typing import Final
 
 from spegel_gossip.bounded import BoundedTable
 from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.inquiry import view_of
+from spegel_gossip.directory.hedged_lookup import view_of
 from spegel_gossip.directory.keys import PackedKey
 from spegel_gossip.directory.messages import Spreading
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.asking import RESEND_INTERVAL, Asking
+from spegel_gossip.swarm.downloads import Downloads
+from spegel_gossip.swarm.lease_request import RESEND_INTERVAL, LeaseRequest
 from spegel_gossip.swarm.messages import (
-    MAX_FAILED_TOLD,
+    MAX_FAILED_SOURCES,
     MAX_PROGRESS_ITEMS,
-    FetchAsk,
     FetchMessage,
-    FetchTold,
+    FetchRequest,
+    FetchResponse,
     Progress,
     ProgressItem,
     ProgressState,
     Verdict,
 )
-from spegel_gossip.swarm.owner import Known, Owner
-from spegel_gossip.swarm.receptions import Receptions
-from spegel_gossip.swarm.request import Source, SwarmRequest, Then, stall_patience
+from spegel_gossip.swarm.owner import BlobRecord, Owner
+from spegel_gossip.swarm.request import NextAction, Source, SwarmRequest, stall_patience
 from spegel_gossip.swarm.slots import HOLD_TIMEOUT, Slots
 
 PROGRESS_OWNERS: Final = 2
@@ -40,7 +40,7 @@ PROGRESS_OWNERS: Final = 2
 MAX_PARTS: Final = 4_096
 """Parts of images remembered; those named longest ago are forgotten first."""
 
-MAX_TOGETHER: Final = 1 << 62
+MAX_MISSING_BYTES: Final = 1 << 62
 """Bytes, at most: sizes are what manifests say, and those come from anybody."""
 
 
@@ -69,14 +69,14 @@ class SwarmNode:
         self._unix_ms = 0
         self._ids = count(first_id + 1)
         self._silent_until: dict[str, float] = {}
-        self._together: BoundedTable[Digest, int] = BoundedTable(MAX_PARTS)
+        self._missing_bytes: BoundedTable[Digest, int] = BoundedTable(MAX_PARTS)
         """How much was lacked of the image that a blob is part of."""
 
-        self._asking: dict[SwarmRequest, Asking] = {}
+        self._asking: dict[SwarmRequest, LeaseRequest] = {}
         self._decided: list[SwarmRequest] = []
         self._outbox: list[tuple[str, FetchMessage]] = []
-        self.receptions = Receptions()
-        self.slots = Slots(self.receptions, can_yield=can_yield)
+        self.downloads = Downloads()
+        self.slots = Slots(self.downloads, can_yield=can_yield)
         self.owner = Owner(self._known, directory.members, first_id, directory.name_of)
         self.verdicts: Counter[str] = Counter()
         """What owners said since the start; `wait` once a request, before what they said in the end."""
@@ -85,9 +85,9 @@ class SwarmNode:
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
         """Take in what this node lacks of an image that it is about to pull, with the sizes in bytes."""
-        together = min(sum(parts.values()), MAX_TOGETHER)
+        together = min(sum(parts.values()), MAX_MISSING_BYTES)
         for digest in parts:
-            self._together[digest] = together
+            self._missing_bytes[digest] = together
 
     def watch_slot(self, request: SwarmRequest, now: float, *, is_sole: bool = True) -> None:
         """Begin to look whether a request is to give its slot back.
@@ -97,43 +97,43 @@ class SwarmNode:
             now: the time
             is_sole: whether its blob has no other; of several, one may have made room for another
         """
-        request.gives_way = is_sole and self.slots.gives_way(request.digest, now)
-        request.look_at = now + HOLD_TIMEOUT
+        request.is_lease_only = is_sole and self.slots.is_lease_only(request.digest, now)
+        request.check_at = now + HOLD_TIMEOUT
 
     def ask(self, request: SwarmRequest, now: float, unix_ms: int) -> None:
         """Have the owners asked from whom a request reads next; `decided` says when that is known."""
         self._set_time(now, unix_ms)
-        if not request.gives_way:
+        if not request.is_lease_only:
             self._follow(request)
         key = request.key
-        asking = self._asking[request] = request.asking = Asking(
+        asking = self._asking[request] = request.lease_request = LeaseRequest(
             key,
-            request.need(together=self._together.get(request.digest, 0)),
+            request.need(missing_bytes=self._missing_bytes.get(request.digest, 0)),
             self._directory.live_owners(key),
             former=self._directory.former_owner(key, now),
             silent_until=self._silent_until,
             ids=self._ids,
             now=now,
         )
-        request.then = None
+        request.next_action = None
         asking.next_timer_at = max(request.may_ask_at, now)
         request.may_ask_at = asking.next_timer_at + RESEND_INTERVAL
         self._go_on(request, asking)
 
-    def ask_no_more(self, request: SwarmRequest) -> None:
+    def cancel(self, request: SwarmRequest) -> None:
         """Forget a question: nobody waits for its answer."""
         self._asking.pop(request, None)
 
     def must_yield(self, request: SwarmRequest, now: float) -> bool:
-        """Return whether a request without a byte gives its slot back; look again at its `look_at`."""
-        if now < request.look_at:
+        """Return whether a request without a byte gives its slot back; look again at its `check_at`."""
+        if now < request.check_at:
             return False
-        request.look_at = now + RESEND_INTERVAL
+        request.check_at = now + RESEND_INTERVAL
         return self.slots.must_yield(request.digest, now)
 
-    def first_byte_came(self, request: SwarmRequest) -> None:
+    def first_byte_received(self, request: SwarmRequest) -> None:
         """Take in the first byte of a request."""
-        request.gives_way = False
+        request.is_lease_only = False
         self.slots.began(request.digest)
 
     def must_end_midway(self, request: SwarmRequest, now: float, *, is_sole: bool, is_read: bool) -> bool:
@@ -145,7 +145,7 @@ class SwarmNode:
             is_sole: whether it is its blob's only one
             is_read: whether another node reads what arrives here of it
         """
-        may_end = is_sole and not (is_read or request.is_blind)
+        may_end = is_sole and request.can_serve_partial and not is_read
         return may_end and self.slots.must_end_midway(request.digest, now)
 
     def decided(self) -> list[SwarmRequest]:
@@ -159,14 +159,14 @@ class SwarmNode:
 
     # -- messages and time --------------------------------------------------------------------
 
-    def receive(self, message: FetchMessage, sender: str, now: float, unix_ms: int) -> FetchTold | None:
+    def receive(self, message: FetchMessage, sender: str, now: float, unix_ms: int) -> FetchResponse | None:
         """Take in a message of a member; return the answer for it, if it wants one."""
         self._set_time(now, unix_ms)
         reply = None
         match message:
-            case FetchTold():
+            case FetchResponse():
                 self._told(sender, message)
-            case FetchAsk() if sender in self._directory.members:
+            case FetchRequest() if sender in self._directory.members:
                 reply = self._answer(sender, message)
             case Progress() if sender in self._directory.members:
                 self.owner.progress(sender, message, now, unix_ms)
@@ -175,7 +175,7 @@ class SwarmNode:
         self._tell_who_waited()
         return reply
 
-    def holder_came(self, key: PackedKey, name: str, now: float) -> None:
+    def holder_added(self, key: PackedKey, name: str, now: float) -> None:
         """Take in that the directory has a member's record of a blob."""
         self._now = now
         self.owner.noted_holder(key, name, now)
@@ -198,7 +198,7 @@ class SwarmNode:
 
     def next_timer_at(self) -> float | None:
         """Return when `handle_timer` is due, in the past for at once."""
-        timers = [self.owner.next_timer_at(), self.receptions.next_report_at()]
+        timers = [self.owner.next_timer_at(), self.downloads.next_report_at()]
         timers += [asking.next_timer_at for asking in self._asking.values()]
         return min((at for at in timers if at is not None), default=None)
 
@@ -218,7 +218,7 @@ class SwarmNode:
 
     # -- what an owner says -------------------------------------------------------------------
 
-    def _go_on(self, request: SwarmRequest, asking: Asking) -> None:
+    def _go_on(self, request: SwarmRequest, asking: LeaseRequest) -> None:
         """Send a question if it is due, or do what came of it."""
         if asking.must_send(self._now):
             ask = asking.message(view_of(self._directory.owners(asking.key)))
@@ -229,7 +229,7 @@ class SwarmNode:
         elif asking.is_over and self._asking.pop(request, None) is not None:
             self._decide(request, asking)
 
-    def _told(self, owner: str, told: FetchTold) -> None:
+    def _told(self, owner: str, told: FetchResponse) -> None:
         # All askers had better ask the same one: another knows of its leases by reports alone.
         self._silent_until.pop(owner, None)
         for request, asking in list(self._asking.items()):
@@ -238,55 +238,55 @@ class SwarmNode:
                 self.verdicts["wait"] += asking.is_held and not was_held
                 self._go_on(request, asking)
 
-    def _decide(self, request: SwarmRequest, asking: Asking) -> None:
+    def _decide(self, request: SwarmRequest, asking: LeaseRequest) -> None:
         """Have a request do what an owner said; if it cannot, it asks again."""
         self._count(asking.answer)
-        request.then = self._then(request, asking.answer, asking.owner)
-        if request.then is None:
+        request.next_action = self._then(request, asking.answer, asking.owner)
+        if request.next_action is None:
             self.ask(request, self._now, self._unix_ms)
         else:
             self._decided.append(request)
 
-    def _then(self, request: SwarmRequest, told: FetchTold | None, owner: str) -> Then | None:
+    def _then(self, request: SwarmRequest, told: FetchResponse | None, owner: str) -> NextAction | None:
         if told is None:
-            return Then.SEARCH
-        gave_way, request.gives_way = request.gives_way, False
+            return NextAction.SEARCH
+        gave_way, request.is_lease_only = request.is_lease_only, False
         if told.verdict == Verdict.WAIT:
-            return Then.GIVE_BACK if self.slots.may_yield(request.digest, self._now) else None
+            return NextAction.YIELD_SLOT if self.slots.may_yield(request.digest, self._now) else None
         if gave_way:
             self._follow(request)
         if told.verdict == Verdict.LEASE:
-            self.receptions.leased(request.digest, told.token, owner, now=self._now)
-            return Then.FETCH
+            self.downloads.leased(request.digest, told.token, owner, now=self._now)
+            return NextAction.FETCH
         if told.verdict not in {Verdict.READ, Verdict.ATTACH}:
-            return Then.FETCH_UNCOUNTED
+            return NextAction.FETCH_UNLEASED
         named = [one for one in told.sources if one not in request.failed]
         name = next((name for name in self._names(named) if self._can_reach(name)), None)
         if name is None:  # an owner that names only those who failed knows of nobody else
             request.failed |= dict.fromkeys(named)
-            return None if named and len(request.failed) < MAX_FAILED_TOLD else Then.FETCH_UNCOUNTED
+            return None if named and len(request.failed) < MAX_FAILED_SOURCES else NextAction.FETCH_UNLEASED
         patience = stall_patience(told.depth) if told.verdict == Verdict.ATTACH else None
         request.source = Source(name, told.size, told.stamp, patience)
         request.drip.begin()
-        self.receptions.attached(request.digest, told.stamp, owner, name)
-        return Then.READ
+        self.downloads.attached(request.digest, told.stamp, owner, name)
+        return NextAction.READ
 
-    def _count(self, told: FetchTold | None) -> None:
+    def _count(self, told: FetchResponse | None) -> None:
         names = {int(one): one.name.lower() for one in Verdict}
         self.verdicts["silent" if told is None else names.get(told.verdict, "unknown")] += 1
 
     def _follow(self, request: SwarmRequest) -> None:
-        self.receptions.asked(request.digest, offset=request.offset, total=request.total, now=self._now)
+        self.downloads.asked(request.digest, offset=request.offset, total=request.total, now=self._now)
 
     # -- what the owners hear -----------------------------------------------------------------
 
     def _report(self) -> None:
         """Tell the owners of each blob that arrives how far it is, and who named its source."""
-        report = self.receptions.report(self._now)
+        report = self.downloads.report(self._now)
         if report is None:
             return
         by_owner: dict[str, list[ProgressItem]] = {}
-        for one in report.receptions:
+        for one in report.downloads:
             item = one.item
             owners = dict.fromkeys(self._directory.live_owners(item.key)[:PROGRESS_OWNERS])
             if one.decider in self._directory.members:
@@ -315,7 +315,7 @@ class SwarmNode:
 
     # -- as an owner --------------------------------------------------------------------------
 
-    def _answer(self, asker: str, ask: FetchAsk) -> FetchTold:
+    def _answer(self, asker: str, ask: FetchRequest) -> FetchResponse:
         failed, stalled = self._names(ask.need.failed), self._names(ask.need.stalled)
         return self.owner.ask(asker, ask, failed, stalled, self._now, self._unix_ms)
 
@@ -328,14 +328,14 @@ class SwarmNode:
                 else:
                     self._outbox.append((asker, told))
 
-    def _known(self, key: PackedKey, asker: str) -> Known:
+    def _known(self, key: PackedKey, asker: str) -> BlobRecord:
         directory = self._directory
         answer = directory.ask_self(key, self._now, self._unix_ms)
         holders = self._names(answer.holders)
         if directory.has_advertised(key):
             holders = (directory.name, *holders)
         is_first = directory.live_owners(key)[:1] == (directory.name,)
-        return Known(
+        return BlobRecord(
             holders=tuple(name for name in holders if name != asker),
             size=answer.size,
             is_young=answer.is_young,

@@ -2,7 +2,7 @@
 
 One node gets the lease, and only while bytes reach nobody. All others read what arrives there as it
 grows, each from one that is ahead of it. Who has the lease renews it by its reports, or gives it back where
-the registry sends nothing (`receptions`). Who is silent loses it.
+the registry sends nothing (`downloads`). Who is silent loses it.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from spegel_gossip.backoff import backoff
 from spegel_gossip.bounded import BoundedTable
 from spegel_gossip.directory.keys import PackedKey, token_of
 from spegel_gossip.directory.messages import MAX_ARRIVALS_TOLD, Advice, Arrival, Spreading
+from spegel_gossip.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.swarm.messages import (
-    FetchAsk,
     FetchNeed,
-    FetchTold,
+    FetchRequest,
+    FetchResponse,
     Progress,
     ProgressItem,
     ProgressState,
     Verdict,
 )
-from spegel_gossip.swarm.receptions import REPORT_INTERVAL
 from spegel_gossip.swim.names import name_hash
 
 SILENCE_TIMEOUT: Final = 3.0
@@ -48,7 +48,7 @@ A registry that is away refuses at once, and each node that is sent there loses 
 TURN_COST: Final = 0.000_1
 """Seconds between two rounds of answers, for each node that receives the blob."""
 
-MAX_SPREADS: Final = 4_096
+MAX_ROLLOUTS: Final = 4_096
 """Blobs followed at once; the one not heard of for longest is forgotten first."""
 
 MAX_RECEIVERS: Final = 4_096
@@ -59,7 +59,7 @@ _NOBODY: Final = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class BlobRecord:
     """What the directory knows of a blob."""
 
     holders: tuple[str, ...] = ()
@@ -86,7 +86,7 @@ class ReceivingNode:
     offset: int = 0
     total: int = 0
     grew_at: float = -math.inf
-    is_blind: bool = False
+    can_serve_partial: bool = True
     """Nobody can read its copy before it is whole."""
     is_done: bool = False
     """It has it all; its record as a holder is there, or on its way."""
@@ -118,14 +118,14 @@ class LeaseView:
 
 
 @dataclass(slots=True)
-class Spread:
+class Rollout:
     """One blob on its way through the cluster."""
 
     key: PackedKey
     receivers: dict[str, ReceivingNode] = field(default_factory=dict)
     served: Counter[str] = field(default_factory=Counter)
     """How many were told to read from a node."""
-    together: int = 0
+    missing_bytes: int = 0
     """The most that any asker lacked of the image, in bytes."""
     last_stamp: int = 0
     failures: int = 0
@@ -171,34 +171,39 @@ class _Sources:
     """Who can be read from at one moment, the best in front: nearest to the registry, then least used."""
 
     def __init__(
-        self, spread: Spread, known: Known, zones: Mapping[str, str], now: float, failed: Collection[str] = ()
+        self,
+        rollout: Rollout,
+        known: BlobRecord,
+        zones: Mapping[str, str],
+        now: float,
+        failed: Collection[str] = (),
     ) -> None:
         """Look who is there; the place of a source that failed somebody is free for that one."""
-        self._spread = spread
+        self._rollout = rollout
         self._zones = zones
         self._holders = known.holders
-        self.fed = spread.fed(known.holders, now)
+        self.fed = rollout.fed(known.holders, now)
         self._loads = Counter(
-            one.parent for one in spread.receivers.values() if one.parent and one.name not in failed
+            one.parent for one in rollout.receivers.values() if one.parent and one.name not in failed
         )
-        size = max((one.total for one in spread.receivers.values()), default=0) or known.size
+        size = max((one.total for one in rollout.receivers.values()), default=0) or known.size
         # A chain uses every uplink once: the fastest way while its length costs less than the bytes.
-        is_chain = (len(zones) - 1) * HOP_BYTES < max(spread.together, size)
+        is_chain = (len(zones) - 1) * HOP_BYTES < max(rollout.missing_bytes, size)
         self._places = 1 if is_chain else 2
         self._free: dict[str, list[tuple[int, int, int, str]]] = {}
         for name in known.holders:
             self.add(name, 0)
-        for one in spread.receivers.values():
+        for one in rollout.receivers.values():
             if one.name in self.fed and one.name not in known.holders:
                 self.add(one.name, one.depth)
 
     def add(self, name: str, depth: int) -> None:
         """Count somebody as a source, if there is a place."""
-        one = self._spread.receivers.get(name)
-        if self._loads[name] < self._places and (one is None or one.is_done or not one.is_blind):
+        one = self._rollout.receivers.get(name)
+        if self._loads[name] < self._places and (one is None or one.is_done or one.can_serve_partial):
             rank = 0 if one is None else one.rank
             free = self._free.setdefault(self._zones.get(name, ""), [])
-            insort(free, (depth, self._spread.served[name], rank, name))
+            insort(free, (depth, self._rollout.served[name], rank, name))
 
     def best_for(self, me: ReceivingNode) -> tuple[str, int] | None:
         """Return the source for a node, and its depth; None where nobody with a place is ahead of it."""
@@ -209,7 +214,7 @@ class _Sources:
             # All places are taken, and there are whole copies: better to share than to wait.
             found = min(
                 (
-                    (0, self._loads[name], self._spread.served[name], name)
+                    (0, self._loads[name], self._rollout.served[name], name)
                     for name in self._holders
                     if name != me.name and name not in me.failed
                 ),
@@ -232,7 +237,7 @@ class _Sources:
         return next((one for one in free if one[3] not in me.failed and self._is_ahead(one[3], me)), None)
 
     def _is_ahead(self, name: str, me: ReceivingNode) -> bool:
-        one = self._spread.receivers.get(name)
+        one = self._rollout.receivers.get(name)
         if name == me.name or one is None or one.is_done or name in self._holders:
             return name != me.name
         if not me.total or one.offset < me.offset:
@@ -247,7 +252,7 @@ class Owner:
 
     def __init__(
         self,
-        known: Callable[[PackedKey, str], Known],
+        known: Callable[[PackedKey, str], BlobRecord],
         zones: Mapping[str, str],
         first_token: int,
         name_of: Callable[[int], str | None],
@@ -264,9 +269,9 @@ class Owner:
         self._zones = zones
         self._token = first_token
         self._name_of = name_of
-        self.spreads: BoundedTable[PackedKey, Spread] = BoundedTable(MAX_SPREADS)
-        self._look_at = 0.0
-        self._outbox: list[tuple[str, FetchTold]] = []
+        self.rollouts: BoundedTable[PackedKey, Rollout] = BoundedTable(MAX_ROLLOUTS)
+        self._check_at = 0.0
+        self._outbox: list[tuple[str, FetchResponse]] = []
         self.counts: Counter[str] = Counter()
         """What happened: `granted`, of these `stood_in` for a silent owner, `attached`, `refused`,
         `lost_stalled`, `lost_silent`, `lost_ended`."""
@@ -276,12 +281,12 @@ class Owner:
     def ask(
         self,
         asker: str,
-        ask: FetchAsk,
+        ask: FetchRequest,
         failed: Sequence[str],
         stalled: Sequence[str],
         now: float,
         unix_ms: int,
-    ) -> FetchTold:
+    ) -> FetchResponse:
         """Answer an asker; after WAIT the same question is answered through `told` as soon as it can be.
 
         Args:
@@ -292,66 +297,74 @@ class Owner:
             now: the time
             unix_ms: for stamps
         """
-        spread, need = self._spread(ask.key), ask.need
-        known = self._known_of(spread, asker)
-        if asker not in spread.receivers and len(spread.receivers) >= MAX_RECEIVERS:
+        rollout, need = self._rollout(ask.key), ask.need
+        known = self._known_of(rollout, asker)
+        if asker not in rollout.receivers and len(rollout.receivers) >= MAX_RECEIVERS:
             self.counts["refused"] += 1
-            return FetchTold(ask.id, Verdict.REFUSED, why="too many receive it for an owner to follow")
-        me = self._receiver(spread, asker, now, unix_ms)
+            return FetchResponse(ask.id, Verdict.REFUSED, why="too many receive it for an owner to follow")
+        me = self._receiver(rollout, asker, now, unix_ms)
         me.heard_at = now
         if me.question == ask.id:
-            return FetchTold(ask.id, Verdict.WAIT)  # said again, and still to be answered
+            return FetchResponse(ask.id, Verdict.WAIT)  # said again, and still to be answered
         me.offset, me.total = need.offset, need.total or me.total or known.size
-        me.is_blind, me.is_done, me.has_lost = need.is_blind, False, False
+        me.can_serve_partial, me.is_done, me.has_lost = need.can_serve_partial, False, False
         me.parent, me.grew_at, me.question = None, -math.inf, None
         # A fetch that broke off goes on here, unless somebody has got more meanwhile.
         token, me.token = me.token, 0
-        spread.together = max(spread.together, need.together)
+        rollout.missing_bytes = max(rollout.missing_bytes, need.missing_bytes)
         me.failed.update(dict.fromkeys(failed))
-        me.failed.update(dict.fromkeys(one for one in stalled if _had_more(spread, one, me, known.holders)))
+        me.failed.update(dict.fromkeys(one for one in stalled if _had_more(rollout, one, me, known.holders)))
         # Who came later than a minute ago cannot know the former owner, and asks one owner after the other.
         may_grant = ask.must_decide or known.is_former or (known.is_first and not known.is_young)
-        sources = _Sources(spread, known, self._zones, now, me.failed)
+        sources = _Sources(rollout, known, self._zones, now, me.failed)
         told = self._decide(
-            spread, me, ask.id, sources, known, now, token, may_grant=may_grant, gives_way=need.gives_way
+            rollout,
+            me,
+            ask.id,
+            sources,
+            known,
+            now,
+            token,
+            may_grant=may_grant,
+            is_lease_only=need.is_lease_only,
         )
         if token and not me.token:
             self.counts["lost_ended"] += 1
         if told.verdict == Verdict.WAIT:
-            me.question = None if need.gives_way else ask.id
-            self._answer_soon(spread, now)
+            me.question = None if need.is_lease_only else ask.id
+            self._answer_soon(rollout, now)
         return told
 
     def _decide(
         self,
-        spread: Spread,
+        rollout: Rollout,
         me: ReceivingNode,
         id_: int,
         sources: _Sources,
-        known: Known,
+        known: BlobRecord,
         now: float,
         token: int = 0,
         *,
         may_grant: bool = True,
-        gives_way: bool = False,
-    ) -> FetchTold:
+        is_lease_only: bool = False,
+    ) -> FetchResponse:
         source = sources.best_for(me)
         if source is not None:
-            if gives_way:
-                return FetchTold(id_, Verdict.WAIT)
-            return self._attach(spread, me, id_, source, sources, known)
+            if is_lease_only:
+                return FetchResponse(id_, Verdict.WAIT)
+            return self._attach(rollout, me, id_, source, sources, known)
         if not may_grant:
-            return FetchTold(id_, Verdict.YOUNG)
-        if now < spread.paused_until:
-            return FetchTold(id_, Verdict.WAIT, why="fetching it failed; the next try is in some seconds")
+            return FetchResponse(id_, Verdict.YOUNG)
+        if now < rollout.paused_until:
+            return FetchResponse(id_, Verdict.WAIT, why="fetching it failed; the next try is in some seconds")
         if any(
             one is not me
             and one.name not in me.failed
             and (not token or one.offset > me.offset)
-            and (one.name in sources.fed or spread.is_fed_unheard(one, now))
-            for one in spread.receivers.values()
+            and (one.name in sources.fed or rollout.is_fed_unheard(one, now))
+            for one in rollout.receivers.values()
         ):
-            return FetchTold(id_, Verdict.WAIT, why="others receive it; one of them can be read soon")
+            return FetchResponse(id_, Verdict.WAIT, why="others receive it; one of them can be read soon")
         if not token:
             self._token = token = self._token + 1
             self.counts["granted"] += 1
@@ -360,26 +373,28 @@ class Owner:
         me.leased_at, me.leased_with = now, me.offset
         sources.fed.add(me.name)
         sources.add(me.name, 1)
-        return FetchTold(id_, Verdict.LEASE, token=token, why="nobody has it; this node fetches it for all")
+        return FetchResponse(
+            id_, Verdict.LEASE, token=token, why="nobody has it; this node fetches it for all"
+        )
 
     def _attach(
         self,
-        spread: Spread,
+        rollout: Rollout,
         me: ReceivingNode,
         id_: int,
         source: tuple[str, int],
         sources: _Sources,
-        known: Known,
-    ) -> FetchTold:
+        known: BlobRecord,
+    ) -> FetchResponse:
         name, depth = source
         me.parent, me.depth = name, depth + 1
-        spread.served[name] += 1
+        rollout.served[name] += 1
         # What a stamp is for is an order, and a child stands behind its parent in it.
-        me.stamp = spread.last_stamp = spread.last_stamp + 1
+        me.stamp = rollout.last_stamp = rollout.last_stamp + 1
         sources.take(name, depth, me)
         self.counts["attached"] += 1
         is_whole = name in known.holders
-        return FetchTold(
+        return FetchResponse(
             id_,
             Verdict.READ if is_whole else Verdict.ATTACH,
             (name_hash(name),),
@@ -394,52 +409,52 @@ class Owner:
     def progress(self, sender: str, report: Progress, now: float, unix_ms: int) -> None:
         """Take in how far a node is with its blobs."""
         for item in report.items:
-            if item.key not in self.spreads and item.state != ProgressState.ARRIVING:
+            if item.key not in self.rollouts and item.state != ProgressState.ARRIVING:
                 continue
-            spread = self._spread(item.key)
+            rollout = self._rollout(item.key)
             if item.state == ProgressState.ENDED:
-                self._ended(spread, sender, now, has_failed=True)
+                self._ended(rollout, sender, now, has_failed=True)
             elif item.state == ProgressState.IDLE:
-                self._idle(spread, sender, item.token)
-            elif sender in spread.receivers or len(spread.receivers) < MAX_RECEIVERS:
-                self._arrives(spread, self._receiver(spread, sender, now, unix_ms), item, now)
-            self._answer_soon(spread, now)
+                self._idle(rollout, sender, item.token)
+            elif sender in rollout.receivers or len(rollout.receivers) < MAX_RECEIVERS:
+                self._arrives(rollout, self._receiver(rollout, sender, now, unix_ms), item, now)
+            self._answer_soon(rollout, now)
 
-    def _arrives(self, spread: Spread, one: ReceivingNode, item: ProgressItem, now: float) -> None:
+    def _arrives(self, rollout: Rollout, one: ReceivingNode, item: ProgressItem, now: float) -> None:
         one.heard_at = now
         if item.offset > one.offset:
             one.grew_at = now
         one.offset, one.total = item.offset, item.total or one.total
         if item.state == ProgressState.DONE:
-            self._done(spread, one)
+            self._done(rollout, one)
         elif item.token:
             if not one.token:
                 # Granted by another owner, which may be gone by the time that this one must decide.
                 one.leased_at, one.leased_with, one.parent, one.depth = now, one.offset, None, 1
             one.token, one.has_lost = item.token, False
             if one.offset > one.leased_with:
-                spread.failures = 0
+                rollout.failures = 0
         elif item.parent and not (one.token or one.is_done or one.question):
             one.parent = self._name_of(item.parent) or _NOBODY  # another owner may have said so
 
     def noted_holder(self, key: PackedKey, name: str, now: float) -> None:
         """Take in that the directory has a member's record of a blob."""
-        spread = self.spreads.get(key)
-        if spread is None:
+        rollout = self.rollouts.get(key)
+        if rollout is None:
             return
-        if (one := spread.receivers.get(name)) is not None:
+        if (one := rollout.receivers.get(name)) is not None:
             one.heard_at = now
-            self._done(spread, one)
-        self._answer_soon(spread, now)
+            self._done(rollout, one)
+        self._answer_soon(rollout, now)
 
-    def _done(self, spread: Spread, one: ReceivingNode) -> None:
+    def _done(self, rollout: Rollout, one: ReceivingNode) -> None:
         one.offset = max(one.offset, one.total)
         one.token, one.is_done, one.parent, one.depth, one.question = 0, True, None, 1, None
-        spread.failures, spread.paused_until = 0, 0.0
+        rollout.failures, rollout.paused_until = 0, 0.0
 
-    def _idle(self, spread: Spread, name: str, token: int) -> None:
+    def _idle(self, rollout: Rollout, name: str, token: int) -> None:
         """Keep no place for a node whose request ended, nor the lease that it gives back."""
-        one = spread.receivers.get(name)
+        one = rollout.receivers.get(name)
         if one is None or one.token != token:
             return  # it has asked again meanwhile
         if token:
@@ -448,15 +463,15 @@ class Owner:
         one.parent, one.question = None, None
         one.grew_at = -math.inf
 
-    def _ended(self, spread: Spread, name: str, now: float, *, has_failed: bool) -> None:
+    def _ended(self, rollout: Rollout, name: str, now: float, *, has_failed: bool) -> None:
         """Forget a node whose pull has ended, and send on those who read from it."""
-        one = spread.receivers.pop(name, None)
+        one = rollout.receivers.pop(name, None)
         if one is not None and one.token:
             self.counts["lost_ended"] += 1
             if has_failed and one.offset <= one.leased_with:
-                pause = backoff(spread.failures, first=FAILED_PAUSE, longest=4 * FAILED_PAUSE)
-                spread.failures, spread.paused_until = spread.failures + 1, now + pause
-        for child in spread.receivers.values():
+                pause = backoff(rollout.failures, first=FAILED_PAUSE, longest=4 * FAILED_PAUSE)
+                rollout.failures, rollout.paused_until = rollout.failures + 1, now + pause
+        for child in rollout.receivers.values():
             if child.parent == name and (one is not None or not has_failed):
                 child.parent = _NOBODY
 
@@ -464,34 +479,34 @@ class Owner:
 
     def member_gone(self, name: str, now: float) -> None:
         """Take in that a member is dead or left."""
-        for spread in self.spreads.values():
-            self._ended(spread, name, now, has_failed=False)
-            self._answer_soon(spread, now)
+        for rollout in self.rollouts.values():
+            self._ended(rollout, name, now, has_failed=False)
+            self._answer_soon(rollout, now)
 
     def next_timer_at(self) -> float | None:
         """Return when `handle_timer` is due."""
-        if not self.spreads:
+        if not self.rollouts:
             return None
-        return min(self._look_at, *(spread.turn_at for spread in self.spreads.values()), math.inf)
+        return min(self._check_at, *(rollout.turn_at for rollout in self.rollouts.values()), math.inf)
 
     def handle_timer(self, now: float) -> None:
         """Do all that was due by `now`."""
-        for spread in self.spreads.values():
-            if spread.turn_at <= now:
-                self._answer_waiting(spread, now)
-        if now < self._look_at:
+        for rollout in self.rollouts.values():
+            if rollout.turn_at <= now:
+                self._answer_waiting(rollout, now)
+        if now < self._check_at:
             return
-        self._look_at = now + REPORT_INTERVAL / 2
-        for spread in list(self.spreads.values()):
-            for one in list(spread.receivers.values()):
+        self._check_at = now + REPORT_INTERVAL / 2
+        for rollout in list(self.rollouts.values()):
+            for one in list(rollout.receivers.values()):
                 if one.heard_at + SILENCE_TIMEOUT <= now:
                     self.counts["lost_silent"] += bool(one.token)
-                    del spread.receivers[one.name]
-            self._answer_waiting(spread, now)
-            if not spread.receivers:
-                del self.spreads[spread.key]
+                    del rollout.receivers[one.name]
+            self._answer_waiting(rollout, now)
+            if not rollout.receivers:
+                del self.rollouts[rollout.key]
 
-    def told(self) -> list[tuple[str, FetchTold]]:
+    def told(self) -> list[tuple[str, FetchResponse]]:
         """Drain the answers to questions that waited, with whom each is for."""
         outbox, self._outbox = self._outbox, []
         return outbox
@@ -499,16 +514,18 @@ class Owner:
     def views(self, now: float) -> list[LeaseView]:
         """Return the leases that are held now."""
         return [
-            LeaseView(spread.key, one.name, one.offset, one.total, now - one.leased_at, len(spread.receivers))
-            for spread in self.spreads.values()
-            for one in spread.receivers.values()
+            LeaseView(
+                rollout.key, one.name, one.offset, one.total, now - one.leased_at, len(rollout.receivers)
+            )
+            for rollout in self.rollouts.values()
+            for one in rollout.receivers.values()
             if one.token
         ]
 
     def describe(self, key: PackedKey, asker: str, now: float, unix_ms: int) -> Spreading:
         """Return who receives a blob, from whom, who fetches it, and what an asker is told if I decide."""
-        spread = self.spreads.get(key) or Spread(key)
-        receivers = [one for one in spread.receivers.values() if not one.is_done]
+        rollout = self.rollouts.get(key) or Rollout(key)
+        receivers = [one for one in rollout.receivers.values() if not one.is_done]
         receivers.sort(key=lambda one: (not one.token, -one.offset, one.name))
         arrivals = tuple(
             Arrival(
@@ -520,72 +537,72 @@ class Owner:
             )
             for one in receivers[:MAX_ARRIVALS_TOLD]
         )
-        told = self._would_tell(asker, spread, now, unix_ms)
+        told = self._would_tell(asker, rollout, now, unix_ms)
         advice = Advice(told.sources, told.verdict == Verdict.WAIT, told.why)
-        return Spreading(arrivals, len(receivers), len(spread.waiting), advice)
+        return Spreading(arrivals, len(receivers), len(rollout.waiting), advice)
 
-    def _would_tell(self, asker: str, spread: Spread, now: float, unix_ms: int) -> FetchTold:
+    def _would_tell(self, asker: str, rollout: Rollout, now: float, unix_ms: int) -> FetchResponse:
         """Answer an asker by a copy of all that is known here."""
-        receivers = {name: replace(one) for name, one in spread.receivers.items()}
+        receivers = {name: replace(one) for name, one in rollout.receivers.items()}
         trial = Owner(self._known, self._zones, 0, self._name_of)
-        trial.spreads[spread.key] = replace(spread, receivers=receivers, served=spread.served.copy())
+        trial.rollouts[rollout.key] = replace(rollout, receivers=receivers, served=rollout.served.copy())
         offset = receivers[asker].offset if asker in receivers else 0
         need = FetchNeed(offset, max((one.total for one in receivers.values()), default=0))
-        return trial.ask(asker, FetchAsk(0, spread.key, 0, need, must_decide=True), (), (), now, unix_ms)
+        return trial.ask(asker, FetchRequest(0, rollout.key, 0, need, must_decide=True), (), (), now, unix_ms)
 
     def waiting(self) -> int:
         """Return how many questions wait for an answer."""
-        return sum(len(spread.waiting) for spread in self.spreads.values())
+        return sum(len(rollout.waiting) for rollout in self.rollouts.values())
 
-    def _answer_soon(self, spread: Spread, now: float) -> None:
+    def _answer_soon(self, rollout: Rollout, now: float) -> None:
         """Answer those who wait: at once, unless that was done a moment ago."""
-        if spread.next_turn_at <= now:
-            self._answer_waiting(spread, now)
+        if rollout.next_turn_at <= now:
+            self._answer_waiting(rollout, now)
         else:
-            spread.turn_at = min(spread.turn_at, spread.next_turn_at)
+            rollout.turn_at = min(rollout.turn_at, rollout.next_turn_at)
 
-    def _answer_waiting(self, spread: Spread, now: float) -> None:
-        spread.turn_at = math.inf
-        waiting = spread.waiting
+    def _answer_waiting(self, rollout: Rollout, now: float) -> None:
+        rollout.turn_at = math.inf
+        waiting = rollout.waiting
         if not waiting:
             return
-        spread.next_turn_at = now + len(spread.receivers) * TURN_COST
-        known = self._known_of(spread)
+        rollout.next_turn_at = now + len(rollout.receivers) * TURN_COST
+        known = self._known_of(rollout)
         sources = None
         for one in waiting:
             # What a source is worth is the same to all who wait, but for those whom one has failed.
             if sources is None or one.failed:
-                sources = _Sources(spread, known, self._zones, now, one.failed)
-            told = self._decide(spread, one, one.question or 0, sources, known, now)
+                sources = _Sources(rollout, known, self._zones, now, one.failed)
+            told = self._decide(rollout, one, one.question or 0, sources, known, now)
             if told.verdict != Verdict.WAIT:
                 one.question = None
                 self._outbox.append((one.name, told))
             sources = None if one.failed else sources
-        if spread.paused_until > now and spread.waiting:
-            spread.turn_at = spread.paused_until
+        if rollout.paused_until > now and rollout.waiting:
+            rollout.turn_at = rollout.paused_until
 
-    def _known_of(self, spread: Spread, asker: str = _NOBODY) -> Known:
+    def _known_of(self, rollout: Rollout, asker: str = _NOBODY) -> BlobRecord:
         """Return what the directory knows; who receives a blob has lost it, whatever its record says."""
-        known = self._known(spread.key, asker)
-        receivers = spread.receivers
+        known = self._known(rollout.key, asker)
+        receivers = rollout.receivers
         holders = (name for name in known.holders if name not in receivers or receivers[name].is_done)
         return replace(known, holders=tuple(holders))
 
-    def _spread(self, key: PackedKey) -> Spread:
-        spread = self.spreads[key] = self.spreads.get(key) or Spread(key)
-        return spread
+    def _rollout(self, key: PackedKey) -> Rollout:
+        rollout = self.rollouts[key] = self.rollouts.get(key) or Rollout(key)
+        return rollout
 
-    def _receiver(self, spread: Spread, name: str, now: float, unix_ms: int) -> ReceivingNode:
-        one = spread.receivers.get(name)
+    def _receiver(self, rollout: Rollout, name: str, now: float, unix_ms: int) -> ReceivingNode:
+        one = rollout.receivers.get(name)
         if one is None:
             # By the clock, so that what two owners say can be compared; one after the other, where it stands.
-            spread.last_stamp = max(spread.last_stamp + 1, unix_ms)
-            rank = name_hash(name) ^ token_of(spread.key)
-            one = spread.receivers[name] = ReceivingNode(name, spread.last_stamp, rank, now)
+            rollout.last_stamp = max(rollout.last_stamp + 1, unix_ms)
+            rank = name_hash(name) ^ token_of(rollout.key)
+            one = rollout.receivers[name] = ReceivingNode(name, rollout.last_stamp, rank, now)
         return one
 
 
-def _had_more(spread: Spread, name: str, me: ReceivingNode, holders: Collection[str]) -> bool:
+def _had_more(rollout: Rollout, name: str, me: ReceivingNode, holders: Collection[str]) -> bool:
     """Return whether a source had bytes that it might have sent."""
-    one = spread.receivers.get(name)
+    one = rollout.receivers.get(name)
     return one is None or name in holders or one.is_done or one.offset > me.offset + STEP_BYTES

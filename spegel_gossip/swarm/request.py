@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final
 
 from spegel_gossip.directory.keys import pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.messages import MAX_FAILED_TOLD, FetchNeed
-from spegel_gossip.swarm.receptions import REPORT_INTERVAL, SLOW_FACTOR, STALL_TIMEOUT
+from spegel_gossip.swarm.downloads import REPORT_INTERVAL, SLOW_FACTOR, STALL_TIMEOUT
+from spegel_gossip.swarm.messages import MAX_FAILED_SOURCES, FetchNeed
 from spegel_gossip.swim.names import name_hash
 
 if TYPE_CHECKING:
-    from spegel_gossip.swarm.asking import Asking
+    from spegel_gossip.swarm.lease_request import LeaseRequest
 
 NO_DRIP: Final = 4_000_000.0
 """Bytes a second that are enough, however fast it was before: a line that many share gives each a part."""
@@ -29,7 +29,7 @@ def stall_patience(depth: int) -> float:
     return STALL_TIMEOUT + REPORT_INTERVAL * (1 + min(depth, 32) / 2)
 
 
-class Then(Enum):
+class NextAction(Enum):
     """What a request does, once an owner has decided or none is left."""
 
     READ = "read"
@@ -38,10 +38,10 @@ class Then(Enum):
     FETCH = "fetch"
     """Answer 404: containerd fetches it from the registry, for all."""
 
-    FETCH_UNCOUNTED = "fetch uncounted"
+    FETCH_UNLEASED = "fetch unleased"
     """The same, and nobody knows of it."""
 
-    GIVE_BACK = "give back"
+    YIELD_SLOT = "yield slot"
     """Answer 200, and end before the first byte: containerd asks again, and its slot is free meanwhile."""
 
     SEARCH = "search"
@@ -77,34 +77,36 @@ class Source:
 class SwarmRequest:
     """One request, from its first question to its last byte."""
 
-    def __init__(self, digest: Digest, *, offset: int = 0, total: int = 0, is_blind: bool = False) -> None:
+    def __init__(
+        self, digest: Digest, *, offset: int = 0, total: int = 0, can_serve_partial: bool = True
+    ) -> None:
         """Begin without a source.
 
         Args:
             digest: the blob
             offset: bytes that are here
             total: bytes in all; 0 if unknown
-            is_blind: whether nobody can read what is here before it is whole
+            can_serve_partial: whether nobody can read what is here before it is whole
         """
         self.digest = digest
         self.key = pack_key(digest)
         self.offset = offset
         self.total = total
-        self.is_blind = is_blind
-        self.gives_way = False
+        self.can_serve_partial = can_serve_partial
+        self.is_lease_only = False
         """Its slot is wanted here: it takes a lease, and neither waits nor reads."""
 
-        self.then: Then | None = None
+        self.next_action: NextAction | None = None
         """What it does next; None while an owner is asked."""
 
         self.source: Source | None = None
-        self.asking: Asking | None = None
+        self.lease_request: LeaseRequest | None = None
         """Its present question, or the last one."""
 
         self.may_ask_at = -math.inf
         """When its owners may be asked next: sources may fail at once, one after the other."""
 
-        self.look_at = math.inf
+        self.check_at = math.inf
         """When it is to be looked whether it gives its slot back, while it has no byte."""
 
         self.drip = Drip()
@@ -120,17 +122,17 @@ class SwarmRequest:
         elif fault is Fault.USELESS:
             self.failed[name_hash(source)] = None
 
-    def need(self, *, together: int = 0) -> FetchNeed:
+    def need(self, *, missing_bytes: int = 0) -> FetchNeed:
         """Return what the owner is asked; of a source that stalled it hears once."""
         stalled, self._stalled = tuple(self._stalled), {}
         return FetchNeed(
             self.offset,
             self.total,
-            failed=tuple(self.failed)[-MAX_FAILED_TOLD:],
-            stalled=stalled[-MAX_FAILED_TOLD:],
-            is_blind=self.is_blind,
-            together=together,
-            gives_way=self.gives_way,
+            failed=tuple(self.failed)[-MAX_FAILED_SOURCES:],
+            stalled=stalled[-MAX_FAILED_SOURCES:],
+            can_serve_partial=self.can_serve_partial,
+            missing_bytes=missing_bytes,
+            is_lease_only=self.is_lease_only,
         )
 
 

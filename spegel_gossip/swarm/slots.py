@@ -13,7 +13,7 @@ from typing import Final
 
 from spegel_gossip.bounded import BoundedTable
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.receptions import Reception, Receptions
+from spegel_gossip.swarm.downloads import Download, Downloads
 
 HOLD_TIMEOUT: Final = 0.3
 """Seconds a request is held while a lease of this node waits for its first byte."""
@@ -62,9 +62,9 @@ class EmptyAnswers:
 class Slots:
     """Which requests give their slots back for a lease without a byte, and how often each blob's did."""
 
-    def __init__(self, receptions: Receptions, *, can_yield: bool = True) -> None:
+    def __init__(self, downloads: Downloads, *, can_yield: bool = True) -> None:
         """Take who may wait for a slot, and whether whoever pulls bears an answer without a byte."""
-        self._receptions = receptions
+        self._downloads = downloads
         self.can_yield = can_yield
         self._yielded = EmptyAnswers()
         self._ended_at = -math.inf
@@ -72,7 +72,7 @@ class Slots:
         self.yields = 0
         """Answers that ended early since the start."""
 
-    def gives_way(self, digest: Digest, now: float) -> bool:
+    def is_lease_only(self, digest: Digest, now: float) -> bool:
         """Return whether a request that has just come takes a lease or gives its slot back: only once a blob.
 
         It asks first. Of a lease it takes the place in line now, behind fewer requests than it would later.
@@ -106,6 +106,6 @@ class Slots:
         """Forget a blob's: a byte came."""
         self._yielded.forget(digest)
 
-    def _in_line(self, but: Digest) -> list[Reception]:
+    def _in_line(self, but: Digest) -> list[Download]:
         """Return the other leases that may wait for a slot, since they have no byte."""
-        return [one for one in self._receptions.leases() if one.is_byteless and one.digest != but]
+        return [one for one in self._downloads.leases() if one.is_byteless and one.digest != but]

@@ -9,7 +9,7 @@ In the order of a pull:
     stream      a blob from one holder after another, and when one is left for the next
     manifests   read, verified, and fetched once however many ask
     server      the other end: what this node holds, for other members
-    experience  what this node remembers of its transfers
+    history  what this node remembers of its transfers
     arrivals    what arrived here and from where, for the operator
     config      how hard holders are tried, and how much is given to others
     metrics     what all of it counts

@@ -16,7 +16,7 @@ from spegel_gossip.routing import AllHoldersFailedError, Purpose, Router
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.experience import BAN_TIMEOUT, Experience
+from spegel_gossip.transfer.history import BAN_TIMEOUT, TransferHistory
 from spegel_gossip.transfer.holder import BLOBS_PATH, Wanted, ask
 from spegel_gossip.transfer.manifests import SingleFlight, manifest_from
 from spegel_gossip.transfer.ranges import OpenBlob
@@ -45,7 +45,7 @@ class PeerBlobFetcher:
         self._swarm = swarm
         self._client = client
         self._config = config
-        self._experience = Experience(zone, (reports or Reports()).arrivals)
+        self._history = TransferHistory(zone, (reports or Reports()).arrivals)
         self._manifests = SingleFlight(self._fetch_manifest)
 
     async def open(
@@ -58,16 +58,16 @@ class PeerBlobFetcher:
             InvalidRangeError: the blob is shorter than `start`.
             SlotYieldedError: containerd is to ask again, because a slot is wanted.
         """
-        experience, begun_at = self._experience, trio.current_time()
-        experience.arrivals.asked(digest, begun_at)
-        if experience.empty_answers.are_enough(digest, begun_at):
+        history, begun_at = self._history, trio.current_time()
+        history.arrivals.asked(digest, begun_at)
+        if history.empty_answers.are_enough(digest, begun_at):
             raise AllHoldersFailedError(digest, ["its answers ended without a byte, again and again"])
-        sibling = experience.open_blobs.join(digest, start, is_open_range=is_range and stop is None)
+        sibling = history.open_blobs.join(digest, start, is_open_range=is_range and stop is None)
         try:
             # Joined before it is looked: ranges that begin together must see each other.
             lookup = await self._lookup_for_ingest(digest, start)
         except BaseException:
-            experience.open_blobs.leave(digest, sibling)
+            history.open_blobs.leave(digest, sibling)
             raise
         sources = self._sources(digest, Purpose.FETCH, sibling.blob, lookup)
         stream = PeerBlobStream(
@@ -75,7 +75,7 @@ class PeerBlobFetcher:
             sibling,
             sources,
             client=self._client,
-            experience=experience,
+            history=history,
             config=self._config,
         )
         try:
@@ -113,7 +113,7 @@ class PeerBlobFetcher:
         Those who sent them are not asked for it again for a while; where nobody else has
         it, containerd is told to ask upstream.
         """
-        for holder in self._experience.wrong_bytes.condemn(digest):
+        for holder in self._history.wrong_bytes.condemn(digest):
             metrics.BANS.inc()
             log.warning(
                 "a holder is not asked for a blob any more: bytes that it sent of it, or others sent beside "
@@ -125,11 +125,11 @@ class PeerBlobFetcher:
 
     def senders(self, digest: Digest) -> Iterable[str]:
         """Return which nodes sent bytes of a blob that came here lately."""
-        return self._experience.wrong_bytes.senders(digest)
+        return self._history.wrong_bytes.senders(digest)
 
     def findings(self) -> Iterator[Finding]:
         """Yield who sent wrong bytes lately."""
-        banned = self._experience.wrong_bytes.banned()
+        banned = self._history.wrong_bytes.banned()
         if not banned:
             yield Finding(check=Check.WRONG_BLOBS, level=Level.OK, summary="nobody sent wrong bytes lately")
             return
@@ -165,9 +165,9 @@ class PeerBlobFetcher:
         Raises:
             RoutingError: as for `open`; a holder that sends other bytes has failed.
         """
-        self._experience.arrivals.asked(digest, trio.current_time(), is_manifest=True)
+        self._history.arrivals.asked(digest, trio.current_time(), is_manifest=True)
         content = await self._manifests.get(digest, may_lease=may_lease)
-        self._experience.arrivals.given(digest, len(content))
+        self._history.arrivals.given(digest, len(content))
         return content
 
     def _sources(
@@ -182,7 +182,7 @@ class PeerBlobFetcher:
             digest,
             purpose,
             config=self._config,
-            is_banned=self._experience.wrong_bytes.is_banned,
+            is_banned=self._history.wrong_bytes.is_banned,
             blob=blob,
             swarm=lookup,
         )
@@ -194,5 +194,5 @@ class PeerBlobFetcher:
         with metrics.HELD.track_inprogress(), self._in_time(sources):
             holder, data = await sources.first(partial(manifest_from, digest, self._client))
         metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - begun_at)
-        self._experience.received(digest, holder, len(data))
+        self._history.received(digest, holder, len(data))
         return data

@@ -268,7 +268,7 @@ class SwarmLookups:
             return None
         offset = max(start, status.offset)
         return SwarmLookup(
-            self, SwarmRequest(digest, offset=offset, total=status.total, is_blind=not is_readable)
+            self, SwarmRequest(digest, offset=offset, total=status.total, can_serve_partial=is_readable)
         )
 
     async def _ingest_of(self, digest: Digest) -> tuple[PartialStatus | None, bool]:
@@ -324,11 +324,11 @@ class SwarmLookup:
         self._node.watch_slot(self.request, trio.current_time(), is_sole=is_sole)
         if not await begins_first(fetch_first_byte, self._wait_until_slot_is_wanted):
             raise SlotYieldedError(self.request.digest, self.total)
-        self._node.first_byte_came(self.request)
+        self._node.first_byte_received(self.request)
 
     async def _wait_until_slot_is_wanted(self) -> None:
         while True:
-            await trio.sleep_until(self.request.look_at)
+            await trio.sleep_until(self.request.check_at)
             if self._node.must_yield(self.request, trio.current_time()):
                 return
 

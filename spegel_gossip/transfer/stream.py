@@ -25,7 +25,7 @@ from spegel_gossip.routing import AllHoldersFailedError
 from spegel_gossip.swarm.request import Drip
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.experience import Experience, Rates
+from spegel_gossip.transfer.history import Rates, TransferHistory
 from spegel_gossip.transfer.holder import HolderFailedError, Opened, Reason, Wanted, open_blob
 from spegel_gossip.transfer.ranges import Sibling
 from spegel_gossip.transfer.sources import Candidate, Sources
@@ -49,7 +49,7 @@ class PeerBlobStream:
         sources: Sources,
         *,
         client: PeerClient,
-        experience: Experience,
+        history: TransferHistory,
         config: TransferConfig,
     ) -> None:
         """Take what to ask for, and whom; nobody is asked yet."""
@@ -57,7 +57,7 @@ class PeerBlobStream:
         self._sibling = sibling
         self._sources = sources
         self._client = client
-        self._experience = experience
+        self._history = history
         self._config = config
         self._segment: PeerSegment | None = None
         self._source = ""
@@ -106,7 +106,7 @@ class PeerBlobStream:
         stop = size if self._wanted.stop is None else min(size, self._wanted.stop)
         self._wanted = replace(self._wanted, stop=stop, size=size)
         metrics.IN_FLIGHT.labels("received").inc()
-        self._experience.arrivals.opened(self.digest)
+        self._history.arrivals.opened(self.digest)
 
     async def next_segment(self, offset: int) -> PeerSegment:
         """Return who sends the bytes from `offset` on, the next holder if there was one.
@@ -146,14 +146,14 @@ class PeerBlobStream:
         if self._segment is not None:
             self._leave(self._segment, offset)
         if self._is_exhausted and is_empty:
-            self._experience.empty_answers.add(self.digest, trio.current_time())
+            self._history.empty_answers.add(self.digest, trio.current_time())
         elif self._is_exhausted:
-            self._experience.empty_answers.forget(self.digest)
+            self._history.empty_answers.forget(self.digest)
         has_begun = self._wanted.size is not None
         if has_begun:
             metrics.IN_FLIGHT.labels("received").dec()
-            self._experience.arrivals.closed(self.digest)
-        self._experience.open_blobs.leave(self.digest, self._sibling)
+            self._history.arrivals.closed(self.digest)
+        self._history.open_blobs.leave(self.digest, self._sibling)
         is_whole = has_begun and offset >= self.stop
         if self._sources.swarm is not None and not (is_whole or self._sibling.blob.members):
             self._sources.swarm.left()
@@ -167,7 +167,7 @@ class PeerBlobStream:
             self._leave(self._segment, offset, self._segment.failure())
         self._source = self._sibling.holder = holder.peer.name
         if holder.growing is None:
-            pace = Pace(self._config, rates=self._experience.rates)
+            pace = Pace(self._config, rates=self._history.rates)
         else:  # it is as fast as what it receives from
             pace = Pace(self._config, drip=holder.drip, patience=holder.stall_timeout)
         must_end = self._must_end if holder.growing is None else None
@@ -214,10 +214,10 @@ class PeerBlobStream:
         segment.opened.response.close(drained=offset == segment.opened.stop)
         moved = max(0, offset - segment.opened.start)
         seconds = trio.current_time() - segment.begun_at
-        self._experience.received(self.digest, segment.holder, moved)
+        self._history.received(self.digest, segment.holder, moved)
         if moved:
-            self._experience.wrong_bytes.gave(self.digest, segment.source)
-            self._experience.rates.add(moved_bytes=moved, seconds=seconds)
+            self._history.wrong_bytes.gave(self.digest, segment.source)
+            self._history.rates.add(moved_bytes=moved, seconds=seconds)
         self._sources.ended(segment.holder, failure, moved_bytes=moved, seconds=seconds)
 
 

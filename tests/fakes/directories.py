@@ -14,7 +14,13 @@ from typing import Final
 
 from spegel_gossip.directory.codec import decode_untrusted, encode
 from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.inquiry import INQUIRY_TIMEOUT, Inquiry, InquiryResult, reading_order, view_of
+from spegel_gossip.directory.hedged_lookup import (
+    LOOKUP_TIMEOUT,
+    HedgedLookup,
+    LookupOutcome,
+    reading_order,
+    view_of,
+)
 from spegel_gossip.directory.keys import PackedKey
 from spegel_gossip.directory.messages import (
     Advertise,
@@ -212,23 +218,23 @@ class SimDirectories:
         assert isinstance(answer, OwnerAnswer)  # a question is answered, or the engine is wrong
         return answer.answers[0]
 
-    def look_up(self, asker: str, key: PackedKey) -> InquiryResult:
-        """Return what an inquiry comes to whose packets take no time; the dead do not answer."""
+    def look_up(self, asker: str, key: PackedKey) -> LookupOutcome:
+        """Return what a lookup comes to whose packets take no time; the dead do not answer."""
         engine = self.members[asker].engine
         order = reading_order(engine.live_owners(key), asker)
-        inquiry = Inquiry(order, self.now)
-        while owners := inquiry.owners_to_ask(self.now):
+        lookup = HedgedLookup(order, self.now)
+        while owners := lookup.owners_to_ask(self.now):
             for owner in owners:
                 if owner not in self.members:
-                    inquiry.failed(owner)
+                    lookup.failed(owner)
                     continue
                 _, body = engine.question(key, AskedFor.READ)
                 reply = self.members[owner].engine.receive(body, asker, self.now, UNIX_MS)
                 answer = decode_untrusted(reply or b"")
                 assert isinstance(answer, OwnerAnswer)  # as above
-                inquiry.answered(owner, answer.answers[0])
-        inquiry.handle_timer(self.now + INQUIRY_TIMEOUT)
-        return inquiry.outcome[1]
+                lookup.answered(owner, answer.answers[0])
+        lookup.handle_timer(self.now + LOOKUP_TIMEOUT)
+        return lookup.outcome[1]
 
     def names_found(self, asker: str, key: PackedKey) -> set[str]:
         """Return whom an asker's first owner names, the dead by what it takes their names to be."""

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from fakes.virtual_node import REGISTRY, Fetch, VirtualNode
-from spegel_gossip.swarm.asking import RESEND_INTERVAL
+from spegel_gossip.swarm.lease_request import RESEND_INTERVAL
 from spegel_gossip.swarm.request import SwarmRequest
 from spegel_gossip.transfer.config import TransferConfig
 
@@ -54,8 +54,8 @@ class VirtualContainerd:
                 fetch.turn += 1
                 fetch.requests += 1
                 fetch.source, fetch.is_open = "", False
-                node.swarm.ask_no_more(fetch.request)
-                node.receptions.ended(self._swarm.digests[fetch.blob], is_done=False)
+                node.swarm.cancel(fetch.request)
+                node.downloads.ended(self._swarm.digests[fetch.blob], is_done=False)
         self._swarm.flush(node)
         node.queue.clear()
         self._swarm.want_no_more(node)
@@ -91,7 +91,7 @@ class VirtualContainerd:
                 if not swarm.keeps_ingests:
                     one.offset = 0
                 # Either way its file is closed, and whoever reads it hears so.
-                node.receptions.ended(swarm.digests[one.blob], is_done=False)
+                node.downloads.ended(swarm.digests[one.blob], is_done=False)
                 swarm.flush(node)
                 swarm.mirror.copy_ended(node, one)
         node.queue.clear()
@@ -114,12 +114,12 @@ class VirtualContainerd:
             swarm.digests[fetch.blob],
             offset=fetch.offset,
             total=swarm.sizes[fetch.blob],
-            is_blind=node.is_blind,
+            can_serve_partial=node.can_serve_partial,
         )
         # What goes on in the middle may be one range of several.
         node.swarm.watch_slot(request, swarm.now, is_sole=not fetch.asked_with)
         swarm.mirror.ask(node, fetch)
-        swarm.after(request.look_at - swarm.now, partial(self._look, node, fetch, fetch.requests))
+        swarm.after(request.check_at - swarm.now, partial(self._look, node, fetch, fetch.requests))
 
     def give_way(self, node: VirtualNode, fetch: Fetch) -> None:
         """Give a slot back that leases wait for."""
@@ -203,7 +203,7 @@ class VirtualContainerd:
             return
         swarm = self._swarm
         fetch.is_done, fetch.source = True, ""
-        node.receptions.ended(swarm.digests[fetch.blob], is_done=True)
+        node.downloads.ended(swarm.digests[fetch.blob], is_done=True)
         swarm.committed(node, fetch.blob)
         if swarm.has_manifest and fetch.blob == 0:
             for blob in swarm.wanted(swarm.blobs()[1:]):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from fakes.virtual_node import REGISTRY, Fetch, VirtualNode
 from spegel_gossip.content import PartialStatus
-from spegel_gossip.swarm.request import SwarmRequest, Then
+from spegel_gossip.swarm.request import NextAction, SwarmRequest
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import Reason, TailRequest, fault_of, is_ahead
 
@@ -42,16 +42,16 @@ class VirtualMirror:
         fetch = node.fetches[swarm.number_of[request.digest]]
         if fetch.request is not request or not fetch.is_open:
             return
-        match request.then:
-            case Then.READ:
+        match request.next_action:
+            case NextAction.READ:
                 self._read_from(node, fetch)
                 return
-            case Then.GIVE_BACK:
+            case NextAction.YIELD_SLOT:
                 swarm.containerd.give_way(node, fetch)
                 return
-            case Then.FETCH:
+            case NextAction.FETCH:
                 swarm.leased(node, fetch)
-            case Then.FETCH_UNCOUNTED:
+            case NextAction.FETCH_UNLEASED:
                 swarm.left_alone(node, fetch)
             case _:
                 swarm.uncounted_404s += 1
@@ -60,8 +60,8 @@ class VirtualMirror:
     def gave_back(self, node: VirtualNode, fetch: Fetch) -> None:
         """Leave a request's source, and the line of those who wait for one."""
         self.leave(node, fetch)
-        node.swarm.ask_no_more(fetch.request)
-        node.receptions.left(fetch.request.digest)
+        node.swarm.cancel(fetch.request)
+        node.downloads.left(fetch.request.digest)
         self._swarm.flush(node)
         self.end_given_up(node)
 
@@ -93,7 +93,7 @@ class VirtualMirror:
         if fetch.turn != turn or parent is None or not node.is_alive or swarm.is_cut(node.name, parent.name):
             return
         held = parent.fetches.get(fetch.blob)
-        if held is None or (parent.is_blind and not held.is_done):
+        if held is None or not (parent.can_serve_partial or held.is_done):
             self._left(node, fetch, Reason.MISS)
             return
         if not held.is_done:
@@ -134,7 +134,7 @@ class VirtualMirror:
             if (
                 readers
                 and not gone.is_done
-                and parent.receptions.is_given_up(gone.request.digest, gone.offset)
+                and parent.downloads.is_given_up(gone.request.digest, gone.offset)
             ):
                 self.copy_ended(parent, gone)
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from spegel_gossip.swarm.downloads import Downloads
 from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.receptions import Receptions
 from spegel_gossip.swarm.request import SwarmRequest
 
 SLOTS: Final = 3
@@ -97,7 +97,7 @@ class VirtualNode:
         self.is_alive = True
         self.side = ""
         """Nothing passes between nodes of different sides."""
-        self.is_blind = False
+        self.can_serve_partial = True
         """Its content root cannot be read, so nobody can read its growing copies."""
         self.upstream_rate = float("inf")
         """What it gets from the registry at most; 0: nothing, and no error either."""
@@ -111,9 +111,9 @@ class VirtualNode:
         self.finished_at: float | None = None
 
     @property
-    def receptions(self) -> Receptions:
+    def downloads(self) -> Downloads:
         """What arrives here."""
-        return self.swarm.receptions
+        return self.swarm.downloads
 
     @property
     def partial_uploads(self) -> int:

@@ -23,10 +23,10 @@ def has_source(swarm: VirtualSwarm, asker: VirtualNode, asked: Fetch) -> bool:
     An owner knows of a growing copy what it was told of late, and nothing where one of the two was cut off.
     Of a whole one it knows once the record has come.
     """
-    blob, asking = asked.blob, asked.request.asking
+    blob, asking = asked.blob, asked.request.lease_request
     decider = "" if asking is None else asking.owner
-    spread = swarm.owners[decider].spreads.get(swarm.keys[blob]) if decider else None
-    known = None if spread is None else spread.receivers.get(asker.name)
+    rollout = swarm.owners[decider].rollouts.get(swarm.keys[blob]) if decider else None
+    known = None if rollout is None else rollout.receivers.get(asker.name)
     # What failed it before its last request, or before a restart, its owner remembers.
     given_up = set() if known is None else {*known.failed}
     for node in swarm.nodes.values():
@@ -34,8 +34,8 @@ def has_source(swarm: VirtualSwarm, asker: VirtualNode, asked: Fetch) -> bool:
         if node is asker or fetch is None or swarm.is_cut(asker.name, node.name) or node.name in given_up:
             continue
         told_at, told = swarm.reported.get((decider, node.name, swarm.keys[blob]), (float("-inf"), 0))
-        is_known = ANSWER_DELAY < swarm.now - told_at < SILENCE_TIMEOUT and not node.is_blind
-        has_more = not node.receptions.is_given_up(swarm.digests[blob], fetch.offset)
+        is_known = ANSWER_DELAY < swarm.now - told_at < SILENCE_TIMEOUT and node.can_serve_partial
+        has_more = not node.downloads.is_given_up(swarm.digests[blob], fetch.offset)
         is_ahead = told > asked.offset and is_known and has_more
         is_recorded = node.name in swarm.holders[blob] and (decider, node.name, blob) not in swarm.untold
         if is_recorded or (is_ahead and _is_fed(swarm, node.name, blob)):

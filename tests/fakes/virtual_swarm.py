@@ -296,7 +296,7 @@ class VirtualSwarm:
             return
         fetch.offset += count
         if parent is not None and fetch.is_byteless:
-            node.swarm.first_byte_came(fetch.request)
+            node.swarm.first_byte_received(fetch.request)
         is_first = fetch.offset == count
         fetch.grown_at = fetch.arrived_at = self.now
         if is_first:
@@ -313,7 +313,7 @@ class VirtualSwarm:
 
     def _grown(self, node: VirtualNode, fetch: Fetch) -> None:
         digest, size = self.digests[fetch.blob], self.sizes[fetch.blob]
-        node.receptions.changed(digest, offset=fetch.offset, total=size, now=self.now)
+        node.downloads.changed(digest, offset=fetch.offset, total=size, now=self.now)
         self.most_partial_uploads = max(self.most_partial_uploads, node.partial_uploads)
         self.flush(node)
         for wake in node.tails.pop(fetch.blob, []):
@@ -341,7 +341,7 @@ class VirtualSwarm:
             self.after(RECORD_RETRY, partial(self._tell_record, owner, node, number))
             return
         self.untold.discard(record)
-        self.nodes[owner].swarm.holder_came(self.keys[number], node.name, self.now)
+        self.nodes[owner].swarm.holder_added(self.keys[number], node.name, self.now)
         self.flush(self.nodes[owner])
 
     # -- counting -----------------------------------------------------------------------------

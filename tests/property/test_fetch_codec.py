@@ -7,13 +7,13 @@ from spegel_gossip.directory.keys import PackedKey
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.swarm.codec import decode_fetch_untrusted, encode_fetch, is_fetch_message
 from spegel_gossip.swarm.messages import (
-    MAX_FAILED_TOLD,
+    MAX_FAILED_SOURCES,
     MAX_PROGRESS_ITEMS,
-    MAX_SOURCES_TOLD,
-    FetchAsk,
+    MAX_SOURCES,
     FetchMessage,
     FetchNeed,
-    FetchTold,
+    FetchRequest,
+    FetchResponse,
     Progress,
     ProgressItem,
 )
@@ -24,16 +24,16 @@ keys = st.binary(min_size=33, max_size=33).map(PackedKey)
 needs = st.builds(
     FetchNeed,
     *(u64, u64),
-    failed=st.lists(u64, max_size=MAX_FAILED_TOLD).map(tuple),
-    stalled=st.lists(u64, max_size=MAX_FAILED_TOLD).map(tuple),
-    is_blind=st.booleans(),
-    together=u64,
-    gives_way=st.booleans(),
+    failed=st.lists(u64, max_size=MAX_FAILED_SOURCES).map(tuple),
+    stalled=st.lists(u64, max_size=MAX_FAILED_SOURCES).map(tuple),
+    can_serve_partial=st.booleans(),
+    missing_bytes=u64,
+    is_lease_only=st.booleans(),
 )
-asks = st.builds(FetchAsk, u64, keys, u64, needs, st.booleans())
+asks = st.builds(FetchRequest, u64, keys, u64, needs, st.booleans())
 told = st.builds(
-    FetchTold,
-    *(u64, st.integers(0, 255), st.lists(u64, max_size=MAX_SOURCES_TOLD).map(tuple), u64, u64, u64, u64),
+    FetchResponse,
+    *(u64, st.integers(0, 255), st.lists(u64, max_size=MAX_SOURCES).map(tuple), u64, u64, u64, u64),
 )
 items = st.builds(ProgressItem, keys, u64, u64, u64, st.integers(0, 255))
 reports = st.builds(
@@ -76,7 +76,7 @@ def test_anything_else_is_a_decode_error_and_nothing_else(data: bytes, drawn: st
 def test_fields_of_later_releases_are_skipped() -> None:
     import msgpack
 
-    ask = FetchAsk(7, PackedKey(b"\x01" + bytes(32)), 1, FetchNeed(2, 3))
+    ask = FetchRequest(7, PackedKey(b"\x01" + bytes(32)), 1, FetchNeed(2, 3))
     fields = msgpack.unpackb(encode_fetch(ask))
     for count in range(1, 65 - len(fields)):
         data = msgpack.packb([*fields, *["later"] * count])

@@ -68,8 +68,8 @@ MESSAGES: list[tuple[Decode, bytes]] = [
     *(
         (swarm_codec.decode_fetch_untrusted, swarm_codec.encode_fetch(one))
         for one in (
-            swarm_messages.FetchAsk(1, KEY, 2, swarm_messages.FetchNeed(3, 4, failed=(1,), stalled=(2,))),
-            swarm_messages.FetchTold(1, 2, (3,), 4, 5, 6, 7),
+            swarm_messages.FetchRequest(1, KEY, 2, swarm_messages.FetchNeed(3, 4, failed=(1,), stalled=(2,))),
+            swarm_messages.FetchResponse(1, 2, (3,), 4, 5, 6, 7),
             swarm_messages.Progress(1, 2, True, (swarm_messages.ProgressItem(KEY, 1, 2, 3),)),
         )
     ),

@@ -7,17 +7,17 @@ from hypothesis import strategies as st
 
 from spegel_gossip.directory.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.swarm.downloads import FINAL_REPORTS, IDLE_TIMEOUT, Downloads
 from spegel_gossip.swarm.messages import (
-    FetchAsk,
     FetchNeed,
-    FetchTold,
+    FetchRequest,
+    FetchResponse,
     Progress,
     ProgressItem,
     ProgressState,
     Verdict,
 )
-from spegel_gossip.swarm.owner import Known, Owner
-from spegel_gossip.swarm.receptions import IDLE_TIMEOUT, LAST_WORDS, Receptions
+from spegel_gossip.swarm.owner import BlobRecord, Owner
 from spegel_gossip.swarm.request import stall_patience
 from spegel_gossip.swarm.slots import EMPTY_ANSWERS_MEMORY, MAX_EMPTY_ANSWERS, Slots
 from spegel_gossip.swim.names import name_hash
@@ -43,7 +43,7 @@ class Ask:
     failed: tuple[str, ...]
     stalled: tuple[str, ...]
     must_decide: bool
-    gives_way: bool
+    is_lease_only: bool
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ steps = st.one_of(*[asks] * 5, *[says] * 4, passes, passes, learns, st.builds(Lo
 class Asked:
     """An owner, what it told, and a clock."""
 
-    known: Known = field(default_factory=Known)
+    known: BlobRecord = field(default_factory=BlobRecord)
     now: float = 100.0
     ids: int = 0
     tokens: dict[str, int] = field(default_factory=dict)
@@ -94,9 +94,9 @@ class Asked:
     def __post_init__(self) -> None:
         self.leases = Owner(self._known, dict.fromkeys(NODES, "z"), 0, NAMES.get)
 
-    def _known(self, _key: PackedKey, asker: str) -> Known:
+    def _known(self, _key: PackedKey, asker: str) -> BlobRecord:
         holders = tuple(name for name in self.known.holders if name != asker)
-        return Known(holders, self.known.size, self.known.is_young, self.known.is_first)
+        return BlobRecord(holders, self.known.size, self.known.is_young, self.known.is_first)
 
     def take(self, step: Ask | Say | Learn | Lose | Pass) -> None:
         match step:
@@ -113,7 +113,7 @@ class Asked:
             case Learn(holders, is_young, is_first):
                 for name in holders:
                     self.parents.pop(name, None)  # who has it all reads it from nobody
-                self.known = Known(holders, TOTAL if holders else 0, is_young, is_first)
+                self.known = BlobRecord(holders, TOTAL if holders else 0, is_young, is_first)
             case Lose(name):
                 self.parents.pop(name, None)
                 self.leases.member_gone(name, self.now)
@@ -128,19 +128,19 @@ class Asked:
     def _ask(self, step: Ask) -> None:
         self.ids += 1
         total = TOTAL if step.has_total else 0
-        need = FetchNeed(step.offset, total, gives_way=step.gives_way)
-        ask = FetchAsk(self.ids, KEY, 0, need, step.must_decide)
+        need = FetchNeed(step.offset, total, is_lease_only=step.is_lease_only)
+        ask = FetchRequest(self.ids, KEY, 0, need, step.must_decide)
         self.parents.pop(step.name, None)
         told = self.leases.ask(step.name, ask, step.failed, step.stalled, self.now, 1_000)
         if told.verdict == Verdict.LEASE and told.token != self.tokens.get(step.name):
             assert step.must_decide or (self.known.is_first and not self.known.is_young)
-        if step.gives_way:
+        if step.is_lease_only:
             assert told.verdict != Verdict.ATTACH
-            spread = self.leases.spreads.get(KEY)
-            assert spread is None or step.name not in [one.name for one in spread.waiting]
+            rollout = self.leases.rollouts.get(KEY)
+            assert rollout is None or step.name not in [one.name for one in rollout.waiting]
         self._heed(step.name, told)
 
-    def _heed(self, name: str, told: FetchTold) -> None:
+    def _heed(self, name: str, told: FetchResponse) -> None:
         sources = [NAMES[one] for one in told.sources]
         assert name not in sources
         assert bool(sources) == (told.verdict in {Verdict.READ, Verdict.ATTACH})
@@ -206,44 +206,44 @@ moments = st.tuples(
 def test_a_receiver_tells_each_end_and_then_falls_silent(
     taken: list[tuple[tuple[str, Digest, int], float]],
 ) -> None:
-    receptions = Receptions()
+    downloads = Downloads()
     now = 0.0
     for (what, digest, offset), pause in taken:
         match what:
             case "asked":
-                receptions.asked(digest, offset=offset, total=TOTAL, now=now)
+                downloads.asked(digest, offset=offset, total=TOTAL, now=now)
             case "leased":
-                receptions.leased(digest, 7, now=now)
+                downloads.leased(digest, 7, now=now)
             case "attached":
-                receptions.attached(digest, 3)
+                downloads.attached(digest, 3)
             case "changed":
-                receptions.changed(digest, offset=offset, total=TOTAL, now=now)
+                downloads.changed(digest, offset=offset, total=TOTAL, now=now)
             case "left":
-                receptions.left(digest)
+                downloads.left(digest)
             case _:
-                receptions.ended(digest, is_done=what == "done")
-        place, _ = receptions.place_of(digest)
+                downloads.ended(digest, is_done=what == "done")
+        place, _ = downloads.place_of(digest)
         assert 0 <= place <= TOTAL
-        assert len(receptions.leases()) <= len(DIGESTS)
+        assert len(downloads.leases()) <= len(DIGESTS)
         now += pause
-        report = receptions.report(now)
+        report = downloads.report(now)
         assert report is None or report.sharing <= len(DIGESTS)
 
-    last_words = dict.fromkeys(DIGESTS, 0)
-    for _ in range(LAST_WORDS + 1):
+    final_reports = dict.fromkeys(DIGESTS, 0)
+    for _ in range(FINAL_REPORTS + 1):
         now += IDLE_TIMEOUT
-        report = receptions.report(now)
-        for one in () if report is None else report.receptions:
-            last_words[one.digest] += one.state in {ProgressState.DONE, ProgressState.ENDED}
-    assert max(last_words.values()) <= LAST_WORDS
-    assert receptions.next_report_at() is None
+        report = downloads.report(now)
+        for one in () if report is None else report.downloads:
+            final_reports[one.digest] += one.state in {ProgressState.DONE, ProgressState.ENDED}
+    assert max(final_reports.values()) <= FINAL_REPORTS
+    assert downloads.next_report_at() is None
 
 
 @given(st.lists(st.tuples(st.booleans(), st.floats(0.0, EMPTY_ANSWERS_MEMORY / 2)), max_size=40))
 def test_containerd_never_gets_more_answers_without_a_byte_than_it_stands(
     taken: list[tuple[bool, float]],
 ) -> None:
-    slots = Slots(Receptions())
+    slots = Slots(Downloads())
     now, in_a_row = 0.0, 0
     for has_begun, pause in taken:
         if has_begun:

@@ -6,7 +6,7 @@ from functools import partial
 from fakes.virtual_mirror import CONFIG
 from fakes.virtual_node import REGISTRY
 from fakes.virtual_swarm import VirtualSwarm
-from spegel_gossip.swarm.asking import RESEND_INTERVAL
+from spegel_gossip.swarm.lease_request import RESEND_INTERVAL
 from spegel_gossip.swarm.slots import MAX_EMPTY_ANSWERS
 
 MIB = 1 << 20

@@ -6,7 +6,7 @@ import pytest
 
 from fakes.directories import UNIX_MS, SimDirectories
 from spegel_gossip.directory.codec import encode
-from spegel_gossip.directory.inquiry import InquiryResult
+from spegel_gossip.directory.hedged_lookup import LookupOutcome
 from spegel_gossip.directory.keys import PackedKey, pack_key, token_of
 from spegel_gossip.directory.messages import Advertise, Record, RecordKind
 from spegel_gossip.oci.digest import Digest
@@ -196,7 +196,7 @@ def test_what_a_live_member_has_held_for_a_while_is_never_nobodys(seed: int) -> 
         for number, one in enumerate(held):
             # Not the holder itself: owners do not name the asker.
             asker = stable[(number + rng.randrange(1, 5)) % 5]
-            wrong += cluster.look_up(asker, one) is InquiryResult.NOBODY
+            wrong += cluster.look_up(asker, one) is LookupOutcome.NOBODY
     # By design three owners who have all just joined would be believed; these seeds have none.
     assert wrong == 0
 

@@ -333,7 +333,7 @@ def test_no_node_sends_more_growing_copies_than_it_may() -> None:
 def test_what_a_node_fetches_that_nobody_can_read_from_is_not_fetched_twice(seed: int) -> None:
     swarm = herd(8, sizes=[25 * MIB] * 4, has_manifest=True, seed=seed)
     for name in ALL[:3]:
-        swarm.nodes[name].is_blind = True
+        swarm.nodes[name].can_serve_partial = False
     swarm.pull()
     run_watched(swarm, 60.0)
     assert_all_done(swarm)

@@ -98,7 +98,7 @@ async def test_a_pull_arrives_however_slowly_and_is_unpacked_before_it_is_done(n
     ingest = store.begin_ingest(digest, total=len(layer))
     # containerd writes a MiB at a time, which takes so long on a slow line.
     grown_at = trio.current_time() - 20.0
-    alone.lookup.fetches.node.receptions.asked(digest, offset=0, total=5, now=grown_at)
+    alone.lookup.fetches.node.downloads.asked(digest, offset=0, total=5, now=grown_at)
     assert (await pull())["state"] == "arriving"
 
     # How much another node has sent is counted when its answer ends.

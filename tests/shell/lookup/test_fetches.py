@@ -18,7 +18,7 @@ from spegel_gossip.routing import (
 )
 from spegel_gossip.swarm import owner as rules
 from spegel_gossip.swarm.codec import encode_fetch
-from spegel_gossip.swarm.messages import FetchAsk, FetchNeed
+from spegel_gossip.swarm.messages import FetchNeed, FetchRequest
 from spegel_gossip.swarm.request import SwarmRequest
 
 BLOB = Digest.of(b"a blob that everybody wants")
@@ -38,9 +38,9 @@ def first_owner(made: list[Node]) -> Node:
     return next(node for node in made if node.name == made[0].lookup.owners(BLOB)[0])
 
 
-def request(blob: Digest = BLOB, *, total: int = 100 * MIB, gives_way: bool = False) -> SwarmRequest:
+def request(blob: Digest = BLOB, *, total: int = 100 * MIB, is_lease_only: bool = False) -> SwarmRequest:
     made = SwarmRequest(blob, total=total)
-    made.gives_way = gives_way
+    made.is_lease_only = is_lease_only
     return made
 
 
@@ -82,7 +82,7 @@ async def test_a_node_alone_is_sent_upstream_at_once(nodes: Nodes) -> None:
     started_at = trio.current_time()
     assert await find(alone) is None
     assert trio.current_time() - started_at < 1.0
-    [lease] = port(alone).node.receptions.leases()
+    [lease] = port(alone).node.downloads.leases()
     assert lease.is_byteless
 
 
@@ -97,7 +97,7 @@ async def test_an_ingest_that_grows_wakes_nobody_before_its_owners_are_to_be_tol
     trio.lowlevel.remove_instrument(turns)
     # The first byte is news; after it there are two reports a second, and a look at the leases every 0.25 s.
     assert 0 < turns.taken < 100
-    assert alone.lookup.fetches.node.receptions.place_of(BLOB) == (200, 0)
+    assert alone.lookup.fetches.node.downloads.place_of(BLOB) == (200, 0)
 
 
 async def test_who_waits_hears_of_the_first_whole_copy(nodes: Nodes) -> None:
@@ -117,7 +117,7 @@ async def test_who_waits_hears_of_the_first_whole_copy(nodes: Nodes) -> None:
     [found] = answers
     assert found is not None
     assert found.holders[0].name == "a"
-    assert third.lookup.fetches.node.receptions.next_report_at() is None
+    assert third.lookup.fetches.node.downloads.next_report_at() is None
 
 
 async def test_the_owner_of_a_blob_hears_that_a_request_waits_no_more(
@@ -191,12 +191,12 @@ async def test_who_gives_way_takes_a_lease_and_else_leaves_no_trace(nodes: Nodes
     made = await cluster(nodes, "a", "b", "c", "d")
     owner = first_owner(made)
     first, second = [node for node in made if node is not owner][:2]
-    assert await find(first, request(gives_way=True)) is None
-    assert [one.digest for one in first.lookup.fetches.node.receptions.leases()] == [BLOB]
+    assert await find(first, request(is_lease_only=True)) is None
+    assert [one.digest for one in first.lookup.fetches.node.downloads.leases()] == [BLOB]
 
     with pytest.raises(SlotYieldedError):
-        await find(second, request(gives_way=True))
-    assert second.lookup.fetches.node.receptions.next_report_at() is None, (
+        await find(second, request(is_lease_only=True))
+    assert second.lookup.fetches.node.downloads.next_report_at() is None, (
         "nothing arrives that is to be told of"
     )
     assert owner.lookup.fetches.node.owner.waiting() == 0
@@ -215,7 +215,7 @@ async def test_an_owner_that_was_silent_is_asked_first_again_as_soon_as_it_is_he
     assert granted["granted"] == 1, "its word of it was lost, and another owner decided"
 
     owner.datagrams.is_blocked = False
-    ask = FetchAsk(1, pack_key(BLOB), 0, FetchNeed(0, MIB))
+    ask = FetchRequest(1, pack_key(BLOB), 0, FetchNeed(0, MIB))
     again = Outgoing(owner.name, 1, encode_fetch(ask), by_stream=False)
     asker.lookup.fetches._transport.send(again, trio.current_time())
     # Its answer comes while the first of these are asked for.
@@ -243,7 +243,7 @@ async def test_a_copy_that_is_given_up_is_nobodys_source(
     first, second = await cluster(nodes, "a", "b")
     assert await find(first) is None
     await first.lookup.on_content(news)
-    assert first.lookup.fetches.node.receptions.is_given_up(BLOB, 1)
+    assert first.lookup.fetches.node.downloads.is_given_up(BLOB, 1)
     parts = [node.lookup.fetches.node for node in (first, second)]
     await until_true(lambda: not any(part.owner.views(trio.current_time()) for part in parts))
     assert await find(second) is None

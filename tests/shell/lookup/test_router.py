@@ -9,7 +9,7 @@ import trio.testing
 
 from shell.lookup.nodes import Node, Nodes, until_true
 from spegel_gossip.content import BlobAdded, BlobRemoved, TagChanged, TagRemoved
-from spegel_gossip.directory.inquiry import reading_order
+from spegel_gossip.directory.hedged_lookup import reading_order
 from spegel_gossip.lookup.transport import MAX_STREAMS
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -34,7 +34,7 @@ T = TypeVar("T")
 @pytest.fixture
 def answers_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use an answer for longer than any test takes: the second of a node may pass between two lines."""
-    monkeypatch.setattr("spegel_gossip.lookup.finding.CACHE_INTERVAL", 60.0)
+    monkeypatch.setattr("spegel_gossip.lookup.queries.CACHE_INTERVAL", 60.0)
 
 
 async def until(ask: Callable[[], Awaitable[T]]) -> T:
@@ -434,7 +434,7 @@ async def test_a_search_finds_what_any_owner_knows(nodes: Nodes) -> None:
 async def test_with_all_owners_dead_a_moment_ago_who_has_it_is_found_all_the_same(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spegel_gossip.lookup.finding.ANYBODY_TIMEOUT", PATIENCE / 2)
+    monkeypatch.setattr("spegel_gossip.lookup.queries.ANYBODY_TIMEOUT", PATIENCE / 2)
     everybody = [await nodes.make(f"node-{number}") for number in range(6)]
     for at, node in enumerate(everybody):
         node.meets(*everybody[at + 1 :])

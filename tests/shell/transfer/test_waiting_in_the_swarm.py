@@ -94,11 +94,11 @@ async def test_where_a_lease_waits_a_slot_is_given_back_at_once_and_once(client:
     fetcher = fetcher_of(owners, client, digest, answer_timeout=HOLD_TIMEOUT * 5)
     with trio.fail_after(LONG / 3), pytest.raises(SlotYieldedError):
         await fetcher.open(digest)
-    assert [need.gives_way for need in owners.needs] == [True]
+    assert [need.is_lease_only for need in owners.needs] == [True]
 
     with trio.fail_after(LONG / 3), pytest.raises(SlotYieldedError):
         await fetcher.open(digest)
-    assert [need.gives_way for need in owners.needs] == [True, False], "then it waits as long as it may"
+    assert [need.is_lease_only for need in owners.needs] == [True, False], "then it waits as long as it may"
 
 
 async def test_where_a_lease_waits_a_further_one_is_taken_all_the_same(client: PeerClient) -> None:
@@ -108,7 +108,7 @@ async def test_where_a_lease_waits_a_further_one_is_taken_all_the_same(client: P
     fetcher = fetcher_of(owners, client, digest)
     with trio.fail_after(LONG / 3), pytest.raises(FetchLeasedError):
         await fetcher.open(digest)
-    assert [need.gives_way for need in owners.needs] == [True]
+    assert [need.is_lease_only for need in owners.needs] == [True]
 
 
 async def test_who_bears_no_answer_without_a_byte_gets_none(client: PeerClient) -> None:
@@ -136,7 +136,7 @@ async def test_one_range_of_several_is_not_given_back_at_once(client: PeerClient
         nursery.start_soon(partial(fetcher.open, digest, start=SIZE // 2, is_range=True))
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    assert [need.gives_way for need in owners.needs] == [False, False]
+    assert [need.is_lease_only for need in owners.needs] == [False, False]
 
 
 async def test_owners_hear_of_a_request_that_ends_before_its_blob(

@@ -3,7 +3,7 @@ from __future__ import annotations
 import random
 
 from spegel_gossip.directory.answering import KeyOwner
-from spegel_gossip.directory.inquiry import view_of
+from spegel_gossip.directory.hedged_lookup import view_of
 from spegel_gossip.directory.keys import PackedKey, pack_key
 from spegel_gossip.directory.membership import RingChange, RingHistory, Roster
 from spegel_gossip.directory.messages import (

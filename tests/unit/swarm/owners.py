@@ -5,14 +5,14 @@ from dataclasses import replace
 from spegel_gossip.directory.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.messages import (
-    FetchAsk,
     FetchNeed,
-    FetchTold,
+    FetchRequest,
+    FetchResponse,
     Progress,
     ProgressItem,
     ProgressState,
 )
-from spegel_gossip.swarm.owner import Known, Owner
+from spegel_gossip.swarm.owner import BlobRecord, Owner
 from spegel_gossip.swim.names import name_hash
 
 MIB = 1 << 20
@@ -22,16 +22,16 @@ NAMES = {name_hash(name): name for name in NODES}
 KEY = pack_key(Digest.parse("sha256:" + "ab" * 32))
 
 
-class ToldOwner:
+class ScriptedOwner:
     """Asks and reports as nodes do."""
 
-    def __init__(self, known: Known | None = None, zones: dict[str, str] | None = None) -> None:
-        self.known = known or Known()
+    def __init__(self, known: BlobRecord | None = None, zones: dict[str, str] | None = None) -> None:
+        self.known = known or BlobRecord()
         self.now = 100.0
         self.owner = Owner(self._known, zones or dict.fromkeys(NODES, "z"), 0, NAMES.get)
         self._ids = 0
 
-    def _known(self, _key: PackedKey, asker: str) -> Known:
+    def _known(self, _key: PackedKey, asker: str) -> BlobRecord:
         return replace(self.known, holders=tuple(name for name in self.known.holders if name != asker))
 
     def ask(
@@ -43,13 +43,19 @@ class ToldOwner:
         failed: tuple[str, ...] = (),
         stalled: tuple[str, ...] = (),
         must_decide: bool = False,
-        is_blind: bool = False,
-        together: int = 0,
-        gives_way: bool = False,
-    ) -> FetchTold:
+        can_serve_partial: bool = True,
+        missing_bytes: int = 0,
+        is_lease_only: bool = False,
+    ) -> FetchResponse:
         self._ids += 1
-        need = FetchNeed(offset, total, is_blind=is_blind, together=together, gives_way=gives_way)
-        ask = FetchAsk(self._ids, KEY, 0, need, must_decide)
+        need = FetchNeed(
+            offset,
+            total,
+            can_serve_partial=can_serve_partial,
+            missing_bytes=missing_bytes,
+            is_lease_only=is_lease_only,
+        )
+        ask = FetchRequest(self._ids, KEY, 0, need, must_decide)
         return self.owner.ask(name, ask, failed, stalled, self.now, 1_000)
 
     def report(
@@ -64,7 +70,7 @@ class ToldOwner:
         item = ProgressItem(KEY, token, offset, TOTAL, state, name_hash(parent) if parent else 0)
         self.owner.progress(name, Progress(1, 0, False, (item,)), self.now, 1_000)
 
-    def told(self) -> dict[str, FetchTold]:
+    def told(self) -> dict[str, FetchResponse]:
         """Return what those who waited were told since the last time."""
         return dict(self.owner.told())
 
@@ -78,7 +84,7 @@ class ToldOwner:
             self.owner.handle_timer(self.now)
 
 
-def source(told: FetchTold) -> str:
+def source(told: FetchResponse) -> str:
     """Return the name of the source that was told."""
     [hashed] = told.sources
     return NAMES[hashed]

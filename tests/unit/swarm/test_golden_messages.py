@@ -11,9 +11,9 @@ import lab
 from spegel_gossip.directory.keys import PackedKey
 from spegel_gossip.swarm.codec import decode_fetch_untrusted, encode_fetch
 from spegel_gossip.swarm.messages import (
-    FetchAsk,
     FetchNeed,
-    FetchTold,
+    FetchRequest,
+    FetchResponse,
     Progress,
     ProgressItem,
     ProgressState,
@@ -22,15 +22,15 @@ from spegel_gossip.swarm.messages import (
 
 GOLDEN = json.loads((Path(lab.__file__).parents[1] / "golden" / "swarm.json").read_text())
 KEY = PackedKey(b"\x01" + bytes(range(32)))
-NEED = FetchNeed(offset=3000, total=4000, failed=(5, 6), stalled=(7,), together=8000)
-REQUEST = FetchAsk(id=1, key=KEY, view=2, need=NEED)
-RESPONSE = FetchTold(id=9, verdict=0, sources=(10, 11), size=12000, token=13, stamp=14, depth=15)
+NEED = FetchNeed(offset=3000, total=4000, failed=(5, 6), stalled=(7,), missing_bytes=8000)
+REQUEST = FetchRequest(id=1, key=KEY, view=2, need=NEED)
+RESPONSE = FetchResponse(id=9, verdict=0, sources=(10, 11), size=12000, token=13, stamp=14, depth=15)
 ITEM = ProgressItem(key=KEY, token=18, offset=3000, total=4000, parent=19)
 MESSAGES = {
     "request": REQUEST,
     "request must_decide": replace(REQUEST, must_decide=True),
-    "request no partial": replace(REQUEST, need=replace(NEED, is_blind=True)),
-    "request lease only": replace(REQUEST, need=replace(NEED, gives_way=True)),
+    "request no partial": replace(REQUEST, need=replace(NEED, can_serve_partial=False)),
+    "request lease only": replace(REQUEST, need=replace(NEED, is_lease_only=True)),
     **{f"response {verdict.name}": replace(RESPONSE, verdict=verdict) for verdict in Verdict},
     **{
         f"progress {state.name}": Progress(

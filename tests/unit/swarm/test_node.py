@@ -11,10 +11,10 @@ from spegel_gossip.directory.engine import Directory
 from spegel_gossip.directory.keys import pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
-from spegel_gossip.swarm.asking import RESEND_INTERVAL
-from spegel_gossip.swarm.messages import FetchAsk, FetchTold, Verdict
-from spegel_gossip.swarm.node import MAX_PARTS, MAX_TOGETHER, SwarmNode
-from spegel_gossip.swarm.request import Fault, SwarmRequest, Then
+from spegel_gossip.swarm.lease_request import RESEND_INTERVAL
+from spegel_gossip.swarm.messages import FetchRequest, FetchResponse, Verdict
+from spegel_gossip.swarm.node import MAX_MISSING_BYTES, MAX_PARTS, SwarmNode
+from spegel_gossip.swarm.request import Fault, NextAction, SwarmRequest
 from spegel_gossip.swim.names import name_hash
 
 NAMES = ("a", "b", "c", "d")
@@ -35,7 +35,7 @@ class Cluster:
         self.nodes = {name: SwarmNode(one, first_id=1) for name, one in self.directories.items()}
         ring = Ring.of(dict.fromkeys(NAMES, ""))
         for name, one in self.directories.items():
-            one.look_after_spreads_by(self.nodes[name].describe, self.nodes[name].holder_came)
+            one.look_after_spreads_by(self.nodes[name].describe, self.nodes[name].holder_added)
             one.start(0.0)
             for other in NAMES:
                 one.member_alive(other, 1, "", 0.0)
@@ -67,23 +67,23 @@ class Cluster:
 
     def arriving(self, name: str, blob: Digest, *, token: int = 0, decider: str = "") -> None:
         """Let the owners hear that a member receives a blob."""
-        receptions = self.nodes[name].receptions
-        receptions.asked(blob, offset=0, total=TOTAL, now=self.now)
+        downloads = self.nodes[name].downloads
+        downloads.asked(blob, offset=0, total=TOTAL, now=self.now)
         if token:
-            receptions.leased(blob, token, decider, now=self.now)
+            downloads.leased(blob, token, decider, now=self.now)
         else:
-            receptions.attached(blob, 1, decider, "x")
-        receptions.changed(blob, offset=MIB, total=TOTAL, now=self.now)
+            downloads.attached(blob, 1, decider, "x")
+        downloads.changed(blob, offset=MIB, total=TOTAL, now=self.now)
         self.told(name)
 
     def done(self, name: str, blob: Digest) -> list[str]:
         """Have a member receive the rest; return who is told that it has it all."""
-        self.nodes[name].receptions.ended(blob, is_done=True)
+        self.nodes[name].downloads.ended(blob, is_done=True)
         return self.told(name)
 
     def has_it_all(self, owner: str, blob: Digest, name: str) -> bool:
         """Return whether an owner takes a receiver to have it all."""
-        spread = self.nodes[owner].owner.spreads.get(pack_key(blob))
+        spread = self.nodes[owner].owner.rollouts.get(pack_key(blob))
         return spread is not None and spread.receivers[name].is_done
 
 
@@ -155,11 +155,11 @@ def test_an_owner_to_whom_records_do_not_get_through_is_told(cluster: Cluster, b
     assert cluster.done("d", blob) == [first]
 
 
-def asked(cluster: Cluster, name: str, blob: Digest) -> FetchAsk:
+def asked(cluster: Cluster, name: str, blob: Digest) -> FetchRequest:
     """Return the question that a member puts to an owner."""
     cluster.nodes[name].ask(SwarmRequest(blob, total=TOTAL), cluster.now, UNIX_MS)
     [(_, ask)] = cluster.nodes[name].messages_to_send()
-    assert isinstance(ask, FetchAsk)
+    assert isinstance(ask, FetchRequest)
     return ask
 
 
@@ -167,13 +167,15 @@ def test_an_owner_hears_all_that_is_lacked_of_the_image_as_it_was_said_last(
     cluster: Cluster, blob: Digest
 ) -> None:
     node, other = cluster.nodes["d"], Digest.of(b"other")
-    assert asked(cluster, "d", blob).need.together == 0
+    assert asked(cluster, "d", blob).need.missing_bytes == 0
     node.lacks({blob: 10, other: 20})
-    assert asked(cluster, "d", blob).need.together == 30
+    assert asked(cluster, "d", blob).need.missing_bytes == 30
     node.lacks({blob: 10, other: 1 << 63})
-    assert asked(cluster, "d", blob).need.together == MAX_TOGETHER, "sizes that no image has stay sendable"
+    assert asked(cluster, "d", blob).need.missing_bytes == MAX_MISSING_BYTES, (
+        "sizes that no image has stay sendable"
+    )
     node.lacks({Digest.of(b"part %d" % number): 1 for number in range(MAX_PARTS)})
-    assert asked(cluster, "d", blob).need.together == 0, "only so many parts are remembered"
+    assert asked(cluster, "d", blob).need.missing_bytes == 0, "only so many parts are remembered"
 
 
 def test_a_source_that_this_node_cannot_reach_is_not_named_again(cluster: Cluster, blob: Digest) -> None:
@@ -183,14 +185,14 @@ def test_a_source_that_this_node_cannot_reach_is_not_named_again(cluster: Cluste
     request = SwarmRequest(blob, total=TOTAL)
     node.ask(request, cluster.now, UNIX_MS)
     for _ in range(2):
-        [(to, ask)] = [one for one in node.messages_to_send() if isinstance(one[1], FetchAsk)]
+        [(to, ask)] = [one for one in node.messages_to_send() if isinstance(one[1], FetchRequest)]
         told = cluster.nodes[to].receive(ask, "d", cluster.now, UNIX_MS)
         assert told is not None
         node.receive(told, to, cluster.now, UNIX_MS)
         cluster.now += 1.0
         node.handle_timer(cluster.now, UNIX_MS)
     assert node.decided() == [request]
-    assert request.then is Then.FETCH
+    assert request.next_action is NextAction.FETCH
 
 
 def test_an_answer_that_lay_unread_until_its_question_was_due_again_counts(
@@ -205,7 +207,7 @@ def test_an_answer_that_lay_unread_until_its_question_was_due_again_counts(
     node.receive(told, owner, cluster.now, UNIX_MS)
     assert node.messages_to_send() == []
     assert node.decided() == [request]
-    assert request.then is Then.FETCH
+    assert request.next_action is NextAction.FETCH
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])
@@ -217,9 +219,9 @@ def test_an_owner_that_names_a_source_again_which_failed_knows_no_other(
     request.left("a", Fault.USELESS)
     node.ask(request, cluster.now, UNIX_MS)
     [(owner, ask)] = node.messages_to_send()
-    node.receive(FetchTold(ask.id, Verdict.READ, (name_hash("a"),)), owner, cluster.now, UNIX_MS)
+    node.receive(FetchResponse(ask.id, Verdict.READ, (name_hash("a"),)), owner, cluster.now, UNIX_MS)
     assert node.decided() == [request]
-    assert request.then is Then.FETCH_UNCOUNTED
+    assert request.next_action is NextAction.FETCH_UNLEASED
 
 
 def test_of_several_sources_that_an_owner_names_the_first_is_read_that_did_not_fail(
@@ -231,6 +233,6 @@ def test_of_several_sources_that_an_owner_names_the_first_is_read_that_did_not_f
     node.ask(request, cluster.now, UNIX_MS)
     [(owner, ask)] = node.messages_to_send()
     sources = tuple(name_hash(name) for name in ("a", "b", "c"))
-    node.receive(FetchTold(ask.id, Verdict.READ, sources), owner, cluster.now, UNIX_MS)
+    node.receive(FetchResponse(ask.id, Verdict.READ, sources), owner, cluster.now, UNIX_MS)
     assert request.source is not None
     assert request.source.name == "c"

@@ -1,5 +1,5 @@
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.receptions import Receptions
+from spegel_gossip.swarm.downloads import Downloads
 from spegel_gossip.swarm.slots import (
     EMPTY_ANSWERS_MEMORY,
     MAX_EMPTY_ANSWERS,
@@ -43,7 +43,7 @@ def test_empty_answers_are_remembered_within_bounds() -> None:
 
 
 def test_a_slot_is_given_back_twice_for_a_blob_and_no_more() -> None:
-    slots = Slots(Receptions())
+    slots = Slots(Downloads())
     assert all(slots.may_yield(BLOB, 0.0) for _ in TWICE)
     assert not slots.may_yield(BLOB, 0.0)
     assert slots.may_yield(OTHER, 1.0)
@@ -54,11 +54,11 @@ def test_a_slot_is_given_back_twice_for_a_blob_and_no_more() -> None:
 
 def waiting(*, begun: bool = False) -> Slots:
     """Return the slots of a node with a lease, which has a byte or none."""
-    receptions = Receptions()
-    receptions.asked(OTHER, offset=0, total=100, now=0.0)
-    receptions.leased(OTHER, 7, now=0.0)
-    receptions.changed(OTHER, offset=int(begun), total=100, now=0.0)
-    return Slots(receptions)
+    downloads = Downloads()
+    downloads.asked(OTHER, offset=0, total=100, now=0.0)
+    downloads.leased(OTHER, 7, now=0.0)
+    downloads.changed(OTHER, offset=int(begun), total=100, now=0.0)
+    return Slots(downloads)
 
 
 def test_a_slot_is_given_back_for_another_blob_s_lease_without_a_byte() -> None:

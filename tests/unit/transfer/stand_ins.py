@@ -12,9 +12,9 @@ from spegel_gossip.directory.messages import KeyAnswer
 from spegel_gossip.fetching import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing import FetchLeasedError, Holders, NoHolderError, Peer
-from spegel_gossip.swarm.messages import FetchAsk, FetchNeed, FetchTold, Verdict
+from spegel_gossip.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
 from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.request import SwarmRequest, Then
+from spegel_gossip.swarm.request import NextAction, SwarmRequest
 from spegel_gossip.swim.names import name_hash
 
 OWNER = "owner"
@@ -78,26 +78,26 @@ class ScriptedOwner:
     def want_slot(self, *, since: float = 0.0) -> None:
         """Have a lease of this node wait for a slot, for so many seconds already."""
         now = trio.current_time() - since
-        self.node.receptions.asked(IN_LINE, offset=0, total=self.size, now=now)
-        self.node.receptions.leased(IN_LINE, 1, now=now)
+        self.node.downloads.asked(IN_LINE, offset=0, total=self.size, now=now)
+        self.node.downloads.leased(IN_LINE, 1, now=now)
 
     async def find(self, request: SwarmRequest) -> Holders:
         """Return whom to read a blob from."""
         self.node.ask(request, trio.current_time(), 0)
         try:
-            while request.then is None:
+            while request.next_action is None:
                 await self._go_on(request)
         finally:
-            self.node.ask_no_more(request)
-        match request.then:
-            case Then.READ:
+            self.node.cancel(request)
+        match request.next_action:
+            case NextAction.READ:
                 if self.patience is not None:
                     request.source = replace(request.source, patience=self.patience)
                 peer = self._cluster.peers[name_hash(request.source.name)]
                 return Holders(request.digest, (peer,), request.source.size)
-            case Then.GIVE_BACK:
+            case NextAction.YIELD_SLOT:
                 raise SlotYieldedError(request.digest, request.total)
-            case Then.FETCH:
+            case NextAction.FETCH:
                 raise FetchLeasedError(request.digest)
             case _:
                 raise NoHolderError(request.digest)
@@ -107,23 +107,23 @@ class ScriptedOwner:
         self.gone.append(digest)
 
     async def _go_on(self, request: SwarmRequest) -> None:
-        asks = [message for _, message in self.node.messages_to_send() if isinstance(message, FetchAsk)]
+        asks = [message for _, message in self.node.messages_to_send() if isinstance(message, FetchRequest)]
         if asks:
-            self.needs.append(request.asking.need)
+            self.needs.append(request.lease_request.need)
             told = await self._told(asks[0], request)
             self.node.receive(told, OWNER, trio.current_time(), 0)
         else:
-            await trio.sleep_until(request.asking.next_timer_at)
+            await trio.sleep_until(request.lease_request.next_timer_at)
             self.node.handle_timer(trio.current_time(), 0)
 
-    async def _told(self, ask: FetchAsk, request: SwarmRequest) -> FetchTold:
-        if ask.need.gives_way:
-            return FetchTold(ask.id, Verdict.LEASE if self.leases else Verdict.WAIT, token=1)
-        peer = await self.source(request.digest, request.asking.need)
+    async def _told(self, ask: FetchRequest, request: SwarmRequest) -> FetchResponse:
+        if ask.need.is_lease_only:
+            return FetchResponse(ask.id, Verdict.LEASE if self.leases else Verdict.WAIT, token=1)
+        peer = await self.source(request.digest, request.lease_request.need)
         if peer is None:
-            return FetchTold(ask.id, Verdict.LEASE, token=1)
+            return FetchResponse(ask.id, Verdict.LEASE, token=1)
         hashed = name_hash(peer.name)
         self._cluster.peers[hashed] = peer
         if self.depth is None:
-            return FetchTold(ask.id, Verdict.READ, (hashed,), size=self.size)
-        return FetchTold(ask.id, Verdict.ATTACH, (hashed,), size=self.size, stamp=9, depth=self.depth)
+            return FetchResponse(ask.id, Verdict.READ, (hashed,), size=self.size)
+        return FetchResponse(ask.id, Verdict.ATTACH, (hashed,), size=self.size, stamp=9, depth=self.depth)

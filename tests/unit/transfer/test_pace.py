@@ -4,7 +4,7 @@ import pytest
 
 from spegel_gossip.swarm.request import Drip
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.experience import MIN_SAMPLE_BYTES, MIN_SAMPLES, Rates
+from spegel_gossip.transfer.history import MIN_SAMPLE_BYTES, MIN_SAMPLES, Rates
 from spegel_gossip.transfer.stream import Judgement, Pace
 
 CONFIG = TransferConfig(slow_timeout=10, slow_fraction=0.125, min_rate=1000, stall_timeout=2)

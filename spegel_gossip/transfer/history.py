@@ -37,7 +37,7 @@ MIN_SAMPLE_BYTES: Final = 1 << 20
 """Of a shorter transfer the rate says more about the latency."""
 
 
-class Experience:
+class TransferHistory:
     """What all requests of this node have seen together."""
 
     def __init__(self, zone: str, arrivals: Arrivals) -> None:

@@ -1,6 +1,6 @@
 """Finds who holds a key: remembered from a moment ago, from an owner, or from anybody in the end.
 
-`Finder` is what the router asks. `Asker` sends the questions of an inquiry and waits for the answers.
+`HolderFinder` is what the router asks. `DirectoryClient` sends its requests to the owners.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import trio
 
 from spegel_gossip.bounded import BoundedTable
 from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.inquiry import Inquiry, InquiryResult, reading_order
+from spegel_gossip.directory.hedged_lookup import HedgedLookup, LookupOutcome, reading_order
 from spegel_gossip.directory.keys import Key, PackedKey, is_tag, pack_key
 from spegel_gossip.directory.messages import Answered, AskedFor, KeyAnswer, Outgoing
 from spegel_gossip.lookup import metrics
@@ -42,19 +42,19 @@ MAX_STRANGERS_ASKED: Final = 16
 _LOOKUPS = {
     (kind, verdict): metrics.LOOKUPS.labels(kind, verdict.value)
     for kind in ("digest", "tag")
-    for verdict in InquiryResult
+    for verdict in LookupOutcome
 }
 
-_LOOKUP_SECONDS = {verdict: metrics.LOOKUP_SECONDS.labels(verdict.value) for verdict in InquiryResult}
+_LOOKUP_SECONDS = {verdict: metrics.LOOKUP_SECONDS.labels(verdict.value) for verdict in LookupOutcome}
 
 
-class Finder:
+class HolderFinder:
     """Asks for keys."""
 
     def __init__(
         self,
         directory: Directory,
-        asker: Asker,
+        asker: DirectoryClient,
         *,
         rng: random.Random,
     ) -> None:
@@ -84,20 +84,20 @@ class Finder:
             return cached
         order = reading_order(self._directory.live_owners(packed), self._directory.name)
         answer, verdict = await self._asker.inquire(packed, order)
-        if purpose is Purpose.READ and verdict is InquiryResult.FOUND:
+        if purpose is Purpose.READ and verdict is LookupOutcome.FOUND:
             self.know(packed, answer)
-        if verdict is InquiryResult.UNREACHABLE:
+        if verdict is LookupOutcome.UNREACHABLE:
             anybody = await self._asker.ask_any(packed, self._strangers(packed))
             if anybody is not None:
-                answer, verdict = anybody, InquiryResult.FOUND
+                answer, verdict = anybody, LookupOutcome.FOUND
         _LOOKUPS[kind, verdict].inc()
         _LOOKUP_SECONDS[verdict].observe(trio.current_time() - started_at)
         match verdict:
-            case InquiryResult.FOUND:
+            case LookupOutcome.FOUND:
                 return answer
-            case InquiryResult.NOBODY:
+            case LookupOutcome.NOBODY:
                 raise NoHolderError(key)
-            case InquiryResult.UNREACHABLE:
+            case LookupOutcome.UNREACHABLE:
                 raise OwnersUnreachableError(key)
 
     def know(self, key: PackedKey, answer: KeyAnswer) -> None:
@@ -143,7 +143,7 @@ class AnswerCache:
         self._answers.pop(key, None)
 
 
-class Asker:
+class DirectoryClient:
     """Asks owners, this node among them, in the name of whoever waits."""
 
     def __init__(self, directory: Directory, transport: Transport, wake_driver: Callable[[], None]) -> None:
@@ -154,42 +154,42 @@ class Asker:
 
     async def inquire(
         self, key: PackedKey, order: Sequence[str], purpose: AskedFor = AskedFor.READ
-    ) -> tuple[KeyAnswer, InquiryResult]:
+    ) -> tuple[KeyAnswer, LookupOutcome]:
         """Return what the owners say of a key; at once and without a packet where this node can tell."""
-        inquiry = Inquiry(order, trio.current_time())
+        lookup = HedgedLookup(order, trio.current_time())
         changed = trio.Event()
         ids: list[int] = []
 
         def receive(owner: str, answer: KeyAnswer) -> None:
-            inquiry.answered(owner, answer)
+            lookup.answered(owner, answer)
             changed.set()
 
         def fail(owner: str) -> None:
-            inquiry.failed(owner)
+            lookup.failed(owner)
             changed.set()
 
         def ask(owner: str, *, by_stream: bool) -> None:
             if owner == self._directory.name:
                 answer = self._directory.ask_self(key, trio.current_time(), unix_ms(), purpose)
-                inquiry.answered(owner, answer)
+                lookup.answered(owner, answer)
             else:
                 ids.append(self._ask(owner, key, purpose, receive, fail, by_stream=by_stream))
 
         try:
             while True:
-                while due := inquiry.owners_to_ask(trio.current_time()):
+                while due := lookup.owners_to_ask(trio.current_time()):
                     for owner in due:
                         ask(owner, by_stream=False)
-                for owner in inquiry.owners_to_repeat(trio.current_time()):
+                for owner in lookup.owners_to_repeat(trio.current_time()):
                     ask(owner, by_stream=True)
-                inquiry.handle_timer(trio.current_time())
-                if inquiry.outcome is not None:
-                    return inquiry.outcome
-                with trio.move_on_at(inquiry.next_timer_at()):
+                lookup.handle_timer(trio.current_time())
+                if lookup.outcome is not None:
+                    return lookup.outcome
+                with trio.move_on_at(lookup.next_timer_at()):
                     await changed.wait()
                 changed = trio.Event()
         finally:
-            metrics.HEDGES.inc(inquiry.hedges)
+            metrics.HEDGES.inc(lookup.hedges)
             for id_ in ids:
                 self._asked.pop(id_, None)
 
@@ -226,7 +226,7 @@ class Asker:
     async def ask_one(self, key: PackedKey, owner: str) -> KeyAnswer | None:
         """Return all that one owner says, or None if it does not answer in time."""
         answer, verdict = await self.inquire(key, (owner,), AskedFor.EXPLAIN)
-        return None if verdict is InquiryResult.UNREACHABLE else answer
+        return None if verdict is LookupOutcome.UNREACHABLE else answer
 
     def answered(self, answer: Answered) -> None:
         """Pass an answer to whoever waits for it; late, foreign and misshapen ones are dropped."""

@@ -1,7 +1,7 @@
 from prometheus_client import REGISTRY
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.transfer.experience import (
+from spegel_gossip.transfer.history import (
     BAN_TIMEOUT,
     MAX_REMEMBERED,
     MAX_ZONES,

@@ -16,7 +16,7 @@ from spegel_gossip.swim.names import name_hash
 REPORT_INTERVAL: Final = 0.5
 """Seconds between two reports of all that arrives; a first byte, a lease and an end are told at once."""
 
-LAST_WORDS: Final = 2
+FINAL_REPORTS: Final = 2
 """Reports in which an end is told, since one may be lost."""
 
 FIRST_STEP_TIMEOUT: Final = 10.0
@@ -31,12 +31,12 @@ SLOW_FACTOR: Final = 8.0
 IDLE_TIMEOUT: Final = 600.0
 """Seconds without growth or request after which nothing more is reported: 8 GB take minutes to commit."""
 
-MAX_RECEPTIONS: Final = 512
+MAX_DOWNLOADS: Final = 512
 """Blobs followed at once; containerd fetches a few at a time, and forgets none of its ingests."""
 
 
 @dataclass(slots=True)
-class Reception:
+class Download:
     """One blob that arrives here."""
 
     digest: Digest
@@ -54,9 +54,9 @@ class Reception:
     decider: str = ""
     """The owner who named it, which may be another than those whom the ring makes owners now."""
     state: ProgressState = ProgressState.ARRIVING
-    last_words: int = LAST_WORDS
+    final_reports: int = FINAL_REPORTS
     """How often its end, or that nobody sends it, is still to be told."""
-    is_news: bool = False
+    is_urgent: bool = False
     """Whether its owners are to hear of it at once."""
     steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=3))
     """When it last grew under its lease, and how many steps all leases had got by then."""
@@ -94,7 +94,7 @@ class Reception:
 
     def arrives(self) -> None:
         """Count it among what comes here, whatever was said of it."""
-        self.state, self.last_words = ProgressState.ARRIVING, LAST_WORDS
+        self.state, self.final_reports = ProgressState.ARRIVING, FINAL_REPORTS
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class Line:
     fastest: float = math.inf
     """Seconds that three steps took, at best; over three steps of one lease, since leases may take turns."""
 
-    def stepped(self, one: Reception, now: float) -> None:
+    def stepped(self, one: Download, now: float) -> None:
         """Take in that a lease grew."""
         self.count += 1
         self.pause = max(self.pause, now - max(self.latest, default=now))
@@ -138,14 +138,14 @@ class Report:
     """Blobs that share this node's line to the registry; for owners of releases that judge leases by it."""
     is_growing: bool
     """The same."""
-    receptions: tuple[Reception, ...]
+    downloads: tuple[Download, ...]
 
 
-class Receptions:
+class Downloads:
     """All blobs that arrive here and whose owners were asked about them."""
 
     def __init__(self) -> None:
-        self._receptions: BoundedTable[Digest, Reception] = BoundedTable(MAX_RECEPTIONS)
+        self._downloads: BoundedTable[Digest, Download] = BoundedTable(MAX_DOWNLOADS)
         self._round_at = 0.0
         self._has_grown = False
         self._grown_at = 0.0
@@ -155,10 +155,10 @@ class Receptions:
 
     def asked(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
         """Follow a blob from now on: its owner was asked for a source."""
-        one = self._receptions.get(digest)
+        one = self._downloads.get(digest)
         if one is None or not one.is_open:
-            one = Reception(digest, offset, total, now, begun_at=offset)
-        self._receptions[digest] = one
+            one = Download(digest, offset, total, now, begun_at=offset)
+        self._downloads[digest] = one
         one.arrives()
         one.touched_at, one.parent, one.token = now, "", 0
         one.offset, one.total = max(offset, one.offset), total or one.total
@@ -171,7 +171,7 @@ class Receptions:
                 self._line = Line()  # the next registry may be a slower one
             one.arrives()
             one.token, one.decider, one.begun_at, one.parent = token, decider, one.offset, ""
-            one.leased_at, one.is_news = now, True
+            one.leased_at, one.is_urgent = now, True
             one.steps.clear()
 
     def attached(self, digest: Digest, stamp: int, decider: str = "", parent: str = "") -> None:
@@ -180,11 +180,11 @@ class Receptions:
         if one is not None:
             one.arrives()
             one.token, one.stamp, one.decider, one.parent = 0, stamp, decider, parent
-            one.is_news |= one.offset > 0  # whoever is asked next must know by whom its bytes come now
+            one.is_urgent |= one.offset > 0  # whoever is asked next must know by whom its bytes come now
 
     def left(self, digest: Digest) -> None:
         """Take in that a blob's request ended early; what the registry sends comes all the same."""
-        one = self._receptions.get(digest)
+        one = self._downloads.get(digest)
         if one is not None and one.is_open and not one.token:
             self._tell_end(one, ProgressState.IDLE)
 
@@ -199,7 +199,7 @@ class Receptions:
             # What drips in after a lease was given back is too little to wait for.
             if not (one.has_lost and self._line.has_stalled(now)):
                 is_resumed = one.state is not ProgressState.ARRIVING
-                one.is_news |= one.offset == 0 or offset >= total > 0 or is_resumed
+                one.is_urgent |= one.offset == 0 or offset >= total > 0 or is_resumed
                 one.arrives()
             if one.token:
                 self._line.stepped(one, now)
@@ -209,34 +209,34 @@ class Receptions:
 
     def ended(self, digest: Digest, *, is_done: bool) -> None:
         """Take in that a blob is held, or that its ingest is gone without that."""
-        one = self._receptions.get(digest)
+        one = self._downloads.get(digest)
         if one is None or not one.is_open:
             return
         if is_done:
             one.offset = one.total = max(one.offset, one.total)
         self._tell_end(one, ProgressState.DONE if is_done else ProgressState.ENDED)
 
-    def _tell_end(self, one: Reception, state: ProgressState) -> None:
-        one.state, one.parent, one.is_news, one.last_words = state, "", True, LAST_WORDS
+    def _tell_end(self, one: Download, state: ProgressState) -> None:
+        one.state, one.parent, one.is_urgent, one.final_reports = state, "", True, FINAL_REPORTS
 
-    def _coming(self, digest: Digest) -> Reception | None:
+    def _coming(self, digest: Digest) -> Download | None:
         """Return a blob of which more may come.
 
         That its writer closed it may be heard of after the next pull has begun to go on with it.
         """
-        one = self._receptions.get(digest)
+        one = self._downloads.get(digest)
         return None if one is None or one.state is ProgressState.DONE else one
 
     # -- what others read here ----------------------------------------------------------------
 
     def place_of(self, digest: Digest) -> tuple[int, int]:
         """Return how many bytes of a blob are here, and this node's stamp among its receivers."""
-        one = self._receptions.get(digest)
+        one = self._downloads.get(digest)
         return (0, 0) if one is None else (one.offset, one.stamp)
 
     def is_given_up(self, digest: Digest, offset: int) -> bool:
         """Return whether nobody need wait for more of a blob than so many bytes: its pull ended, or waits."""
-        one = self._receptions.get(digest)
+        one = self._downloads.get(digest)
         if one is None:
             return False
         return (
@@ -247,45 +247,45 @@ class Receptions:
 
     # -- what the owners hear -----------------------------------------------------------------
 
-    def leases(self) -> list[Reception]:
+    def leases(self) -> list[Download]:
         """Return what comes from the registry under a lease."""
-        return [one for one in self._receptions.values() if one.is_fetched]
+        return [one for one in self._downloads.values() if one.is_fetched]
 
-    def _growing(self) -> list[Reception]:
+    def _growing(self) -> list[Download]:
         return [one for one in self.leases() if not (one.is_byteless or one.is_whole)]
 
-    def arriving(self) -> list[Reception]:
+    def arriving(self) -> list[Download]:
         """Return the blobs of which more may come here."""
-        return [one for one in self._receptions.values() if one.is_open]
+        return [one for one in self._downloads.values() if one.is_open]
 
     def next_report_at(self) -> float | None:
         """Return when the owners are to be told, in the past for at once; None while nothing arrives."""
-        if not any(one.last_words for one in self._receptions.values()):
+        if not any(one.final_reports for one in self._downloads.values()):
             return None
-        return 0.0 if any(one.is_news for one in self._receptions.values()) else self._round_at
+        return 0.0 if any(one.is_urgent for one in self._downloads.values()) else self._round_at
 
     def report(self, now: float) -> Report | None:
         """Return what is to be told by `now`, if anything is: all, or between two rounds the news alone."""
         is_round = now >= self._round_at
-        everything = tuple(self._receptions.values())
+        everything = tuple(self._downloads.values())
         # Not only our leases: what we wait for is fetched by others over the same line.
         sharing = sum(one.is_byteless or one.is_fetched for one in everything)
         if is_round:
             self._give_back(sharing, now)
-        told = tuple(one for one in everything if one.is_news or (is_round and one.last_words))
+        told = tuple(one for one in everything if one.is_urgent or (is_round and one.final_reports))
         if not told:
             return None
         report = Report(sharing, self._has_grown, told)
         if is_round:
             self._round_at, self._has_grown = now + REPORT_INTERVAL, False
         for one in told:
-            one.is_news = False
-            one.last_words -= one.state is not ProgressState.ARRIVING
+            one.is_urgent = False
+            one.final_reports -= one.state is not ProgressState.ARRIVING
         for one in everything if is_round else told:
             # One that ended is remembered for those who read what is here of it, and would wait for more.
-            is_over = one.state is ProgressState.DONE and not one.last_words
+            is_over = one.state is ProgressState.DONE and not one.final_reports
             if is_over or one.touched_at + IDLE_TIMEOUT <= now:
-                del self._receptions[one.digest]
+                del self._downloads[one.digest]
         return report
 
     def _give_back(self, sharing: int, now: float) -> None:

@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Final
 
 from spegel_gossip.directory.keys import PackedKey
-from spegel_gossip.swarm.messages import FetchAsk, FetchNeed, FetchTold, Verdict
-from spegel_gossip.swarm.receptions import REPORT_INTERVAL
+from spegel_gossip.swarm.downloads import REPORT_INTERVAL
+from spegel_gossip.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
 
 RESEND_INTERVAL: Final = 0.15
 """Seconds after which a question without an answer is sent again, or the next one asked at the earliest."""
@@ -26,7 +26,7 @@ SILENT_PAUSE: Final = 10.0
 """Seconds for which an owner that was silent is asked last."""
 
 
-class Asking:
+class LeaseRequest:
     """Whom a request asks, how often, and what comes of it. Whoever drives it sends what is due."""
 
     def __init__(
@@ -52,7 +52,7 @@ class Asking:
             now: the time
         """
         self.key = key
-        self.answer: FetchTold | None = None
+        self.answer: FetchResponse | None = None
         """What was decided."""
 
         self.owner = ""
@@ -102,20 +102,20 @@ class Asking:
         self.next_timer_at = now + (REPORT_INTERVAL if self._is_heard else RESEND_INTERVAL)
         return True
 
-    def message(self, view: int) -> FetchAsk:
+    def message(self, view: int) -> FetchRequest:
         """Return the question.
 
         Args:
             view: hash of the blob's owners as this node sees them
         """
-        return FetchAsk(self.id, self.key, view, self.need, self._must_decide)
+        return FetchRequest(self.id, self.key, view, self.need, self._must_decide)
 
-    def told(self, owner: str, told: FetchTold) -> bool:
+    def told(self, owner: str, told: FetchResponse) -> bool:
         """Take in what an owner says; return whether it answers this question."""
         if self.is_over or (owner, told.id) != (self.owner, self.id):
             return False
         self._unheard, self._is_heard = 0, True
-        if told.verdict == Verdict.WAIT and not self.need.gives_way:
+        if told.verdict == Verdict.WAIT and not self.need.is_lease_only:
             self.is_held = True
         elif told.verdict == Verdict.YOUNG and not self._is_last:
             self._young.append(owner)

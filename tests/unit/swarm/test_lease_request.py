@@ -4,30 +4,30 @@ from itertools import count
 
 from spegel_gossip.directory.keys import pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.asking import MAX_UNHEARD, RESEND_INTERVAL, Asking
-from spegel_gossip.swarm.messages import FetchNeed, FetchTold, Verdict
-from spegel_gossip.swarm.receptions import REPORT_INTERVAL
+from spegel_gossip.swarm.downloads import REPORT_INTERVAL
+from spegel_gossip.swarm.lease_request import MAX_UNHEARD, RESEND_INTERVAL, LeaseRequest
+from spegel_gossip.swarm.messages import FetchNeed, FetchResponse, Verdict
 
 KEY = pack_key(Digest.of(b"a blob"))
 OWNERS = ["first", "second", "third"]
 
 
 def question(
-    *, former: str | None = None, gives_way: bool = False, silent: dict[str, float] | None = None
-) -> Asking:
-    need = FetchNeed(0, 100, stalled=(7,), gives_way=gives_way)
+    *, former: str | None = None, is_lease_only: bool = False, silent: dict[str, float] | None = None
+) -> LeaseRequest:
+    need = FetchNeed(0, 100, stalled=(7,), is_lease_only=is_lease_only)
     known = {} if silent is None else silent
-    return Asking(KEY, need, OWNERS, former=former, silent_until=known, ids=count(1), now=0.0)
+    return LeaseRequest(KEY, need, OWNERS, former=former, silent_until=known, ids=count(1), now=0.0)
 
 
-def send(asking: Asking, now: float = 0.0) -> tuple[str, bool]:
+def send(asking: LeaseRequest, now: float = 0.0) -> tuple[str, bool]:
     """Send what is due, and return whom it is for and whether that one must decide."""
     assert asking.must_send(now)
     return asking.owner, asking.message(0).must_decide
 
 
-def answer(asking: Asking, verdict: Verdict) -> None:
-    assert asking.told(asking.owner, FetchTold(asking.id, verdict))
+def answer(asking: LeaseRequest, verdict: Verdict) -> None:
+    assert asking.told(asking.owner, FetchResponse(asking.id, verdict))
 
 
 def test_a_question_goes_out_again_until_its_owner_counts_as_silent() -> None:
@@ -68,7 +68,7 @@ def test_who_is_told_to_wait_asks_again_less_often_and_is_never_passed_on() -> N
 
 
 def test_to_wait_is_an_answer_where_the_slot_is_wanted() -> None:
-    asking = question(gives_way=True)
+    asking = question(is_lease_only=True)
     send(asking)
     answer(asking, Verdict.WAIT)
     assert asking.is_over
@@ -116,6 +116,6 @@ def test_without_an_owner_left_there_is_no_answer() -> None:
 def test_only_the_owner_that_is_asked_now_can_answer() -> None:
     asking = question()
     send(asking)
-    assert not asking.told("second", FetchTold(asking.id, Verdict.LEASE))
-    assert not asking.told("first", FetchTold(asking.id + 1, Verdict.LEASE))
+    assert not asking.told("second", FetchResponse(asking.id, Verdict.LEASE))
+    assert not asking.told("first", FetchResponse(asking.id + 1, Verdict.LEASE))
     assert not asking.is_over

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from spegel_gossip.directory.keys import pack_key
 from spegel_gossip.directory.messages import KeyAnswer
-from spegel_gossip.lookup.finding import CACHE_INTERVAL, MAX_CACHED, AnswerCache
+from spegel_gossip.lookup.queries import CACHE_INTERVAL, MAX_CACHED, AnswerCache
 from spegel_gossip.oci.digest import Digest
 
 KEYS = [pack_key(Digest.of(str(number).encode())) for number in range(MAX_CACHED + 1)]

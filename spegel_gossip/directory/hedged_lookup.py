@@ -1,7 +1,7 @@
 """Which owners are asked about a key, when the next one is, and what their answers mean.
 
 One owner is asked; another when the first is slow, or when it says "nobody" but may
-not know. An inquiry ends with holders, or with a "nobody" that counts: from an owner
+not know. A lookup ends with holders, or with a "nobody" that counts: from an owner
 that is not young and sees the same owners, or from all of them.
 """
 
@@ -21,12 +21,12 @@ HEDGE_AFTER: Final = (0.025, 0.1)
 REPEAT_AFTER: Final = 0.4
 """Seconds from the start after which owners that are silent are asked again, over TCP."""
 
-INQUIRY_TIMEOUT: Final = 1.0
-"""Seconds from the start after which the inquiry ends with what it has."""
+LOOKUP_TIMEOUT: Final = 1.0
+"""Seconds from the start after which the lookup ends with what it has."""
 
 
-class InquiryResult(Enum):
-    """How an inquiry ended."""
+class LookupOutcome(Enum):
+    """How a lookup ended."""
 
     FOUND = "found"
     NOBODY = "nobody"
@@ -54,7 +54,7 @@ def reading_order(owners: Sequence[str], asker: str) -> tuple[str, ...]:
     return (*owners[first:], *owners[:first])
 
 
-class Inquiry:
+class HedgedLookup:
     """One asker's questions about a key."""
 
     def __init__(self, order: Sequence[str], now: float) -> None:
@@ -71,7 +71,7 @@ class Inquiry:
         self._failed: dict[str, None] = {}
         self._repeated = False
         self._wants_next = True
-        self.outcome: tuple[KeyAnswer, InquiryResult] | None = None
+        self.outcome: tuple[KeyAnswer, LookupOutcome] | None = None
         """What came of it, with the answer that it rests on; None while it goes on."""
 
     @property
@@ -106,12 +106,12 @@ class Inquiry:
         after = [delay for count, delay in enumerate(HEDGE_AFTER, 1) if asked <= count < len(self._order)]
         if not self._repeated:
             after.append(REPEAT_AFTER)
-        after.append(INQUIRY_TIMEOUT)
+        after.append(LOOKUP_TIMEOUT)
         return self._started_at + min(after)
 
     def handle_timer(self, now: float) -> None:
         """End what has waited long enough."""
-        if self._is_after(INQUIRY_TIMEOUT, now) or not self._order:
+        if self._is_after(LOOKUP_TIMEOUT, now) or not self._order:
             # Who may not know said "nobody", if anybody did, and who may know was silent.
             self._give_up()
 
@@ -129,16 +129,16 @@ class Inquiry:
             return
         self._answered[owner] = None
         if not answer.is_nobody:
-            self.outcome = (answer, InquiryResult.FOUND)
+            self.outcome = (answer, LookupOutcome.FOUND)
         elif answer.is_authoritative or len(self._answered) == len(self._order):
-            self.outcome = (answer, InquiryResult.NOBODY)
+            self.outcome = (answer, LookupOutcome.NOBODY)
         else:
             self._wants_next = True
 
     def _give_up(self) -> None:
         if self.outcome is None:
             nothing = KeyAnswer(is_young=True, has_same_view=False)
-            self.outcome = (nothing, InquiryResult.UNREACHABLE)
+            self.outcome = (nothing, LookupOutcome.UNREACHABLE)
 
     def _is_after(self, delay: float, now: float) -> bool:
         # The sum as in next_timer_at: a difference may round to just below the delay, and spin.
