@@ -22,22 +22,18 @@ from typing import NoReturn
 import click
 
 from spegel_gossip.admin.client import has_listener
-from spegel_gossip.cli.output import Duration, print_json, print_table, say
+from spegel_gossip.cli.cleanup_wait import cleanup_wait
+from spegel_gossip.cli.output import print_json, print_table, say
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
-from spegel_gossip.config.values import SeedAddress, parse_listen_address
-from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.config.values import parse_listen_address
 from spegel_gossip.findings import Level
 from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, show_hosts, write_hosts
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
 
 HOSTS_SETTINGS = ("hosts_dir", "registry_listen", "mirror_address", "mirror_registries")
 
-CLEANED_ROUNDS = 3
-"""Rounds in a row in which the same nodes are found and all accept: in the first, pods may be coming up."""
-
 ROUND_INTERVAL = 2.0
-CONNECT_TIMEOUT = 1.0
 
 
 @click.group("hosts")
@@ -150,10 +146,6 @@ def _as_json(entry: HostsEntry) -> dict[str, object]:
     return dataclasses.asdict(entry)
 
 
-class NotCleanedError(SpegelGossipError):
-    """Some nodes did not say that they are done."""
-
-
 @click.group("cleanup")
 def cleanup() -> None:
     """Undo what was done to nodes, and wait for it: the chart's uninstall hook."""
@@ -188,28 +180,7 @@ def cleanup_node(remove_hosts: bool, remove_state: bool, answer: str, **flags: o
             listener.accept()[0].close()
 
 
-@cleanup.command("wait")
-@click.option("--nodes", metavar="NAME:PORT", required=True, help="A name that resolves to all the nodes.")
-@click.option("--timeout", type=Duration(min=1), default=120.0, show_default=True, metavar="DURATION")
-def cleanup_wait(nodes: str, timeout: float) -> None:
-    """Wait until all nodes behind a name have been cleaned."""
-    seed = SeedAddress.parse(nodes)
-    if seed.port is None:
-        raise ConfigError(f"--nodes: {nodes!r} has no port: write NAME:PORT")
-    deadline = time.monotonic() + timeout
-    rounds, before = 0, frozenset[str]()
-    while rounds < CLEANED_ROUNDS:
-        found = _resolve(seed.host, seed.port)
-        missing = sorted(host for host in found if not _accepts(host, seed.port))
-        rounds = rounds + 1 if found and found == before and not missing else 0
-        before = found
-        if time.monotonic() > deadline:
-            told = ", ".join(missing[:10]) or f"{nodes} resolves to nothing"
-            raise NotCleanedError(
-                f"not all nodes are cleaned ({told}) after {timeout:g} s: run `hosts remove` on those"
-            )
-        time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here, and nothing else to do
-    say(f"{len(before)} nodes are cleaned")
+cleanup.add_command(cleanup_wait)
 
 
 def take_out_for_good(config: HostsConfig) -> None:
@@ -241,18 +212,3 @@ def _empty(directory: Path) -> None:
             shutil.rmtree(entry)
         else:
             entry.unlink()
-
-
-def _resolve(host: str, port: int) -> frozenset[str]:
-    try:
-        return frozenset(str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-    except OSError:
-        return frozenset()
-
-
-def _accepts(host: str, port: int) -> bool:
-    try:
-        socket.create_connection((host, port), timeout=CONNECT_TIMEOUT).close()
-    except OSError:
-        return False
-    return True

@@ -2,7 +2,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -116,29 +115,3 @@ def test_hosts_files_that_are_somebody_elses_are_kept(tmp_path: Path) -> None:
     with cleaned(tmp_path / "nowhere", state, port, "--keep-hosts"):
         assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{port}", "--timeout", "30"]) == 0
         assert list(state.iterdir()) == []
-
-
-def test_waiting_for_nodes_that_never_answer_ends_with_what_to_do(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{free_port()}", "--timeout", "1"]) == 1
-    assert "hosts remove" in capsys.readouterr().err
-
-
-def test_a_name_without_a_port_is_a_wrong_setting(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_cli(["cleanup", "wait", "--nodes", "nodes.svc"]) == 2
-    assert "--nodes" in capsys.readouterr().err
-
-
-def test_a_node_that_accepts_only_later_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hosts, "ROUND_INTERVAL", 0.05)
-    port = free_port()
-    listening: list[socket.socket] = []
-    timer = threading.Timer(0.3, lambda: listening.append(socket.create_server(("127.0.0.1", port))))
-    timer.start()
-
-    assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{port}", "--timeout", "30"]) == 0
-
-    timer.join()
-    assert listening
-    listening[0].close()

@@ -1,0 +1,62 @@
+import random
+import socket
+import threading
+from collections import Counter
+
+import pytest
+
+from lab.ports import free_port
+from spegel_gossip.cli import cleanup_wait
+from spegel_gossip.cli.main import run_cli
+
+
+@pytest.fixture(autouse=True)
+def short_rounds(monkeypatch):
+    monkeypatch.setattr(cleanup_wait, "ROUND_INTERVAL", 0.02)
+
+
+def test_truncated_dns_responses_add_up_to_the_whole_cluster():
+    rng, nodes, attempts = random.Random(1), [f"node-{one}" for one in range(5000)], Counter()
+
+    def is_cleaned(node):
+        attempts[node] += 1
+        return attempts[node] == 2
+
+    assert cleanup_wait.wait_for_nodes(lambda: rng.sample(nodes, 4090), is_cleaned, 60) == set(nodes)
+    assert set(attempts.values()) == {2}
+
+
+def test_a_node_that_leaves_the_cluster_is_not_waited_for():
+    responses = iter([["a", "removed"]])
+
+    assert cleanup_wait.wait_for_nodes(lambda: next(responses, ["a"]), "a".__eq__, 60) == {"a"}
+
+
+def test_an_empty_response_is_not_success():
+    with pytest.raises(cleanup_wait.NotCleanedError, match="does not resolve"):
+        cleanup_wait.wait_for_nodes(list, bool, 0.2)
+
+
+def test_waiting_for_nodes_that_never_answer_ends_with_what_to_do(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{free_port()}", "--timeout", "1"]) == 1
+    assert "hosts remove" in capsys.readouterr().err
+
+
+def test_a_name_without_a_port_is_a_wrong_setting(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_cli(["cleanup", "wait", "--nodes", "nodes.svc"]) == 2
+    assert "--nodes" in capsys.readouterr().err
+
+
+def test_a_node_that_accepts_only_later_is_waited_for() -> None:
+    port = free_port()
+    listening: list[socket.socket] = []
+    timer = threading.Timer(0.3, lambda: listening.append(socket.create_server(("127.0.0.1", port))))
+    timer.start()
+
+    assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{port}", "--timeout", "30"]) == 0
+
+    timer.join()
+    assert listening
+    listening[0].close()
