@@ -231,7 +231,9 @@ def test_a_value_that_was_emptied_is_done_without_or_asked_for(render: Render) -
 
 def test_an_upgrade_that_reuses_the_values_of_the_last_release_changes_nothing(render: Render) -> None:
     """`helm upgrade --reuse-values` leaves out the defaults of values that are new."""
-    released = json.loads((Path(__file__).parents[1] / "golden" / "released.json").read_text())["values"]
+    released = json.loads((Path(__file__).parents[1] / "golden" / "released-0.1.0.json").read_text())[
+        "values"
+    ]
 
     def added(values: dict[str, Any], path: str = "") -> Iterator[str]:
         for name, value in values.items():

@@ -1,7 +1,6 @@
-"""What others may rely on, read from the product itself.
+"""Reads the public interface from the product. Run as a program, it prints the record of a release.
 
-Run as a program, it prints the list. What a running node and its files show (`exposed`, `hosts`, `printed`,
-`routes`, `state`) stays as it is recorded, and is added to by hand.
+Routes, stored files and command output need a running node. They are listed in the record of 0.1.0.
 """
 
 import importlib
@@ -19,7 +18,6 @@ from spegel_gossip.cli.main import cli
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.setting import KEY
 
-RECORDED = Path(__file__).parents[1] / "golden" / "released.json"
 LIBRARY = ("swim", "ring", "oci", "client")
 VALUES = Path(spegel_gossip.__file__).parents[1] / "deploy" / "chart" / "values.yaml"
 
@@ -99,7 +97,7 @@ def chart_values(values: object = None, path: str = "") -> list[str]:
 
 
 def everything() -> dict[str, object]:
-    return json.loads(RECORDED.read_text()) | {
+    return {
         "commands": commands(),
         "settings": settings(),
         "metrics": metrics(),
@@ -109,5 +107,17 @@ def everything() -> dict[str, object]:
     }
 
 
+def as_json(record: dict[str, object]) -> str:
+    """Format a record with one line per command, metric or module."""
+
+    def section(value: object) -> str:
+        if not isinstance(value, dict):
+            return json.dumps(value)
+        lines = [f"  {json.dumps(key)}: {json.dumps(value[key])}" for key in sorted(value)]
+        return "{\n" + ",\n".join(lines) + "\n }"
+
+    return "{\n" + ",\n".join(f' "{kind}": {section(record[kind])}' for kind in sorted(record)) + "\n}"
+
+
 if __name__ == "__main__":
-    print(json.dumps(everything(), indent=1, sort_keys=True))  # noqa: T201
+    print(as_json(everything()))  # noqa: T201

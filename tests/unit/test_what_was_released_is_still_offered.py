@@ -1,7 +1,4 @@
-"""What others rely on stays (docs/compatibility.md). `tests/golden/released.json` is the list.
-
-After a release its own list takes that file's place: `.venv/bin/python tests/unit/offered.py`.
-"""
+"""The public interface of every release (`tests/golden/released-*.json`) is still there."""
 
 import importlib.util
 import json
@@ -10,7 +7,14 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-RELEASED = json.loads((HERE.parent / "golden" / "released.json").read_text())
+RECORDS = {
+    path.stem: json.loads(path.read_text()) for path in (HERE.parent / "golden").glob("released-*.json")
+}
+
+
+@pytest.fixture(params=sorted(RECORDS))
+def released(request):
+    return RECORDS[request.param]
 
 
 @pytest.fixture(scope="module")
@@ -22,19 +26,19 @@ def offered():
 
 
 @pytest.mark.parametrize("kind", ["commands", "metrics", "json"])
-def test_each_has_what_it_had(offered, kind):
+def test_each_has_what_it_had(offered, released, kind):
     now = getattr(offered, "json_keys" if kind == "json" else kind)()
-    gone = {name: sorted(set(had) - set(now.get(name, ()))) for name, had in RELEASED[kind].items()}
+    gone = {name: sorted(set(had) - set(now.get(name, ()))) for name, had in released[kind].items()}
     assert {name: words for name, words in gone.items() if words or name not in now} == {}
 
 
-def test_each_setting_has_its_key_and_its_variable(offered):
-    assert RELEASED["settings"].items() <= offered.settings().items()
+def test_each_setting_has_its_key_and_its_variable(offered, released):
+    assert released["settings"].items() <= offered.settings().items()
 
 
-def test_each_public_name_is_imported_from_where_it_was():
+def test_each_public_name_is_imported_from_where_it_was(released):
     gone = []
-    for path, names in RELEASED["library"].items():
+    for path, names in released["library"].items():
         try:
             module = importlib.import_module(path)
         except ImportError:
@@ -44,11 +48,12 @@ def test_each_public_name_is_imported_from_where_it_was():
     assert gone == []
 
 
-def test_each_value_of_the_chart_is_there(offered):
-    assert sorted(set(RELEASED["values"]) - set(offered.chart_values())) == []
+def test_each_value_of_the_chart_is_there(offered, released):
+    assert sorted(set(released["values"]) - set(offered.chart_values())) == []
 
 
 def test_the_page_names_each_route_and_each_file():
+    released = RECORDS["released-0.1.0"]
     page = (HERE.parents[1] / "docs" / "compatibility.md").read_text()
-    routes = [route.partition("?")[0] for route in RELEASED["routes"]["status"]]
-    assert [name for name in (*routes, *RELEASED["state"]) if f"`{name}`" not in page] == []
+    routes = [route.partition("?")[0] for route in released["routes"]["status"]]
+    assert [name for name in (*routes, *released["state"]) if f"`{name}`" not in page] == []

@@ -20,7 +20,7 @@ from spegel_gossip.wire.client import PeerClient
 from spegel_gossip.wire.credentials import Credentials
 
 TESTS = Path(__file__).parents[2]
-RELEASED = json.loads((TESTS / "golden" / "released.json").read_text())
+RELEASED = json.loads((TESTS / "golden" / "released-0.1.0.json").read_text())
 IMAGE = images.image(52)
 DIGESTS = {"manifest": IMAGE.root.digest, "blob": IMAGE.blobs[0].digest}
 

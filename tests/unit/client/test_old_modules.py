@@ -3,7 +3,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-RELEASED = json.loads((Path(__file__).parents[2] / "golden" / "released.json").read_text())["library"]
+RELEASED = json.loads((Path(__file__).parents[2] / "golden" / "released-0.1.0.json").read_text())["library"]
 
 
 def test_a_released_module_is_found_by_each_way_to_import_it() -> None:
