@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Callable, Iterator
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -18,6 +21,7 @@ import grpc
 import structlog
 import trio
 from google.protobuf.empty_pb2 import Empty
+from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
 from spegel_gossip.content import ContentStoreUnavailableError
@@ -35,6 +39,8 @@ from spegel_gossip.stores.containerd.api import (
     images_pb2_grpc,
     introspection_pb2,
     introspection_pb2_grpc,
+    leases_pb2,
+    leases_pb2_grpc,
     namespaces_pb2,
     namespaces_pb2_grpc,
     version_pb2_grpc,
@@ -55,6 +61,12 @@ MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 
 MAX_CALLS = 8
 """Calls in flight at once. They are short; more threads only take memory and turns of the interpreter."""
+
+GC_REFERENCE = "containerd.io/gc.ref.content."
+"""Prefix of the labels that protect the blob in their value from garbage collection."""
+
+LEASE_LIFETIME = timedelta(hours=6)
+"""After this, containerd drops a lease that a crash of ours left behind."""
 
 T = TypeVar("T")
 
@@ -86,6 +98,15 @@ class ContentNews:
 News = ImageNews | ContentNews
 
 
+@dataclass(frozen=True, slots=True)
+class ManifestRecord:
+    """containerd's metadata for a single-platform manifest."""
+
+    digest: Digest
+    created_at: float
+    labels: Mapping[str, str]
+
+
 class ContainerdService:
     """One connection to containerd, seen from one namespace. Blocks: for worker threads only."""
 
@@ -98,6 +119,7 @@ class ContainerdService:
         self._events: Any = events_pb2_grpc.EventsStub(self._channel)
         self._introspection: Any = introspection_pb2_grpc.IntrospectionStub(self._channel)
         self._namespaces: Any = namespaces_pb2_grpc.NamespacesStub(self._channel)
+        self._leases: Any = leases_pb2_grpc.LeasesStub(self._channel)
         self._version: Any = version_pb2_grpc.VersionStub(self._channel)
         # Made here as all of them are: grpcio ends the process where a stub is made on a closed channel.
         self._cri_runtime: Any = cri_pb2_grpc.RuntimeServiceStub(self._channel)
@@ -158,6 +180,11 @@ class ContainerdService:
         answer = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
         return None if answer is None else int(answer.info.size)
 
+    def blob_labels(self, digest: Digest) -> dict[str, str] | None:
+        """Return a blob's labels, or None if the blob does not exist."""
+        answer = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
+        return None if answer is None else dict(answer.info.labels)
+
     def read(self, digest: Digest, offset: int, length: int) -> bytes | None:
         """Return up to `length` bytes of a blob from `offset`, or None if it is not there."""
         request = content_pb2.ReadContentRequest(digest=str(digest), offset=offset, size=length)
@@ -176,6 +203,42 @@ class ContainerdService:
     def abort(self, ref: str) -> None:
         """Throw an ingest away; the only thing that is ever changed in containerd unasked."""
         self._find(self._content.Abort, content_pb2.AbortRequest(ref=ref))
+
+    def manifests(self) -> list[ManifestRecord]:
+        """Return the manifests that reference a config, including those of pulls in progress."""
+        request = content_pb2.ListContentRequest(filters=[f'labels."{GC_REFERENCE}config"'])
+        return [
+            ManifestRecord(digest, info.created_at.ToNanoseconds() / 1e9, dict(info.labels))
+            for answer in self._stream(self._content.List, request)
+            for info in answer.info
+            if (digest := Digest.parse_or_none(info.digest)) is not None
+        ]
+
+    def set_labels(self, digest: Digest, labels: Mapping[str, str]) -> None:
+        """Set these labels on a blob, if it still exists. An empty value removes the label."""
+        # An empty mask would replace all labels, and containerd would delete the image's snapshots.
+        if labels:
+            info = content_pb2.Info(digest=str(digest), labels=labels)
+            mask = FieldMask(paths=[f"labels.{key}" for key in labels])
+            self._find(self._content.Update, content_pb2.UpdateRequest(info=info, update_mask=mask))
+
+    def create_lease(self, lease: str) -> None:
+        """Create a lease, which protects the content written under it from garbage collection."""
+        expiry = (datetime.now(UTC) + LEASE_LIFETIME).isoformat(timespec="seconds")
+        request = leases_pb2.CreateRequest(id=lease, labels={"containerd.io/gc.expire": expiry})
+        self._call(self._leases.Create, request)
+
+    def delete_lease(self, lease: str) -> None:
+        """Delete a lease if it exists, and wait for garbage collection."""
+        request = leases_pb2.DeleteRequest(id=lease, sync=True)
+        with suppress(_NotFoundError):
+            self._call(self._leases.Delete, request, timeout=self._config.list_timeout)
+
+    def collect_garbage(self) -> None:
+        """Run garbage collection. Removing a label does not start it, but deleting a lease does."""
+        lease = f"spegel-gossip-{uuid.uuid4()}"
+        self.create_lease(lease)
+        self.delete_lease(lease)
 
     def images(self) -> list[ImageRecord]:
         """Return all images of the namespace whose target can be understood."""

@@ -26,6 +26,7 @@ from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.follower import ContainerdFollower
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import Link
+from spegel_gossip.stores.containerd.space import DiskSpace, measure
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
 from spegel_gossip.stores.inventory import InventoriedStore
 
@@ -60,6 +61,11 @@ class ContainerdStore(InventoriedStore):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inventory.run_emitter, emit)
             await self._follower.run()
+
+    def disk_space(self) -> DiskSpace | None:
+        """Return the space on the content store's file system; None if that is not mounted here."""
+        root = self._follower.disk.root
+        return None if root is None else measure(root.path)
 
     async def open(self, digest: Digest) -> BlobReader:
         """Open a held blob."""

@@ -1,0 +1,56 @@
+"""Limits on the disk space that the mirror adds to a node: a free-space floor and a size budget."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskSpace:
+    """A file system's size and available space in bytes, counted as the kubelet counts them."""
+
+    total: int
+    free: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FreeSpaceFloor:
+    """Space that must stay free: a percentage of the file system, or a size in bytes."""
+
+    percent: float = 0
+    size: int = 0
+
+    def headroom(self, disk: DiskSpace) -> int:
+        """Return the free bytes above the floor; negative below it."""
+        return disk.free - max(self.size, int(disk.total * self.percent / 100))
+
+    def __str__(self) -> str:
+        return str(self.size) if self.size else f"{self.percent:g}%"
+
+
+@dataclass(frozen=True, slots=True)
+class SpaceLimits:
+    """The limits on one kind of optional content."""
+
+    floor: FreeSpaceFloor
+    budget: int | None = None
+
+    def headroom(self, disk: DiskSpace | None, *, used: int) -> int:
+        """Return how many bytes may be added; if negative, how many must be released.
+
+        Nothing may be added to a disk that cannot be measured.
+        """
+        above_floor = 0 if disk is None else self.floor.headroom(disk)
+        return above_floor if self.budget is None else min(above_floor, self.budget - used)
+
+
+def measure(content_dir: Path) -> DiskSpace | None:
+    """Return the space on the content store's file system, or None if it cannot be measured."""
+    try:
+        # containerd 2 creates the directory on its first pull.
+        usage = shutil.disk_usage(content_dir if content_dir.exists() else content_dir.parent)
+    except OSError:
+        return None
+    return DiskSpace(total=usage.total, free=usage.free)
