@@ -124,6 +124,11 @@ COMMANDS: Final = {
         "cleanup node --answer 127.0.0.1:29503",
         "cleanup wait --nodes cleanup.mirror.svc:29503",
     ),
+    "untaint": Command(
+        "untaint",
+        "Remove a node's startup taint once its mirror is ready: the chart's sidecar.",
+        "untaint --node-name node-1 --timeout 60s",
+    ),
     "demo": Command(
         "demo", "Run a whole cluster on this machine, and see what it does.", "demo", "demo --nodes 8 --keep"
     ),

@@ -89,6 +89,7 @@ class ApiServer(ThreadingHTTPServer):
         self.lists: Sequence[Answer] = [listing()]
         self.watches: Sequence[Answer] = [hang]
         self.asked: list[tuple[str, dict[str, list[str]]]] = []
+        self.patches: list[Any] = []
         self.over = threading.Event()
         self._lock = threading.Lock()
         self._counts = {"list": 0, "watch": 0}
@@ -123,6 +124,10 @@ class Handler(BaseHTTPRequestHandler):
         query = parse_qs(parts.query)
         self.api.asked.append((parts.path, query))
         self.api.next("watch" if "watch" in query else "list")(self)
+
+    def do_PATCH(self) -> None:
+        self.api.patches.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+        self.do_GET()
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base's name
         """Say nothing."""

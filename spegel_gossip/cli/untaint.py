@@ -1,0 +1,117 @@
+"""`spegel-gossip untaint`: open a new Kubernetes node to workloads once its mirror works.
+
+The chart runs this as a sidecar, so the timeout also applies when the mirror keeps crashing.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import random
+import signal
+import sys
+import time
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from spegel_gossip.backoff import backoff
+from spegel_gossip.cli.output import Duration, say
+from spegel_gossip.cli.settings import load_settings, setting_options
+from spegel_gossip.findings import Check, Level
+from spegel_gossip.swim.address import Address
+
+if TYPE_CHECKING:
+    from spegel_gossip.discovery.taints import NodeTaints
+
+DEFAULT_TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip"
+"""The Cluster Autoscaler treats a node with this taint prefix as still starting."""
+
+POLL_INTERVAL = 0.5
+STATUS_TIMEOUT = 1.0
+MAX_STATUS_BYTES = 1024 * 1024
+MAX_RETRY_INTERVAL = 10.0
+
+
+@click.command("untaint")
+@setting_options("node_name", "status_listen")
+@click.option("--taint", metavar="KEY", default=DEFAULT_TAINT, show_default=True, help="The taint to remove.")
+@click.option(
+    "--timeout",
+    type=Duration(min=1),
+    default=120.0,
+    show_default=True,
+    metavar="DURATION",
+    help="Remove the taint after this long even if the mirror is not ready.",
+)
+@click.option("--keep-running", is_flag=True, help="Sleep instead of exiting, as a DaemonSet requires.")
+def untaint(taint: str, timeout: float, keep_running: bool, **flags: object) -> None:
+    """Remove this Kubernetes node's startup taint once its mirror is ready."""
+    deadline = time.monotonic() + timeout
+    # PID 1 of a container ignores signals that have no handler.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    settings = load_settings(flags)
+    # The Kubernetes client takes a second to import, which `--help` should not wait for.
+    from spegel_gossip.discovery.taints import NodeTaints
+
+    node = settings["node_name"]
+    taints = NodeTaints(node)
+    if not wait_for_mirror(settings["status_listen"], deadline):
+        say(f"the mirror is not ready after {timeout:g} s: check its log, or run `doctor`", err=True)
+    was_tainted = remove_with_retries(taints, taint, random.Random())
+    say(f"removed taint {taint} from {node}" if was_tainted else f"{node} has no taint {taint}")
+    if keep_running:
+        _sleep_until_terminated()
+
+
+def wait_for_mirror(status: Address, deadline: float) -> bool:
+    """Return whether the mirror became ready and joined its cluster before the deadline."""
+    while time.monotonic() < deadline:
+        if _is_ready(status):
+            return True
+        time.sleep(POLL_INTERVAL)  # noqa: TID251 - this command has no event loop
+    return False
+
+
+def remove_with_retries(taints: NodeTaints, key: str, rng: random.Random) -> bool:
+    """Retry without limit, because giving up would leave the node unschedulable."""
+    from spegel_gossip.discovery.taints import TaintError
+
+    failures = 0
+    while True:
+        try:
+            return taints.remove(key)
+        except TaintError as exc:
+            say(f"cannot remove the taint, retrying: {exc}", err=True)
+        interval = backoff(failures, first=POLL_INTERVAL, longest=MAX_RETRY_INTERVAL)
+        time.sleep(rng.uniform(interval / 2, interval))  # noqa: TID251 - this command has no event loop
+        failures += 1
+
+
+def _is_ready(status: Address) -> bool:
+    # A mirror that has not found its peers yet passes /readyz, but sends every pull to the registry.
+    try:
+        return bool(_get(status, "/readyz")["ready"]) and not any(
+            finding["check"] == Check.SEEDS and finding["level"] == Level.FAIL
+            for finding in _get(status, "/api/findings.json")["findings"]
+        )
+    except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError):
+        return False
+
+
+def _get(status: Address, path: str) -> dict[str, Any]:
+    with closing(http.client.HTTPConnection(status.host, status.port, timeout=STATUS_TIMEOUT)) as connection:
+        connection.request("GET", path)
+        document: dict[str, Any] = json.loads(connection.getresponse().read(MAX_STATUS_BYTES))
+    return document
+
+
+def _sleep_until_terminated() -> NoReturn:
+    """Replace this process with a bare interpreter, which frees the Kubernetes client's memory."""
+    sys.stdout.flush()
+    # The signal mask survives exec, so a SIGTERM that arrives meanwhile stays pending.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    program = "import signal; signal.sigwait([signal.SIGTERM])"
+    os.execv(sys.executable, [sys.executable, "-I", "-S", "-c", program])  # noqa: S606 - our own interpreter
