@@ -84,6 +84,13 @@ class NodeConfig:
         "Where metrics and readiness are served, read only.",
         default=Address("127.0.0.1", 29502),
     )
+    status_loopback: bool = setting.about(
+        "status-loopback",
+        None,
+        "",
+        "Also serve the status port on 127.0.0.1, where `kubectl port-forward` connects.",
+        default=False,
+    )
     admin_socket: Path | None = setting.about(
         "admin-socket",
         values.parse_socket_path,

@@ -30,7 +30,7 @@ from spegel_gossip.lookup.router import Lookup, LookupConfig
 from spegel_gossip.node.advertising import Advertising
 from spegel_gossip.node.checks import Readiness, plaintext_remedy
 from spegel_gossip.node.inspected import InspectedParts
-from spegel_gossip.node.listeners import listen
+from spegel_gossip.node.listeners import listen, listen_for_status
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.pulling import ImagePuller
@@ -66,7 +66,7 @@ from spegel_gossip.wire.tls import PeerTls
 class Parts(InspectedParts):
     """All components of a node, built but not yet started."""
 
-    status_listener: socket.socket
+    status_listeners: tuple[socket.socket, ...]
     credentials: Credentials
     datagrams: Datagrams
     peer_server: PeerServer
@@ -85,7 +85,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     peers = open_peer_sockets(config.peer_listen.host, config.peer_listen.port)
     stack.callback(peers.close)
     registry_listener = stack.enter_context(listen("--registry-listen", config.registry_listen))
-    status_listener = stack.enter_context(listen("--status-listen", config.status_listen))
+    status_listeners = tuple(map(stack.enter_context, listen_for_status(config)))
     memory = MemberMemory(config.state_dir)
     rng = random.Random()
 
@@ -204,7 +204,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     diagnosis.add(fetcher.findings)
     return Parts(
         config=config,
-        status_listener=status_listener,
+        status_listeners=status_listeners,
         store=store,
         credentials=credentials,
         datagrams=datagrams,

@@ -70,7 +70,7 @@ async def run_node(config: NodeConfig) -> None:
         log.info("node stopped", node=config.node_name)
 
 
-async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> HttpServer:
+async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> list[HttpServer]:
     """Start everything; returns what serves the status page."""
     config = parts.config
     checks = NodeChecks(config, parts.store, lambda: parts.gossip.status().local_health)
@@ -122,8 +122,10 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> H
     quart = QuartHandler(
         create_status_app(health=parts.readiness.check, snapshots=snapshots, stopping=stopping)
     )
-    status = HttpServer(parts.status_listener, quart)
-    await nursery.start(quart.serve_through, status)
+    status = [HttpServer(listener, quart) for listener in parts.status_listeners]
+    await nursery.start(quart.serve_through, status[0])
+    for server in status[1:]:
+        await nursery.start(server.run)
     await nursery.start(parts.registry.run)
     # The registry answers by now; and who finds the node ready finds containerd asking it.
     if config.write_hosts:
@@ -159,13 +161,14 @@ async def _on_content(listeners: Sequence[Emit], event: ContentEvent) -> None:
         await listener(event)
 
 
-async def _wind_up(parts: Parts, status: HttpServer, everything: trio.CancelScope) -> None:
+async def _wind_up(parts: Parts, status: list[HttpServer], everything: trio.CancelScope) -> None:
     """Tell the others that we go, let transfers end, and end the rest."""
     parts.readiness.stopping()
     with trio.move_on_after(DRAIN_TIMEOUT):
         async with trio.open_nursery() as draining:
             draining.start_soon(parts.registry.drain)
-            draining.start_soon(status.drain)
+            for server in status:
+                draining.start_soon(server.drain)
             await parts.gossip.leave()
             await parts.peer_server.drain()
             await parts.pump.wait_idle()

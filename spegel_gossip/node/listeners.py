@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import errno
+import ipaddress
 import os
 import resource
 import socket
+from collections.abc import Iterator
 
+import structlog
+
+from spegel_gossip.config import NodeConfig
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.swim.address import Address
+
+log = structlog.get_logger(__name__)
 
 _BACKLOG = 4096
 """Connections that the kernel keeps for us: a crowd that comes at once must not cost others a second try."""
@@ -41,6 +48,20 @@ def listen(flag: str, address: Address) -> socket.socket:
         raise ConfigError(f"{flag}: cannot listen on {address} ({why}); {remedy}") from exc
     listener.setblocking(False)
     return listener
+
+
+def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
+    """Yield the listener of `--status-listen`, then that of `--status-loopback` if it needs its own."""
+    address = config.status_listen
+    yield listen("--status-listen", address)
+    loopback = Address("127.0.0.1", address.port)
+    is_covered = address == loopback or ipaddress.ip_address(address.host).is_unspecified
+    if config.status_loopback and not is_covered:
+        try:
+            yield listen("--status-loopback", loopback)
+        except ConfigError as exc:
+            # Only port forwarding needs this listener, so the mirror starts without it.
+            log.warning("status page unavailable on loopback", problem=str(exc))
 
 
 def allow_many_connections() -> None:
