@@ -22,6 +22,7 @@ def test_the_first_node_is_its_own_seed_and_complains_of_nothing(tmp_path: Path)
 
     def level_of_seeds() -> str | None:
         try:
+            ask("readyz")  # 503 until every listener is open
             findings = json.loads(ask("api/findings.json"))["findings"]
         except OSError:
             return None  # not up yet
