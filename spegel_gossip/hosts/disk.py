@@ -18,12 +18,12 @@ from typing import Final
 from spegel_gossip.durable import sync_directory
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.hosts.document import is_all_ours
-from spegel_gossip.hosts.plan import Folder, RemoveFile, Step, WriteFile
+from spegel_gossip.hosts.plan import MAX_FILE_BYTES, TOO_LARGE, Folder, RemoveFile, Step, WriteFile
 
 HOSTS_FILE: Final = "hosts.toml"
 
-MAX_FILE_BYTES: Final = 256 * 1024
-"""A longer file is left alone."""
+MAX_READ_BYTES: Final = 16 * MAX_FILE_BYTES
+"""Far above the size that we write, so that our block can still be removed from a file that has grown."""
 
 MAX_FOLDERS: Final = 65_536
 """Folders of one directory; each is a registry. With more it is some other directory, and none is touched."""
@@ -102,8 +102,8 @@ def _observe_folder(folder: Path) -> Folder:
         return Folder(
             obstacle=f"it cannot be read ({(exc.strerror or str(exc)).lower()}): give this user the right"
         )
-    if content is not None and len(content) > MAX_FILE_BYTES:
-        return Folder(obstacle=f"its {HOSTS_FILE} is longer than {MAX_FILE_BYTES // 1024} KiB: shorten it")
+    if content is not None and len(content) > MAX_READ_BYTES:
+        return Folder(obstacle=TOO_LARGE)
     if content is None and os.path.lexists(folder / HOSTS_FILE):
         # Replacing a link by a file would undo somebody's arrangement.
         return Folder(obstacle=f"its {HOSTS_FILE} is no plain file: name this mirror in it by hand")
@@ -127,7 +127,7 @@ def _read(folder: Path) -> bytes | None:
         if not stat.S_ISREG((folder / HOSTS_FILE).lstat().st_mode):
             return None
         with (folder / HOSTS_FILE).open("rb") as file:
-            return file.read(MAX_FILE_BYTES + 1)
+            return file.read(MAX_READ_BYTES + 1)
     except FileNotFoundError:
         return None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -36,6 +37,9 @@ log = structlog.get_logger(__name__)
 _FOLDER_EVENTS: Final = Mask.CREATE | Mask.MOVED_TO | Mask.DELETE | Mask.MOVED_FROM
 _FILE_EVENTS: Final = _FOLDER_EVENTS | Mask.CLOSE_WRITE
 
+POLL_INTERVAL: Final = 1.0
+"""Seconds between checks when inotify is unavailable."""
+
 MANY_ANSWERS: Final = 5
 """Answers, each after twice the pause of the one before, from which on somebody works against us."""
 
@@ -53,6 +57,7 @@ class HostsKeeper:
         self._trouble = ""
         self._entries: Sequence[HostsEntry] = ()
         self._told: object = None
+        self._watch_error = ""
         self._answers = 0
         self._changed: Change | None = None
 
@@ -81,6 +86,9 @@ class HostsKeeper:
         """Bring the files to what is wanted; return whether somebody had changed them."""
         # Watched before they are read: nothing falls in between.
         await trio.to_thread.run_sync(watch.renew, self._config.hosts_dir.directories)
+        if watch.error and not self._watch_error:
+            log.warning("cannot watch hosts.toml with inotify; polling instead", reason=watch.error)
+        self._watch_error = watch.error
         try:
             changes, self._entries = await trio.to_thread.run_sync(write_hosts, self._config)
         except ConfigError as exc:
@@ -126,6 +134,11 @@ class HostsKeeper:
             yield Check.HOSTS_WRITTEN.warn(
                 f"{blocked[0].directory}/{blocked[0].folder} is {why}{others}", remedy
             )
+        elif self._watch_error:
+            yield Check.HOSTS_WRITTEN.warn(
+                f"hosts.toml is polled every second, because inotify is unavailable ({self._watch_error})",
+                "raise the sysctls fs.inotify.max_user_instances and fs.inotify.max_user_watches",
+            )
         else:
             count = sum(entry.is_wanted for entry in self._entries)
             summary = f"this mirror stands in {count} hosts.toml beneath {self._config.hosts_dir}"
@@ -136,22 +149,21 @@ class Watch:
     """Watches directories and their folders; where the kernel gives no watches, time has to do."""
 
     def __init__(self) -> None:
-        """Open an inotify instance, if there is one to be had."""
         self._inotify: Inotify | None = None
-        try:
-            self._inotify = Inotify()
-        except OSError as exc:
-            log.debug("hosts.toml is not watched", reason=str(exc))
+        self.error = ""
+        """Why changes may go unnoticed; empty while inotify works."""
 
     def renew(self, directories: Sequence[Path]) -> None:
-        """Watch these and the folders that they have by now; what is watched already stays so. Blocks."""
-        if self._inotify is None:
-            return
+        """Add watches for these directories and their current folders. Blocks."""
+        self.error = ""
         for directory in directories:
             try:
+                self._inotify = self._inotify or Inotify()
                 self._watch(self._inotify, directory)
             except OSError as exc:
-                log.debug("a directory of hosts.toml is not watched", path=str(directory), reason=str(exc))
+                # A missing or unreadable directory is reported when the files are written.
+                if self._inotify is None or exc.errno in {errno.ENOSPC, errno.ENOMEM}:
+                    self.error = exc.strerror or str(exc)
 
     def _watch(self, inotify: Inotify, directory: Path) -> None:
         if not directory.exists():
@@ -163,7 +175,7 @@ class Watch:
 
     async def wait(self, seconds: float) -> None:
         """Return when something has changed, or after this time."""
-        with trio.move_on_after(seconds):
+        with trio.move_on_after(min(seconds, POLL_INTERVAL) if self.error else seconds):
             if self._inotify is None:
                 await trio.sleep_forever()
             else:

@@ -33,6 +33,11 @@ DEFAULT_FOLDER: Final = "_default"
 SPEGELS_BACKUP: Final = "_backup"
 """Where Spegel puts what it found; containerd never looks there."""
 
+MAX_FILE_BYTES: Final = 256 * 1024
+"""The mirror is not added to a larger file. A file that already has our block is still maintained."""
+
+TOO_LARGE: Final = f"its hosts.toml is longer than {MAX_FILE_BYTES // 1024} KiB: shorten it"
+
 _PORTABLE: Final = re.compile(r"(?P<host>.+)_(?P<port>[0-9]{1,5})_")
 
 
@@ -110,7 +115,7 @@ def wanted_in(
         directories: of `config_path`, in its order
         seen: the folders in them
     """
-    standing = [path for path, folder in seen.items() if _would_stand(folder)]
+    standing = [path for path, folder in seen.items() if is_preexisting(folder)]
     if not registries:
         return dict.fromkeys(_deciding_folders(directories, standing), WantedMirror(mirror=mirror))
     deciding = {deciding_folder(registry.host, directories, standing): registry for registry in registries}
@@ -120,7 +125,7 @@ def wanted_in(
     }
 
 
-def _would_stand(folder: Folder) -> bool:
+def is_preexisting(folder: Folder) -> bool:
     """Return whether a folder would be there without us."""
     return bool(folder.certificates) or folder.content is None or not is_all_ours(folder.content)
 
@@ -202,7 +207,9 @@ def stuck_in(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, str]:
     """Return the folders whose file names our mirror and cannot be changed, each with the reason."""
     stuck: dict[Path, str] = {}
     for path, folder in seen.items():
-        if folder.content is not None and mirror.encode() in folder.content:
+        if folder.obstacle == TOO_LARGE:
+            stuck[path] = "it is too large to check: remove the spegel-gossip block by hand"
+        elif folder.content is not None and mirror.encode() in folder.content:
             try:
                 without_ours(folder.content, mirror)
             except LeftAloneError as exc:
@@ -234,7 +241,10 @@ def _becomes(wish: WantedMirror, folder: Folder | None) -> tuple[bytes | None, s
         return with_ours(None, wish, {}, is_new_folder=True), ""
     if folder.obstacle:
         return None, folder.obstacle
+    content = folder.content or b""
     try:
+        if len(content) > MAX_FILE_BYTES and without_ours(content, wish.mirror)[1] is None:
+            return None, TOO_LARGE
         return with_ours(folder.content, wish, folder.certificates, is_new_folder=False), ""
     except LeftAloneError as exc:
         return None, str(exc)

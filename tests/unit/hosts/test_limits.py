@@ -1,0 +1,54 @@
+import errno
+
+import trio
+
+from spegel_gossip.findings import Level
+from spegel_gossip.hosts import keeper
+from spegel_gossip.hosts.disk import MAX_READ_BYTES
+from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.hosts.plan import MAX_FILE_BYTES
+from spegel_gossip.hosts.values import ConfigPath
+from spegel_gossip.swim.address import Address
+
+
+def configure(directory, size):
+    file = directory / "docker.io" / "hosts.toml"
+    file.parent.mkdir()
+    file.write_text("#" * (size - 1) + "\n")
+    return file, HostsConfig(hosts_dir=ConfigPath((directory,)), mirror=Address("127.0.0.1", 29500))
+
+
+def test_a_file_that_our_block_takes_past_the_limit_is_restored(tmp_path):
+    file, config = configure(tmp_path, MAX_FILE_BYTES - 1)
+    before = file.read_bytes()
+
+    _, entries = write_hosts(config)
+    assert {entry.state for entry in entries} == {"current"}
+    remove_hosts(config)
+
+    assert file.read_bytes() == before
+
+
+def test_a_file_too_large_to_read_is_reported_on_removal(tmp_path):
+    file, config = configure(tmp_path, MAX_READ_BYTES + 1)
+
+    assert list(remove_hosts(config)[1]) == [file]
+
+
+async def test_without_inotify_the_files_are_polled_and_doctor_warns(tmp_path, nursery, monkeypatch):
+    def exhausted():
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(keeper, "Inotify", exhausted)
+    file, config = configure(tmp_path, 10)
+    running = keeper.HostsKeeper(config)
+    await nursery.start(running.run)
+
+    file.write_text("# rewritten\n")
+
+    with trio.fail_after(config.recheck_interval / 2):
+        while config.mirror_url not in file.read_text():  # noqa: ASYNC110 - a file has no event
+            await trio.sleep(0.01)
+    (finding,) = running.findings()
+    assert finding.level is Level.WARN
+    assert "fs.inotify" in finding.remedy
