@@ -111,6 +111,9 @@ class Finding:
     age: float | None = None
     """Seconds for which it has been so; None if that is not known."""
 
+    diff: str = ""
+    """The remedy as a unified diff, if it is an edit to a file."""
+
     def __post_init__(self) -> None:
         """Refuse a complaint that leaves the reader alone."""
         if self.level is not Level.OK and not self.remedy:

@@ -27,6 +27,9 @@ class FindingShape(TypedDict):
     age_s: float | None
     """For how long it has been so; None if nobody knows."""
 
+    diff: NotRequired[str]
+    """The remedy as a unified diff; usually empty."""
+
 
 def finding_shape(finding: Finding) -> FindingShape:
     """Return a finding as JSON."""
@@ -36,6 +39,7 @@ def finding_shape(finding: Finding) -> FindingShape:
         "summary": finding.summary,
         "remedy": finding.remedy,
         "age_s": None if finding.age is None else round(finding.age, 1),
+        "diff": finding.diff,
     }
 
 

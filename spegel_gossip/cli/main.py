@@ -119,8 +119,9 @@ COMMANDS: Final = {
         "hosts remove",
     ),
     "cleanup": Command(
-        "hosts",
-        "Undo what was done to nodes: the chart's uninstall hook.",
+        "cleanup",
+        "Undo the mirror's changes to nodes: the chart's uninstall hook.",
+        "cleanup content",
         "cleanup node --answer 127.0.0.1:29503",
         "cleanup wait --nodes cleanup.mirror.svc:29503",
     ),

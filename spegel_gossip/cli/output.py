@@ -148,6 +148,8 @@ def print_finding(finding: FindingShape) -> None:
     say(f"{finding['summary']}{since}", mark=mark, colour=colour)
     if finding["remedy"]:
         say(f"{_INDENT}{finding['remedy']}")
+    for line in finding.get("diff", "").splitlines():  # Older nodes send none.
+        say(f"{_INDENT}{line.expandtabs()}")
 
 
 class ProgressView(Protocol):

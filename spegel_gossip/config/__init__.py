@@ -26,6 +26,7 @@ from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.oci.tag_policy import TagPolicies
 from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.config import TransferConfig
 
@@ -208,6 +209,29 @@ class NodeConfig:
         "DIR",
         "containerd's root directory, from whose files blobs are served.",
         default=_CONTAINERD.root,
+    )
+    keep_layers: bool = setting.about(
+        "keep-layers",
+        None,
+        "",
+        "Keep the layers of pulled images where containerd would discard them after unpacking.",
+        default=True,
+        has_negative=True,
+    )
+    keep_layers_budget: int | None = setting.about(
+        "keep-layers-budget",
+        values.parse_size,
+        "SIZE",
+        "The maximum total size of those layers on this node: `50GiB`.",
+        default=None,
+        default_text="none: only `--min-free-space` applies",
+    )
+    min_free_space: FreeSpaceFloor = setting.about(
+        "min-free-space",
+        values.parse_free_space,
+        "PERCENT|SIZE",
+        "With less free space on containerd's disk, the mirror keeps nothing new and releases what it kept.",
+        default=FreeSpaceFloor(percent=25),
     )
     layout_root: Path | None = setting.about(
         "layout-root",

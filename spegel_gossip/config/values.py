@@ -22,6 +22,7 @@ from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
 from spegel_gossip.oci.tag_policy import TagPolicies
+from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 from spegel_gossip.swim.address import MAX_PORT, Address
 
 T = TypeVar("T")
@@ -335,6 +336,22 @@ def parse_size(text: str) -> int:
         raise ConfigError(f"{text[:80]!r} is no size: write it as 64MiB or 1GiB")
     unit = (match[2] or "b")[0].lower()
     return int(match[1]) * _FACTORS[unit]
+
+
+def parse_free_space(text: str) -> FreeSpaceFloor:
+    """Parse a percentage or a size. A bare number is refused, because it could mean either.
+
+    Raises:
+        ConfigError: it is neither.
+    """
+    text = text.strip()
+    if text == "0":
+        return FreeSpaceFloor()
+    if (percent := re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]+)?) ?%", text)) and float(percent[1]) <= 100:
+        return FreeSpaceFloor(percent=float(percent[1]))
+    if (size := _SIZE.fullmatch(text)) and size[2]:
+        return FreeSpaceFloor(size=parse_size(text))
+    raise ConfigError(f"{text[:80]!r} is neither a percentage nor a size: write it as 25% or 20GiB")
 
 
 def parse_count(text: str) -> int:

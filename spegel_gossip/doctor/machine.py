@@ -74,7 +74,7 @@ def full_disk(root: Path, needed: int = LEAST_FREE_FOR_IMAGES) -> Finding | None
 def ports(listeners: Sequence[tuple[str, Address]]) -> Finding:
     """Return whether a node could have its ports now; each comes with the flag that chose it."""
     for flag, address in listeners:
-        trouble = _bind_trouble(address)
+        trouble = bind_error(address)
         if trouble is None:
             continue
         summary = f"{flag} {address} cannot be had ({os.strerror(trouble).lower()})"
@@ -93,7 +93,7 @@ def ports(listeners: Sequence[tuple[str, Address]]) -> Finding:
     return Check.SETTINGS.ok("the settings are right, and the ports free")
 
 
-def _bind_trouble(address: Address) -> int | None:
+def bind_error(address: Address) -> int | None:
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -121,7 +121,9 @@ def _listening_at(port: int) -> str:
     return ""
 
 
-def containerd(config: ContainerdConfig, hosts_dirs: Sequence[Path]) -> Iterator[Finding]:
+def containerd(
+    config: ContainerdConfig, hosts_dirs: Sequence[Path], *, keeps_layers: bool = True
+) -> Iterator[Finding]:
     """Yield whether containerd answers, its content can be read, and it reads our hosts.toml."""
     # Only here: grpc takes longer to import than all the rest.
     from spegel_gossip.content import ContentStoreUnavailableError
@@ -145,7 +147,9 @@ def containerd(config: ContainerdConfig, hosts_dirs: Sequence[Path]) -> Iterator
         else:
             summary = f"containerd {version} answers, and its content can be read"
             yield Check.CONTAINERD.ok(summary)
-        yield from judge(ask(service, config.address, hosts_dirs), hosts_dirs, None)
+        yield from judge(
+            ask(service, config.address, hosts_dirs), hosts_dirs, None, keeps_layers=keeps_layers
+        )
     except ContentStoreUnavailableError as exc:
         yield complaint(Check.CONTAINERD, str(exc))
     finally:
@@ -188,4 +192,6 @@ def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
     if config.state_dir.exists():
         yield state_dir(config.state_dir)
     if config.store is Store.CONTAINERD:
-        yield from containerd(config.containerd, config.hosts_dir.directories)
+        yield from containerd(
+            config.containerd, config.hosts_dir.directories, keeps_layers=config.keep_layers
+        )

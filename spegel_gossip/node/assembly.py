@@ -290,6 +290,7 @@ def follow_configuration(config: NodeConfig, store: ContentStore) -> Configurati
         store.link,
         config.containerd.address,
         config.hosts_dir.directories if config.write_hosts else (),
+        keeps_layers=config.keep_layers,
         requests=lambda: sum(answers().values()),
         is_mirrored=lambda name: not registries or name.registry in registries,
         is_part=partial(is_part, store),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import signal
 from collections.abc import Sequence
@@ -11,10 +12,13 @@ from functools import partial
 import structlog
 import trio
 
+from spegel_gossip.admin.client import has_listener
 from spegel_gossip.admin.server import AdminServer, show_log
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.content import ContentEvent, Emit
-from spegel_gossip.hosts.files import HostsConfig
+from spegel_gossip.doctor.machine import bind_error
+from spegel_gossip.errors import ConfigError
+from spegel_gossip.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.hosts.keeper import HostsKeeper
 from spegel_gossip.http.quart import QuartHandler
 from spegel_gossip.http.server import HttpServer
@@ -25,8 +29,10 @@ from spegel_gossip.node.commands import KeyringControl, Prefetching, purge
 from spegel_gossip.node.explaining import Explainer
 from spegel_gossip.node.listeners import allow_many_connections
 from spegel_gossip.node.snapshots import Snapshots
+from spegel_gossip.node.storage import make_retention
 from spegel_gossip.splice.lateness import run_lateness_probe
 from spegel_gossip.status.app import create_status_app, export_findings
+from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.version import __version__
 from spegel_gossip.wire.credentials import run_keyring_reload
 
@@ -43,6 +49,8 @@ async def run_node(config: NodeConfig) -> None:
         ConfigError: an address, socket or file cannot be had; nothing was started.
     """
     allow_many_connections()
+    if config.write_hosts:
+        _withdraw_if_port_taken(config)
     with ExitStack() as stack, trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         parts = await build(await with_zone(config), stack)
         stopping = trio.Event()
@@ -108,6 +116,11 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         listeners.append(configuration.on_content)
         nursery.start_soon(configuration.run)
         parts.diagnosis.add(use.findings)
+    if configuration is not None and isinstance(parts.store, ContainerdStore):
+        retention = make_retention(config, parts.store, parts.lookup, configuration.may_discard)
+        listeners.append(retention.on_content)
+        nursery.start_soon(retention.run)
+        parts.diagnosis.add(retention.findings)
     nursery.start_soon(parts.store.run, partial(_on_content, listeners))
     nursery.start_soon(parts.reports.run)
     nursery.start_soon(prefetching.run)
@@ -129,17 +142,28 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     await nursery.start(parts.registry.run)
     # The registry answers by now; and who finds the node ready finds containerd asking it.
     if config.write_hosts:
-        keeper = HostsKeeper(
-            HostsConfig(
-                hosts_dir=config.hosts_dir,
-                mirror=config.mirror,
-                registries=config.mirror_registries,
-            )
-        )
+        keeper = HostsKeeper(_hosts_config(config))
         await nursery.start(_keep_hosts, keeper, stopping)
         parts.diagnosis.add(keeper.findings)
     parts.readiness.listening(trio.current_time())
     return status
+
+
+def _hosts_config(config: NodeConfig) -> HostsConfig:
+    return HostsConfig(hosts_dir=config.hosts_dir, mirror=config.mirror, registries=config.mirror_registries)
+
+
+def _withdraw_if_port_taken(config: NodeConfig) -> None:
+    """Stop containerd from sending its pulls to another program that listens on the registry port."""
+    if bind_error(config.registry_listen) != errno.EADDRINUSE or has_listener(config.admin_socket_path):
+        return
+    try:
+        changes, _ = remove_hosts(_hosts_config(config))
+    except ConfigError as exc:
+        log.warning("registry port is in use, and hosts.toml cannot be updated", reason=str(exc))
+        return
+    if changes:
+        log.warning("registry port is in use; removed the mirror from hosts.toml", files=len(changes))
 
 
 async def _keep_hosts(

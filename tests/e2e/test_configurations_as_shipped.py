@@ -46,9 +46,9 @@ def node(lab: Lab) -> Iterator[Node]:
     node.containerd.config_version = usual
 
 
-def start(node: Node, hosts_dir: str) -> None:
+def start(node: Node, hosts_dir: str, *flags: str) -> None:
     restart_containerd(node)
-    node.start("--write-hosts", f"--hosts-dir={hosts_dir}")
+    node.start("--write-hosts", f"--hosts-dir={hosts_dir}", *flags)
     node.wait_ready()
 
 
@@ -108,6 +108,8 @@ def test_a_containerd_as_it_ships_passes_the_mirror_by_until_the_line_that_docto
     assert not pull(lab, node, 901)
     told = finding(node, "fail")
     assert f"does not read {own}" in told["summary"]
+    assert f'+  config_path = "{own}"' in told["diff"]
+    assert "systemctl restart containerd" in told["remedy"]
 
     follow(node, told["remedy"])
 
@@ -148,7 +150,7 @@ def test_hosts_write_warns_before_a_config_path_would_take_the_node_out_of_its_c
 
     for command in (["hosts", "write"], ["doctor", f"--state-dir={node.directory}/state"]):
         told = told_by(node, *command)
-        assert f"first say in hosts.toml what registry.{setting} says" in told
+        assert f"first move registry.{setting} from" in told
         assert "the node is NotReady" in told
 
     # Who does it all the same is told what it was.
@@ -199,7 +201,7 @@ def test_a_containerd_that_throws_layers_away_is_named_with_the_line_that_keeps_
     table = f"{OLD}.containerd" if lab.build.version.startswith("1.") else NEW
     node.containerd.config_path = str(node.directory / "own")
     node.containerd.more_config = f"[{table}]\n  discard_unpacked_layers = true\n"
-    start(node, node.containerd.config_path)
+    start(node, node.containerd.config_path, "--no-keep-layers")
     told = finding(node, "fail", "layers-kept")
     node.containerd.more_config = ""
 

@@ -101,7 +101,7 @@ def not_named(lab: Lab, stack: ExitStack) -> None:
 
 
 def layers_discarded(lab: Lab, stack: ExitStack) -> None:
-    with_cri(lab, stack, f"[{CRI}.containerd]\n  discard_unpacked_layers = true\n")
+    with_cri(lab, stack, f"[{CRI}.containerd]\n  discard_unpacked_layers = true\n", "--no-keep-layers")
 
 
 def other_key(lab: Lab, _stack: ExitStack) -> None:
@@ -202,7 +202,7 @@ FAULTS = [
     ),
     Fault(
         "layers are discarded",
-        "throws layers away",
+        "discards layers",
         "set discard_unpacked_layers = false",
         layers_discarded,
     ),

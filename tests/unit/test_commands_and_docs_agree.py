@@ -84,7 +84,10 @@ def test_the_numbers_in_the_text_are_those_of_the_code() -> None:
 
     assert (config.attempts, config.blobs_at_once, config.max_retry_after) == (5, 3, 60.0)
     assert f"{config.chunk_bytes // MIB} MiB" in DOCS
-    assert set(re.findall(r"(?<!_)SPEGEL_GOSSIP_[A-Z_]+", DOCS)) == {PASSWORD_ENVVAR}
+    assert set(re.findall(r"(?<!_)SPEGEL_GOSSIP_[A-Z_]+", DOCS)) == {
+        PASSWORD_ENVVAR,
+        "SPEGEL_GOSSIP_HOSTS_LINK",
+    }
 
 
 @pytest.mark.parametrize(

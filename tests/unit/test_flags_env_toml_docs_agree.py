@@ -29,6 +29,8 @@ EXAMPLES = {
     "containerd_address": "/run/c.sock",
     "containerd_namespace": "other",
     "containerd_root": "/c",
+    "keep_layers_budget": "5GiB",
+    "min_free_space": "10%",
     "layout_root": "/layout",
     "mirror_registries": "https://ghcr.io",
     "default_registry": "ghcr.io",

@@ -6,6 +6,7 @@ from the old one where the file's `version` is older than its own format.
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 import struct
@@ -73,11 +74,22 @@ class Registries:
 
     discards_layers: bool = False
 
+    is_linked: bool = False
+    """The list, read as one path, leads to its first directory (see `hosts.link`)."""
+
+    @property
+    def link_target(self) -> Path | None:
+        """The first directory, if `config_path` is a list that containerd treats as one path."""
+        first, colon, _ = self.config_path.partition(":")
+        return Path(first) if colon and not self.reads_lists else None
+
     @property
     def directories(self) -> list[Path]:
         """Return the directories in which it really looks."""
         found = [settled(Path(part)) for part in self.config_path.split(":") if part]
-        return found if len(found) < 2 or self.reads_lists else []
+        if self.link_target is not None:
+            return found[:1] if self.is_linked else []
+        return found
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,14 +102,13 @@ class PluginTable:
 
     @property
     def registry(self) -> str:
-        """The table for `config_path`, with its file."""
-        return f"[plugins.{self._quoted}.registry] in {self.file}{self.note}"
+        """The header of the table that holds `config_path`."""
+        return f"plugins.{self._quoted}.registry"
 
     @property
     def images(self) -> str:
-        """The table for how images are pulled, with its file."""
-        table = self._quoted if self.plugin == NEW_PLUGIN else f"{self._quoted}.containerd"
-        return f"[plugins.{table}] in {self.file}{self.note}"
+        """The header of the table that holds the pull settings."""
+        return f"plugins.{self._quoted}" + ("" if self.plugin == NEW_PLUGIN else ".containerd")
 
     @property
     def _quoted(self) -> str:
@@ -111,7 +122,8 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
     blanks its arguments, and from inside a pod no process is in sight. None if nothing is to be seen.
     """
     roots = [NODE_ROOT, Path("/")]
-    usual = None
+    # A pod that sees the node's /etc/containerd without a file in it: containerd runs on its defaults.
+    usual = (DEFAULT_FILE, NODE_ROOT) if node_root(DEFAULT_FILE) == NODE_ROOT else None
     with suppress(OSError):  # of another user
         if (process := _listener(address)) is not None:
             roots = [process / "root"]
@@ -123,6 +135,34 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
                 usual = DEFAULT_FILE, process / "root"
     beside = [directory.parent / name for directory in hosts_dirs for name in _NAMES]
     return next(((path, root) for root in roots for path in beside if _seen(path, root).is_file()), usual)
+
+
+def node_root(path: Path) -> Path:
+    """Return the root under which this process sees the parent directory of a path on the node."""
+    return NODE_ROOT if os.access(_seen(path.parent, NODE_ROOT), os.X_OK) else Path("/")
+
+
+def with_link(registries: Registries) -> Registries:
+    """Return the settings with `is_linked` read from the disk."""
+    if (first := registries.link_target) is not None and first.is_absolute():
+        root = node_root(first)
+        with suppress(OSError):
+            is_linked = _seen(Path(registries.config_path), root).samefile(_seen(first, root))
+            return replace(registries, is_linked=is_linked)
+    return registries
+
+
+def text_of(place: PluginTable, root: Path) -> str | None:
+    """Return the content of the file to edit; None if it must first be copied from another."""
+    try:
+        return _text(Path(place.file), root)
+    except FileNotFoundError:
+        return "" if Path(place.file) == DEFAULT_FILE else None
+
+
+def version_line(release: Release) -> str:
+    """Return the first line of a new configuration file."""
+    return f"version = {2 if release < _WITH_NEW_PLUGIN else 3}"
 
 
 def environment_of(address: Path) -> dict[str, str] | None:
@@ -246,7 +286,7 @@ def place_in(release: Release, files: ConfigFiles, *, file: Path) -> PluginTable
     """
     usual = OLD_PLUGIN if release < _WITH_NEW_PLUGIN else NEW_PLUGIN
     if not files:
-        note = f", a new file that begins with `version = {2 if release < _WITH_NEW_PLUGIN else 3}`"
+        note = f", a new file that begins with `{version_line(release)}`"
         return PluginTable(plugin=usual, file=str(file), note=note)
     tables = [one for group in _tables(release, files) for kind in group for one in kind]
     strongest = next((one for one in reversed(tables) if "registry" in one[2]), None)

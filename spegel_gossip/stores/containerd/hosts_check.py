@@ -6,7 +6,7 @@ If it does not, a finding names the line to change.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -19,6 +19,7 @@ from spegel_gossip.findings import Check, Finding, Level, some_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd import config_toml
+from spegel_gossip.stores.containerd.config_patch import Edit, render_diff, restart_advice
 from spegel_gossip.stores.containerd.config_toml import PluginTable, Registries, Release
 from spegel_gossip.stores.containerd.service import ContainerdService, Link
 from spegel_gossip.textfiles import TextFileError
@@ -57,10 +58,18 @@ class Configuration:
 
     has_cri: bool = True
 
+    text: str | None = field(default=None, repr=False)
+    """The content of `place.file`, if visible. It may hold passwords."""
+
     @property
     def known(self) -> Registries | None:
         """The best that is known of what it goes by."""
         return self.told or self.written
+
+    def with_links(self) -> Configuration:
+        """Return a copy that reflects whether the `config_path` link exists now."""
+        told, written = (one and config_toml.with_link(one) for one in (self.told, self.written))
+        return replace(self, told=told, written=written)
 
 
 def ask(service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]) -> Configuration | None:
@@ -73,12 +82,13 @@ def ask(service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]) -
     release = config_toml.parse_release(version)
     if release is None:
         return None
-    written, place = None, config_toml.unseen_place(release)
+    written, text, place = None, None, config_toml.unseen_place(release)
     try:
         if (found := config_toml.find_file(address, hosts_dirs)) is not None:
             files = config_toml.read_files(*found)
             place = config_toml.as_edited(config_toml.place_in(release, files, file=found[0]), found[1])
             written = config_toml.of_files(release, files)
+            text = config_toml.text_of(place, found[1])
     except (OSError, TextFileError):
         # Of another user, or broken since containerd has read it.
         pass
@@ -88,15 +98,25 @@ def ask(service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]) -
     if told is None and exported is not None:
         # Whether it reads a list, only its files tell.
         told = replace(exported, reads_lists=exported.reads_lists or (written or exported).reads_lists)
-        if written is None and told.config_path and not told.directories:
+        if written is None and told.config_path and not config_toml.with_link(told).directories:
             told = None
     return Configuration(
-        version=version, release=release, place=place, told=told, written=written, has_cri=status is not None
-    )
+        version=version,
+        release=release,
+        place=place,
+        told=told,
+        written=written,
+        has_cri=status is not None,
+        text=text,
+    ).with_links()
 
 
 def judge(
-    configuration: Configuration | None, hosts_dirs: Sequence[Path], past: float | None
+    configuration: Configuration | None,
+    hosts_dirs: Sequence[Path],
+    past: float | None,
+    *,
+    keeps_layers: bool = True,
 ) -> Iterator[Finding]:
     """Return whether containerd reads these directories, and whether it keeps layers.
 
@@ -132,7 +152,7 @@ def judge(
     elif ours and (known is not None or past is not None):
         yield _reading(configuration, ours, read, past)
     if known is not None:
-        yield _layers(configuration, known)
+        yield _layers(configuration, known, keeps_layers=keeps_layers)
 
 
 def _reading(
@@ -142,7 +162,8 @@ def _reading(
     known, written = configuration.known, configuration.written or Registries()
     joined, name = _joined(ours), f"containerd {configuration.version}"
     if set(read) == set(ours):
-        return Check.HOSTS_READ.ok(f"{name} reads {joined}")
+        how = f" through the link {known.config_path}" if known and known.is_linked else ""
+        return Check.HOSTS_READ.ok(f"{name} reads {joined}{how}")
     if not set(read).isdisjoint(ours):
         return Check.HOSTS_READ.warn(
             f"{name} reads {_joined(read)}, and this mirror stands in {joined}: one may hide the other",
@@ -160,52 +181,69 @@ def _reading(
         why = f"it reads {known.config_path}" + (f", as {configuration.place.file} says" if is_said else "")
     # What it reads already needs no change of its own, and no restart.
     is_written = not set(ours).isdisjoint(written.directories)
-    remedy = (
-        f"give --hosts-dir {_joined(read)}"
-        if read and not is_written
-        else _line(configuration, ours, is_written=is_written)
-    )
-    return Check.HOSTS_READ.fail(f"{name} does not read {joined}: {why}", remedy, age=past)
-
-
-def _line(configuration: Configuration, ours: Sequence[Path], *, is_written: bool) -> str:
-    """Return which line to change, and first what would keep the node from coming back."""
-    place, known = configuration.place, configuration.written or configuration.told or Registries()
-    if is_written:
-        remedy = f"restart containerd: {place.file} names the directory by now"
+    if read and not is_written:
+        remedy, diff = f"give --hosts-dir {_joined(read)}", ""
     else:
-        is_list = len(ours) > 1 and configuration.release >= config_toml.WITH_TRANSFER
-        also = f" and {_list_setting(place)}" if is_list else ""
-        remedy = f'set config_path = "{_joined(ours)}" under {place.registry}{also}, and restart containerd'
-    if not known.excluding:
-        return remedy
-    return (
-        f"first {_moving_out(configuration, known.excluding)}: beside a config_path it ends containerd's CRI "
-        f"plugin, and the node is NotReady. Then {remedy}"
+        remedy, diff = _config_change(configuration, ours, is_written=is_written)
+    return replace(
+        Check.HOSTS_READ.fail(f"{name} does not read {joined}: {why}", remedy, age=past), diff=diff
     )
+
+
+def _config_change(
+    configuration: Configuration, ours: Sequence[Path], *, is_written: bool
+) -> tuple[str, str]:
+    """Return the change that makes containerd read our directories, in words and as a diff."""
+    place, known = configuration.place, configuration.written or configuration.told or Registries()
+    edits = [Edit(place.registry, "config_path", _joined(ours))]
+    if len(ours) > 1 and configuration.release >= config_toml.WITH_TRANSFER:
+        edits.append(_local_pull(place))
+    remedy = _in_words(edits, place)
+    if is_written:
+        edits, remedy = [], f"{restart_advice(place.file)}: {place.file} already names the directory"
+    if known.excluding:
+        # No diff: applied on its own, it would take the node down.
+        return (
+            f"first {_moving_out(configuration, known.excluding)}: combined with config_path it disables "
+            f"containerd's CRI plugin, and the node is NotReady. Then {remedy}"
+        ), ""
+    if known.link_target == ours[0]:
+        remedy += "; `spegel-gossip hosts write --link` avoids the restart, unless others have files there"
+    preamble = f"{config_toml.version_line(configuration.release)}\n"
+    text = configuration.text
+    return remedy, "" if text is None else render_diff(place.file, text, edits, preamble=preamble)
+
+
+def _in_words(edits: Sequence[Edit], place: PluginTable) -> str:
+    lines = " and ".join(f"{edit.line} under [{edit.table}] in {place.file}{place.note}" for edit in edits)
+    return f"set {lines}, and {restart_advice(place.file)}"
 
 
 def _moving_out(configuration: Configuration, excluding: Sequence[str]) -> str:
-    names = some_of(excluding)
-    return f"say in hosts.toml what {names} says, and take it out of {configuration.place.file}"
+    return f"move {some_of(excluding)} from {configuration.place.file} to hosts.toml"
 
 
-def _layers(configuration: Configuration, known: Registries) -> Finding:
+def _layers(configuration: Configuration, known: Registries, *, keeps_layers: bool) -> Finding:
     if not known.discards_layers:
-        return Check.LAYERS_KEPT.ok("containerd keeps layers after it has unpacked them")
-    remedy = f"set discard_unpacked_layers = false under {configuration.place.images}"
+        return Check.LAYERS_KEPT.ok("containerd keeps layers after unpacking them")
+    if keeps_layers:
+        return Check.LAYERS_KEPT.ok(
+            "containerd is set to discard layers, so the mirror keeps those of new pulls"
+        )
+    edits = [Edit(configuration.place.images, "discard_unpacked_layers", value=False)]
     if ":" in known.config_path and configuration.release >= config_toml.WITH_TRANSFER:
-        # Whoever keeps layers pulls through the transfer service.
-        remedy += f" and {_list_setting(configuration.place)}, for config_path is a list"
+        # Keeping layers switches pulls to the transfer service, which ignores a list.
+        edits.append(_local_pull(configuration.place))
     return Check.LAYERS_KEPT.fail(
-        "containerd throws layers away once it has unpacked them: this node has none to serve",
-        f"{remedy}; restart containerd, and pull the images again",
+        "containerd discards layers after unpacking them, so this node has none to serve",
+        f"remove --no-keep-layers, or {_in_words(edits, configuration.place)}. A discarded layer returns "
+        "only after every image that uses it is removed (`crictl rmi`) and pulled again",
     )
 
 
-def _list_setting(place: PluginTable) -> str:
-    """Return the setting without which 2.1 and later read no list."""
-    return f"use_local_image_pull = true under {replace(place, plugin=config_toml.NEW_PLUGIN).images}"
+def _local_pull(place: PluginTable) -> Edit:
+    """Return the setting that makes containerd 2.1 and later read a list."""
+    return Edit(replace(place, plugin=config_toml.NEW_PLUGIN).images, "use_local_image_pull", value=True)
 
 
 def _joined(directories: Sequence[Path]) -> str:
@@ -229,6 +267,9 @@ class ConfigurationFollower:
     """Where our hosts.toml stand; empty if we write none."""
 
     _: KW_ONLY
+    keeps_layers: bool = True
+    """Whether the mirror keeps the layers that containerd discards."""
+
     requests: Callable[[], int]
     """How often the mirror was asked since this process began."""
 
@@ -293,12 +334,20 @@ class ConfigurationFollower:
             return ()
         return configuration.known.directories if configuration.known else ()
 
+    def may_discard(self) -> bool:
+        """Return False only if the running containerd is known to keep layers."""
+        configuration = self._configuration
+        if configuration is None:
+            return True
+        return configuration.has_cri and (configuration.known is None or configuration.known.discards_layers)
+
     def findings(self) -> Iterator[Finding]:
         """Return whether hosts.toml is read, and whether layers are kept."""
         past = None
         if self._past_at is not None and self.requests() == self._requests_before:
             past = trio.current_time() - self._past_at
-        yield from judge(self._configuration, self.hosts_dirs, past)
+        configuration = self._configuration and self._configuration.with_links()
+        yield from judge(configuration, self.hosts_dirs, past, keeps_layers=self.keeps_layers)
 
     def _tell(self) -> None:
         """Log once what keeps the mirror from being asked."""

@@ -27,7 +27,7 @@ class FreeSpaceFloor:
         return disk.free - max(self.size, int(disk.total * self.percent / 100))
 
     def __str__(self) -> str:
-        return str(self.size) if self.size else f"{self.percent:g}%"
+        return f"{self.size}B" if self.size else f"{self.percent:g}%"
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import pytest
 
 from lab.ports import free_port
 from lab.process import wait_until
-from spegel_gossip.cli import hosts
+from spegel_gossip.cli.cleanup import remove_hosts_until_stable
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.hosts.files import HostsConfig, write_hosts
 from spegel_gossip.hosts.values import ConfigPath
@@ -98,7 +98,7 @@ def test_a_mirror_that_is_told_to_stop_late_leaves_no_lines_behind(
             answers += 1
 
     monkeypatch.setattr(time, "sleep", sleep)
-    hosts.take_out_for_good(config)
+    remove_hosts_until_stable(config)
 
     assert answers == told_to_stop_after
     assert list(tmp_path.iterdir()) == []

@@ -105,7 +105,7 @@ def test_a_file_of_the_first_format_has_a_table_by_another_name() -> None:
     found = files('[plugins.cri.registry]\nconfig_path = "/a"')
 
     assert of_files((1, 6), found).config_path == "/a"
-    assert place_in((1, 6), found, file=FILE).registry == "[plugins.cri.registry] in /etc/containerd/0.toml"
+    assert place_in((1, 6), found, file=FILE).registry == "plugins.cri.registry"
 
 
 def test_what_excludes_a_config_path_is_named() -> None:
@@ -237,7 +237,9 @@ def test_a_mirror_in_one_of_two_directories_that_are_read_belongs_into_both() ->
 def test_whoever_keeps_layers_is_told_that_a_list_needs_another_setting() -> None:
     eks = Registries(config_path=f"{CERTS}:/etc/docker/certs.d", discards_layers=True)
 
-    read, kept = judge(configuration(written=eks), [CERTS, Path("/etc/docker/certs.d")], None)
+    read, kept = judge(
+        configuration(written=eks), [CERTS, Path("/etc/docker/certs.d")], None, keeps_layers=False
+    )
 
     assert read.level is Level.OK
     assert "discard_unpacked_layers = false" in kept.remedy

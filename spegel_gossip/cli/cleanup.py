@@ -1,0 +1,131 @@
+"""`spegel-gossip cleanup`: undoes the mirror's changes to a node. The chart's uninstall hook runs it.
+
+A DaemonSet's pods clean their nodes and then accept connections. A Job finds them through a headless
+Service and waits until all accept. This tells Helm when cleanup is done, without API server access.
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import socket
+import time
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+from types import FrameType
+from typing import NoReturn
+
+import click
+
+from spegel_gossip.admin.client import has_listener
+from spegel_gossip.cli.cleanup_wait import cleanup_wait
+from spegel_gossip.cli.hosts import HOSTS_SETTINGS, hosts_config, remove_and_report
+from spegel_gossip.cli.output import say
+from spegel_gossip.cli.settings import load_settings, setting_options
+from spegel_gossip.config import admin_socket_path
+from spegel_gossip.config.values import parse_listen_address
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.hosts.files import HostsConfig, remove_hosts
+from spegel_gossip.stores.containerd.config import ContainerdConfig
+
+CONTAINERD_SETTINGS = ("containerd_address", "containerd_namespace")
+
+ROUND_INTERVAL = 2.0
+"""Seconds between checks for a mirror that is still running."""
+
+
+@click.group("cleanup")
+def cleanup() -> None:
+    """Undo the mirror's changes to nodes. The chart's uninstall hook runs these commands."""
+
+
+cleanup.add_command(cleanup_wait)
+
+
+@cleanup.command("content")
+@setting_options(*CONTAINERD_SETTINGS)
+def cleanup_content(**flags: object) -> None:
+    """Release the content that the mirror keeps in containerd.
+
+    Stop the mirror first. Images that containerd pulled stay usable.
+    """
+    _release_content(flags)
+
+
+@cleanup.command("node")
+@setting_options(*HOSTS_SETTINGS, *CONTAINERD_SETTINGS, "state_dir")
+@click.option(
+    "--remove-hosts/--keep-hosts", default=True, help="Remove the mirror from hosts.toml.", show_default=True
+)
+@click.option("--remove-content", is_flag=True, help="Also release the content kept in containerd.")
+@click.option("--remove-state", is_flag=True, help="Also empty the state directory.")
+@click.option(
+    "--answer", metavar="ADDRESS:PORT", required=True, help="Where to accept connections after cleanup."
+)
+def cleanup_node(
+    remove_hosts: bool, remove_content: bool, remove_state: bool, answer: str, **flags: object
+) -> None:
+    """Clean up this node, then accept connections until terminated."""
+    address = parse_listen_address(answer)
+    # PID 1 of a container ignores signals that have no handler.
+    signal.signal(signal.SIGTERM, _exit)
+    if remove_hosts:
+        remove_hosts_until_stable(hosts_config(flags))
+    state_dir = load_settings(flags)["state_dir"]
+    # A mirror that is still running would write labels and state again.
+    while (remove_content or remove_state) and has_listener(admin_socket_path(None, state_dir)):
+        time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
+    if remove_content:
+        _release_content(flags)
+    if remove_state:
+        _empty(state_dir)
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    with socket.create_server((address.host, address.port), family=family) as listener:
+        say(f"done; listening on {address}")
+        while True:
+            listener.accept()[0].close()
+
+
+def remove_hosts_until_stable(config: HostsConfig) -> None:
+    """Remove the mirror from hosts.toml until it stays removed.
+
+    In a large cluster it takes a minute to stop every mirror. Until then a mirror restores its block with
+    exponential backoff, so each wait must outlast that backoff. A mirror that is still running after two
+    minutes has been reinstalled.
+    """
+    remove_and_report(config)
+    repairs = 0
+    while (pause := config.pause_after(repairs)) < config.recheck_interval:
+        time.sleep(ROUND_INTERVAL + pause)  # noqa: TID251 - no event loop here
+        changes, _ = remove_hosts(config)
+        if not changes:
+            return
+        repairs += 1
+    say("a mirror still runs on this node and keeps restoring hosts.toml", err=True)
+
+
+def _release_content(flags: Mapping[str, object]) -> None:
+    # Imported here because grpc is slow to import.
+    from spegel_gossip.stores.containerd.retention import release_all
+    from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
+
+    values = load_settings(flags)
+    config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
+    if (trouble := socket_trouble(config.address)) is not None:
+        raise SpegelGossipError(trouble)
+    with closing(ContainerdService(config)) as service:
+        say(f"layer labels removed: {release_all(service)}")
+
+
+def _exit(_number: int, _frame: FrameType | None) -> NoReturn:
+    raise SystemExit(0)
+
+
+def _empty(directory: Path) -> None:
+    # The directory itself is a mount point and cannot be removed.
+    for entry in directory.iterdir():
+        if entry.is_dir() and not entry.is_symlink():
+            shutil.rmtree(entry)
+        else:
+            entry.unlink()

@@ -1,0 +1,88 @@
+"""A symlink that makes containerd 2.x read hosts.toml without a restart.
+
+containerd's default `config_path` is the list `/etc/containerd/certs.d:/etc/docker/certs.d`. Its transfer
+service treats the whole string as one path (containerd issue 12808), and so finds nothing. We create that
+path as a link to the first directory. A containerd that splits the list reads that directory anyway.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.findings import some_of
+from spegel_gossip.hosts.disk import observe
+from spegel_gossip.hosts.plan import DEFAULT_FOLDER, is_preexisting, is_registry_folder
+
+
+class LinkError(SpegelGossipError):
+    """The link cannot be created or removed safely."""
+
+
+def create_link(config_path: str, root: Path) -> bool:
+    """Create the link for a list of directories; return False if it already exists.
+
+    Args:
+        config_path: the list, exactly as containerd has it
+        root: where this process sees the node's file system
+
+    Raises:
+        LinkError: the link would activate other people's configuration, or cannot be written.
+    """
+    link = root / config_path.lstrip("/")
+    target = root / config_path.partition(":")[0].lstrip("/")
+    try:
+        if _points_to(link, target):
+            return False
+        if dormant := _foreign_folders(target):
+            raise LinkError(
+                f"{config_path} was not linked, because that would also activate the unused configuration "
+                f"for {some_of(dormant)}: remove those folders, or set config_path to use them"
+            )
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(os.path.relpath(target, link.parent))
+    except OSError as exc:
+        raise LinkError(
+            f"cannot create the link {link} ({exc.strerror}): make {target.parent} writable, "
+            "or set config_path in containerd's configuration"
+        ) from exc
+    return True
+
+
+def remove_links(hosts_dir: Path, root: Path) -> list[Path]:
+    """Remove our links to a directory, and the directories created for them; return the links.
+
+    This needs no containerd, whose list may have changed since.
+
+    Raises:
+        LinkError: a link cannot be removed.
+    """
+    target = root / hosts_dir.relative_to("/")
+    # The second form comes from a list whose first entry ends with a slash.
+    tops = [Path(f"{target}:"), target / ":"]
+    removed = []
+    for directory, names, files in (entry for top in tops for entry in os.walk(top, topdown=False)):
+        for link in (Path(directory, name) for name in [*names, *files]):
+            if _points_to(link, target):
+                try:
+                    link.unlink()
+                except OSError as exc:
+                    raise LinkError(f"cannot remove {link} ({exc.strerror}): delete it on the node") from exc
+                removed.append(link)
+        with suppress(OSError):  # It holds something else.
+            Path(directory).rmdir()
+    return removed
+
+
+def _points_to(link: Path, target: Path) -> bool:
+    return link.is_symlink() and str(link.readlink()) == os.path.relpath(target, link.parent)
+
+
+def _foreign_folders(hosts_dir: Path) -> list[str]:
+    return [
+        path.name
+        for path, folder in observe(hosts_dir).items()
+        if (path.name == DEFAULT_FOLDER or is_registry_folder(path.name)) and is_preexisting(folder)
+    ]

@@ -1,0 +1,34 @@
+"""Wiring for the content that the mirror keeps in containerd beyond what containerd keeps itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing import Purpose, Router, RoutingError
+from spegel_gossip.stores.containerd.retention import LayerRetention
+from spegel_gossip.stores.containerd.space import SpaceLimits
+from spegel_gossip.stores.containerd.store import ContainerdStore
+
+
+def make_retention(
+    config: NodeConfig, store: ContainerdStore, router: Router, may_discard: Callable[[], bool]
+) -> LayerRetention:
+    return LayerRetention(
+        store=store,
+        node=config.node_name,
+        is_enabled=config.keep_layers,
+        limits=SpaceLimits(config.min_free_space, config.keep_layers_budget),
+        filters=config.content_filter,
+        may_discard=may_discard,
+        find_holders=partial(_holders, router),
+    )
+
+
+async def _holders(router: Router, digest: Digest) -> list[str]:
+    try:
+        return [peer.name for peer in (await router.lookup(digest, Purpose.READ)).holders]
+    except RoutingError:
+        return []

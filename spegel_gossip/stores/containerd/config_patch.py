@@ -1,0 +1,92 @@
+"""Renders a change to containerd's configuration as a diff, and names the command that applies it."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from spegel_gossip.textfiles import TextFileError, parse_toml
+
+_HEADER: Final = re.compile(r"\s*\[([^\[\]]+)\]\s*(?:#.*)?\s*")
+
+_RESTART_COMMANDS: Final = {
+    "/rancher/k3s/": "`systemctl restart k3s`, or `k3s-agent`",
+    "/rancher/rke2/": "`systemctl restart rke2-server`, or `rke2-agent`",
+    "/snap/microk8s/": "`snap restart microk8s.daemon-containerd`",
+    "/etc/cri/": "on Talos, by applying the change to the machine configuration",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Edit:
+    """One key to set."""
+
+    table: str
+    """The table's header, without brackets."""
+
+    key: str
+    value: str | bool
+
+    @property
+    def line(self) -> str:
+        """The assignment, in TOML."""
+        return f"{self.key} = {json.dumps(self.value, ensure_ascii=False)}"
+
+
+def restart_advice(file: str) -> str:
+    """Return how to restart the containerd that reads this file."""
+    commands = (command for part, command in _RESTART_COMMANDS.items() if part in file)
+    return f"restart containerd ({next(commands, '`systemctl restart containerd`')})"
+
+
+def render_diff(file: str, text: str, edits: Sequence[Edit], *, preamble: str = "") -> str:
+    """Return a unified diff, or nothing if the edits cannot be made line by line.
+
+    The diff has no context lines, because neighbouring lines may hold registry passwords.
+
+    Args:
+        file: the path on the node
+        text: its current content
+        edits: the keys to set
+        preamble: what the file must start with if it is empty
+    """
+    before = text.splitlines(keepends=True)
+    after = before.copy() or preamble.splitlines(keepends=True)
+    if after and not after[-1].endswith("\n"):
+        before[-1] = after[-1] = f"{after[-1]}\n"
+    for edit in edits:
+        _apply(edit, after)
+    # The result is invalid if the table is written inline, or if the file is a template.
+    with suppress(TextFileError):
+        parse_toml("".join(after))
+        return "".join(difflib.unified_diff(before, after, file, file, n=0))
+    return ""
+
+
+def _apply(edit: Edit, lines: list[str]) -> None:
+    headers = {
+        at: _normalized(found[1]) for at, line in enumerate(lines) if (found := _HEADER.fullmatch(line))
+    }
+    start = next((at for at, table in headers.items() if table == _normalized(edit.table)), None)
+    if start is None:
+        lines += [f"[{edit.table}]\n", f"  {edit.line}\n"]
+        return
+    end = next((at for at in headers if at > start), len(lines))
+    for at in range(start + 1, end):
+        if _normalized(lines[at]).startswith(f"{edit.key}="):
+            lines[at] = f"{_indent(lines[at])}{edit.line}\n"
+            return
+    lines.insert(start + 1, f"{_indent(lines[start])}  {edit.line}\n")
+
+
+def _normalized(text: str) -> str:
+    return re.sub(r"""["'\s]""", "", text)
+
+
+def _indent(line: str) -> str:
+    return line.removesuffix(line.lstrip())

@@ -1,0 +1,329 @@
+"""Keeps layers on nodes where containerd discards them after unpacking (`discard_unpacked_layers`).
+
+With that setting containerd omits the labels by which a manifest references its layers, and its garbage
+collector deletes them when the pull ends. We add equivalent labels of our own. They are part of the manifest,
+so they survive restarts and disappear when the kubelet removes the image. There is no other state.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NoReturn
+
+import structlog
+import trio
+from prometheus_client import Counter, Gauge
+
+from spegel_gossip.content import (
+    AvailabilityChanged,
+    BlobAdded,
+    BlobRemoved,
+    ContentEvent,
+    ContentStoreUnavailableError,
+    PartialChanged,
+    TagChanged,
+    UntaggedImage,
+    local_manifest,
+)
+from spegel_gossip.findings import Check, Finding
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.manifest import Manifest
+from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService, ManifestRecord
+from spegel_gossip.stores.containerd.space import SpaceLimits
+from spegel_gossip.stores.containerd.store import ContainerdStore
+from spegel_gossip.stores.inventory import untagged_image_of
+
+log = structlog.get_logger(__name__)
+
+KEPT_BYTES = Gauge("spegel_gossip_kept_layer_bytes", "Size of the layers that only the mirror keeps on disk.")
+RELEASED_BYTES = Counter(
+    "spegel_gossip_released_layer_bytes", "Size of the kept layers released to stay within the disk limits."
+)
+
+KEEP_LABEL: Final = f"{GC_REFERENCE}spegel-gossip."
+"""Followed by the layer's position in the manifest."""
+
+PROTECT_TIMEOUT: Final = 2.0
+"""Seconds that a blob request waits for the labels. After that, labelling continues in the background."""
+
+REVIEW_INTERVAL: Final = 2.0
+"""Seconds between free-space checks. The kubelet checks every 10 s, and we must act first."""
+
+REFRESH_INTERVAL: Final = 60.0
+"""Seconds between reloads of labels and image names, which can change without a content event."""
+
+HOLDERS_TIMEOUT: Final = 3.0
+"""Seconds for finding the other holders of all kept layers. Layers without an answer count as unique."""
+
+MAX_LOOKUPS: Final = 16
+"""Concurrent holder lookups."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeptLayer:
+    """A layer that containerd would delete without our labels."""
+
+    digest: Digest
+    size: int
+    pulled_at: float
+    """When the newest image that uses it was pulled, in Unix seconds."""
+
+
+def choose_releases(
+    layers: Collection[KeptLayer], excess: int, *, node: str, holders: Mapping[Digest, Collection[str]]
+) -> list[KeptLayer]:
+    """Return the layers to release to free `excess` bytes: those that peers hold first, then the oldest.
+
+    Nodes often run short of space together. So that they do not all drop the same layer, a hash picks
+    one holder per layer, which releases it after its other replicated layers.
+    """
+
+    def priority(layer: KeptLayer) -> tuple[bool, bool, float]:
+        peers = holders.get(layer.digest, ())
+        last = max(
+            [node, *peers], key=lambda name: hashlib.sha256(f"{layer.digest} {name}".encode()).digest()
+        )
+        return not peers, last == node, layer.pulled_at
+
+    chosen = []
+    for layer in sorted(layers, key=priority):
+        if excess <= 0:
+            break
+        chosen.append(layer)
+        excess -= layer.size
+    return chosen
+
+
+def release(service: ContainerdService, is_released: Callable[[Digest, str], bool]) -> int:
+    """Remove our label for each chosen (manifest, layer) pair, and return how many there were. Blocks."""
+    count = 0
+    for record in service.manifests():
+        keys = [key for key, layer in _our_labels(record).items() if is_released(record.digest, layer)]
+        service.set_labels(record.digest, dict.fromkeys(keys, ""))
+        count += len(keys)
+    if count:
+        service.collect_garbage()
+    return count
+
+
+def release_all(service: ContainerdService) -> int:
+    """Remove all our labels, and return how many there were. Blocks."""
+    return release(service, lambda _manifest, _layer: True)
+
+
+@dataclass(eq=False, kw_only=True)
+class LayerRetention:
+    """Labels the manifests of images being pulled, and removes labels to stay within the disk limits."""
+
+    store: ContainerdStore
+    node: str
+    is_enabled: bool
+    """If false, layers kept by an earlier run are released."""
+
+    limits: SpaceLimits
+    filters: ContentFilter
+    may_discard: Callable[[], bool]
+    """False if containerd is known to keep layers itself; pulls then never wait for us."""
+
+    find_holders: Callable[[Digest], Awaitable[Collection[str]]]
+    """Returns the names of the other nodes that hold a blob."""
+
+    def __post_init__(self) -> None:
+        self._manifests: dict[Digest, Manifest | None] = {}
+        self._kept: list[KeptLayer] = []
+        self._is_stale = True
+        self._refresh_at = 0.0
+        self._requested: set[Digest] = set()
+        self._handled: set[Digest] = set()
+        """Layers of the pulls handled last. Each pull requests its config, which is never in here."""
+        self._has_requests = trio.Event()
+        self._labelled = trio.Event()
+        self._is_running = False
+
+    async def protect(self, digest: Digest) -> None:
+        """Label the image that a requested blob belongs to. Call this before responding to containerd.
+
+        At that moment the manifest is stored and the pull is waiting, so the garbage collector cannot win.
+        """
+        if self._request(digest):
+            with trio.move_on_after(PROTECT_TIMEOUT):
+                await self._labelled.wait()
+
+    async def on_content(self, event: ContentEvent) -> None:
+        """Track changes to the store. Ingests also reveal pulls that bypass the mirror."""
+        if isinstance(event, PartialChanged) and event.status.offset == 0:
+            self._request(event.digest)
+        elif isinstance(event, BlobAdded | BlobRemoved | TagChanged | UntaggedImage | AvailabilityChanged):
+            self._is_stale |= bool(self._kept) or self.may_discard()
+
+    async def run(self) -> None:
+        """Label and release until cancelled."""
+        self._is_running = True
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._label_requests)
+                while True:
+                    try:
+                        await self._review()
+                    except ContentStoreUnavailableError:
+                        self._is_stale = True  # The store reports the outage.
+                    await trio.sleep(REVIEW_INTERVAL)
+        finally:
+            self._is_running = False
+
+    def findings(self) -> Iterator[Finding]:
+        """Report why new layers are not kept, if containerd discards them."""
+        if not (self.is_enabled and self._manifests and self.may_discard()):
+            return
+        disk = self.store.disk_space()
+        if disk is None:
+            yield Check.LAYERS_KEPT.warn(
+                "layers are not kept: the free space on containerd's disk cannot be measured",
+                "mount containerd's content directory, or correct --containerd-root",
+            )
+        elif self.limits.floor.headroom(disk) <= 0:
+            yield Check.LAYERS_KEPT.warn(
+                f"layers are not kept: containerd's disk has {disk.free // 1_000_000} MB of "
+                f"{disk.total // 1_000_000} MB free, less than --min-free-space {self.limits.floor}",
+                "free up disk space (`crictl rmi --prune` removes unused images), or lower --min-free-space",
+            )
+
+    def _request(self, digest: Digest) -> bool:
+        if digest in self._handled or not (self._is_running and self.is_enabled and self.may_discard()):
+            return False
+        self._requested.add(digest)
+        self._has_requests.set()
+        return True
+
+    async def _label_requests(self) -> NoReturn:
+        while True:
+            await self._has_requests.wait()
+            requested, labelled = self._requested, self._labelled
+            self._requested, self._has_requests, self._labelled = set(), trio.Event(), trio.Event()
+            with suppress(ContentStoreUnavailableError):  # The pull's next request retries.
+                await self._label(requested)
+            labelled.set()
+
+    async def _label(self, requested: set[Digest]) -> None:
+        handled: set[Digest] = set()
+        for record in await self._refresh():
+            manifest = self._manifests.get(record.digest)
+            if manifest is None or requested.isdisjoint(part.digest for part in manifest.children):
+                continue
+            labels = {f"{KEEP_LABEL}{n}": str(layer.digest) for n, layer in enumerate(manifest.layers)}
+            if labels != _our_labels(record) and self._has_room_for(manifest):
+                await self.store.link.ask(
+                    partial(ContainerdService.set_labels, digest=record.digest, labels=labels)
+                )
+                self._is_stale = True
+            handled.update(layer.digest for layer in manifest.layers)
+        self._handled = handled
+
+    async def _refresh(self) -> list[ManifestRecord]:
+        """Reload the labels; return the manifests that containerd stored without references to layers."""
+        records = await self.store.link.ask(ContainerdService.manifests)
+        discarding = [record for record in records if f"{GC_REFERENCE}l.0" not in record.labels]
+        self._manifests = {
+            record.digest: self._manifests.get(record.digest)
+            or await local_manifest(self.store, record.digest)
+            for record in discarding
+        }
+        self._kept = _kept_layers(records, self.store.blobs())
+        KEPT_BYTES.set(sum(layer.size for layer in self._kept))
+        return discarding
+
+    def _headroom(self) -> int:
+        return self.limits.headroom(self.store.disk_space(), used=sum(layer.size for layer in self._kept))
+
+    def _has_room_for(self, manifest: Manifest) -> bool:
+        """Return whether an image fits, if necessary in the place of older ones."""
+        kept = sum(layer.size for layer in self._kept)
+        added = sum(layer.size for layer in manifest.layers if layer.digest not in self.store.blobs())
+        headroom = self._headroom()
+        return headroom >= 0 and added <= headroom + kept
+
+    async def _review(self) -> None:
+        now = trio.current_time()
+        if self._is_stale or (self._kept and now >= self._refresh_at):
+            self._is_stale, self._refresh_at = False, now + REFRESH_INTERVAL
+            await self._release_unwanted([one for one in await self._refresh() if _our_labels(one)])
+        if self._kept and self._headroom() < 0:
+            await self._release_excess()
+
+    async def _release_unwanted(self, labelled: Sequence[ManifestRecord]) -> None:
+        unwanted = {record.digest for record in labelled}
+        if self.is_enabled and unwanted:
+            unwanted &= await self._filtered_manifests()
+        if unwanted:
+            await self._release(lambda manifest, _layer: manifest in unwanted)
+
+    async def _filtered_manifests(self) -> set[Digest]:
+        """Return the manifests that the filters exclude under all of their names.
+
+        An image has no name until its pull ends, so filtered images are labelled first and released here.
+        """
+        if not self.filters.is_set:
+            return set()
+        images = await self.store.link.ask(ContainerdService.images)
+        tagged = {image.target.digest for image in images if image.tag is not None}
+        allowed: set[Digest] = set()
+        excluded: set[Digest] = set()
+        for image in images:
+            root = image.target.digest
+            if image.tag is not None:
+                is_allowed = self.filters.allows_tag(image.tag)
+            elif root not in tagged and (name := untagged_image_of(image)) is not None:
+                is_allowed = self.filters.allows(name.registry, name.repository)
+            else:
+                continue
+            index = await local_manifest(self.store, root)
+            platforms = [entry.descriptor.digest for entry in index.manifests] if index else []
+            (allowed if is_allowed else excluded).update([root, *platforms])
+        return excluded - allowed
+
+    async def _release_excess(self) -> None:
+        holders: dict[Digest, Collection[str]] = {}
+        pending = iter(self._kept)
+
+        async def look_up() -> None:
+            for layer in pending:
+                holders[layer.digest] = await self.find_holders(layer.digest)
+
+        with trio.move_on_after(HOLDERS_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for _ in range(MAX_LOOKUPS):
+                    nursery.start_soon(look_up)
+        chosen = choose_releases(self._kept, -self._headroom(), node=self.node, holders=holders)
+        sizes = {str(layer.digest): layer.size for layer in chosen}
+        await self._release(lambda _manifest, layer: layer in sizes)
+        RELEASED_BYTES.inc(sum(sizes.values()))
+        log.info("released kept layers to free disk space", layers=len(sizes), bytes=sum(sizes.values()))
+
+    async def _release(self, is_released: Callable[[Digest, str], bool]) -> None:
+        await self.store.link.ask(partial(release, is_released=is_released))
+        await self._refresh()
+
+
+def _our_labels(record: ManifestRecord) -> dict[str, str]:
+    return {key: layer for key, layer in record.labels.items() if key.startswith(KEEP_LABEL)}
+
+
+def _kept_layers(records: Sequence[ManifestRecord], sizes: Mapping[Digest, int]) -> list[KeptLayer]:
+    ours: dict[str, float] = {}
+    theirs = set()
+    for record in records:
+        for key, value in record.labels.items():
+            if key.startswith(KEEP_LABEL):
+                ours[value] = max(ours.get(value, 0.0), record.created_at)
+            elif key.startswith(GC_REFERENCE):
+                theirs.add(value)
+    return [
+        KeptLayer(digest=digest, size=sizes[digest], pulled_at=pulled_at)
+        for text, pulled_at in ours.items()
+        if text not in theirs and (digest := Digest.parse_or_none(text)) is not None and digest in sizes
+    ]
