@@ -12,8 +12,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
     pod-security.kubernetes.io/enforce: privileged
 ---
 # Source: spegel-gossip/templates/serviceaccount.yaml
@@ -27,8 +27,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 automountServiceAccountToken: false
 ---
 # Source: spegel-gossip/templates/rbac.yaml
@@ -42,8 +42,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 rules:
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
@@ -60,8 +60,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -83,8 +83,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 spec:
   clusterIP: None
   # A node must find the others before it is ready.
@@ -114,8 +114,8 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
     app.kubernetes.io/part-of: metrics
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 spec:
   clusterIP: None
   selector:
@@ -138,8 +138,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 spec:
   revisionHistoryLimit: 10
   updateStrategy:
@@ -157,8 +157,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip
-        app.kubernetes.io/version: 0.2.0
-        helm.sh/chart: spegel-gossip-0.2.0
+        app.kubernetes.io/version: 0.3.0
+        helm.sh/chart: spegel-gossip-0.3.0
     spec:
       hostNetwork: true
       # Else a pod of the node's network asks the node's resolver, which does not know the Service.
@@ -170,7 +170,7 @@ spec:
       terminationGracePeriodSeconds: 40
       initContainers:
         - name: hosts
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.2.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.3.0"
           imagePullPolicy: "IfNotPresent"
           # --lenient: one file that nobody can read must not keep the node from its mirror for the others.
           args:
@@ -211,7 +211,7 @@ spec:
               readOnly: true
       containers:
         - name: mirror
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.2.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.3.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - run

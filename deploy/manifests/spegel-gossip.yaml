@@ -12,8 +12,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
     pod-security.kubernetes.io/enforce: privileged
 ---
 # Source: spegel-gossip/templates/serviceaccount.yaml
@@ -27,8 +27,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 automountServiceAccountToken: false
 ---
 # Source: spegel-gossip/templates/services.yaml
@@ -43,8 +43,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 spec:
   clusterIP: None
   # A node must find the others before it is ready.
@@ -74,8 +74,8 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
     app.kubernetes.io/part-of: metrics
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 spec:
   clusterIP: None
   selector:
@@ -98,8 +98,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: spegel-gossip-0.2.0
+    app.kubernetes.io/version: 0.3.0
+    helm.sh/chart: spegel-gossip-0.3.0
 spec:
   revisionHistoryLimit: 10
   updateStrategy:
@@ -117,8 +117,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip
-        app.kubernetes.io/version: 0.2.0
-        helm.sh/chart: spegel-gossip-0.2.0
+        app.kubernetes.io/version: 0.3.0
+        helm.sh/chart: spegel-gossip-0.3.0
     spec:
       hostNetwork: true
       # Else a pod of the node's network asks the node's resolver, which does not know the Service.
@@ -130,7 +130,7 @@ spec:
       terminationGracePeriodSeconds: 40
       initContainers:
         - name: hosts
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.2.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.3.0"
           imagePullPolicy: "IfNotPresent"
           # --lenient: one file that nobody can read must not keep the node from its mirror for the others.
           args:
@@ -171,7 +171,7 @@ spec:
               readOnly: true
       containers:
         - name: mirror
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.2.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.3.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - run
