@@ -1,4 +1,4 @@
-"""The kernel's news of files, for trio: inotify by ctypes, as small as it can be."""
+"""A minimal inotify binding for trio, using ctypes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Mask(IntEnum):
-    """inotify(7)'s bits, as far as they are used; integers, as each event is held against several of them."""
+    """The inotify(7) flags in use. IntEnum is faster than IntFlag for testing each event."""
 
     MODIFY = 0x2
     CLOSE_WRITE = 0x8
@@ -51,30 +51,29 @@ class Inotify:
         """Open an instance.
 
         Raises:
-            OSError: the kernel has none to give (fs.inotify.max_user_instances).
+            OSError: the limit is reached (fs.inotify.max_user_instances).
         """
         self._descriptor = _checked(_libc.inotify_init1(_FLAGS), "inotify")
 
     def watch(self, path: Path, mask: int) -> int:
-        """Watch a directory; return the number that its events will carry.
+        """Watch a directory; return the watch descriptor.
 
         Raises:
-            OSError: it is not there, cannot be read, or the kernel has no watch to
-                give (fs.inotify.max_user_watches).
+            OSError: it is missing or unreadable, or the limit is reached (fs.inotify.max_user_watches).
         """
         bits = mask | Mask.ONLY_DIRECTORY
         return _checked(_libc.inotify_add_watch(self._descriptor, os.fsencode(path), bits), str(path))
 
     def forget(self, watch: int) -> None:
-        """End a watch; one that the kernel has ended already is no error."""
+        """Remove a watch. It is not an error if the kernel has already removed it."""
         _libc.inotify_rm_watch(self._descriptor, watch)
 
     async def wait(self) -> None:
-        """Wait until there is news to read."""
+        """Wait until events are available."""
         await trio.lowlevel.wait_readable(self._descriptor)
 
     def read(self) -> Iterator[FileEvent]:
-        """Yield what has happened by now, in order."""
+        """Yield the pending events, in order."""
         try:
             data = os.read(self._descriptor, READ_BYTES)
         except BlockingIOError:
@@ -88,7 +87,6 @@ class Inotify:
             yield FileEvent(watch, mask, name)
 
     def close(self) -> None:
-        """Give the instance back."""
         os.close(self._descriptor)
 
 

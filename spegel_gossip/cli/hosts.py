@@ -24,18 +24,16 @@ HOSTS_SETTINGS = ("hosts_dir", "registry_listen", "mirror_address", "mirror_regi
 
 @click.group("hosts")
 def hosts() -> None:
-    """Write, remove or show the hosts.toml files that send containerd to this mirror.
+    """Write, remove or show the hosts.toml files that point containerd at this mirror.
 
-    containerd reads them at every pull; it need not be restarted, but its own
-    configuration must name their directory as config_path.
+    containerd reads them on every pull, so no restart is needed. Its config_path must be set to their
+    directory.
     """
 
 
 @hosts.command("write")
 @setting_options(*HOSTS_SETTINGS, "containerd_address")
-@click.option(
-    "--lenient", is_flag=True, help="Do not fail because some files had to be left alone; say which."
-)
+@click.option("--lenient", is_flag=True, help="Report files that cannot be edited, but do not fail.")
 @click.option(
     "--link",
     is_flag=True,
@@ -44,9 +42,9 @@ def hosts() -> None:
 )
 @click.pass_context
 def write(context: click.Context, /, lenient: bool, link: bool, **flags: object) -> None:
-    """Put this mirror first in every registry's file; keep what else they say.
+    """Add this mirror as the first host of every registry, keeping other entries.
 
-    Where containerd runs, also say whether it reads them, and which line to change if it does not.
+    If containerd is running, also check that it reads the files, and print the fix if it does not.
     """
     config = hosts_config(flags)
     changes, entries = write_hosts(config)
@@ -71,7 +69,7 @@ def write(context: click.Context, /, lenient: bool, link: bool, **flags: object)
 @setting_options(*HOSTS_SETTINGS)
 @click.pass_context
 def remove(context: click.Context, /, **flags: object) -> None:
-    """Take ours out: files are then as they were, or, if changed since, without our table."""
+    """Remove this mirror from every hosts.toml, keeping all other content."""
     if not remove_and_report(hosts_config(flags)):
         context.exit(1)
 
@@ -80,7 +78,7 @@ def remove(context: click.Context, /, **flags: object) -> None:
 @setting_options(*HOSTS_SETTINGS)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def show(as_json: bool, **flags: object) -> None:
-    """Show which files are in place, which are others', and what would be written."""
+    """Show the state of each hosts.toml."""
     config = hosts_config(flags)
     entries = show_hosts(config)
     if as_json:
@@ -97,7 +95,7 @@ def show(as_json: bool, **flags: object) -> None:
 
 
 def hosts_config(flags: Mapping[str, object]) -> HostsConfig:
-    """Return what the flags, the environment and the file say about hosts.toml."""
+    """Build the hosts.toml configuration from flags, environment and configuration file."""
     values = load_settings(flags)
     return HostsConfig(
         hosts_dir=values["hosts_dir"],
@@ -123,15 +121,15 @@ def _link(address: Path, config: HostsConfig) -> None:
 
 
 def _print_unread(address: Path, config: HostsConfig) -> None:
-    """Say what keeps containerd from asking this mirror; nothing where no containerd is."""
+    """Print why containerd would bypass the mirror, if it is running."""
     with suppress(PermissionError):
         if not address.exists():
             return
-    # Only here: grpc takes longer to import than all the rest.
+    # Imported here because grpc is slow to import.
     from spegel_gossip.doctor.machine import containerd
 
     for finding in containerd(ContainerdConfig(address=address), config.hosts_dir.directories):
-        # Its content is none of this command's business.
+        # Warnings about the content store are not relevant to this command.
         if finding.remedy and finding.level is Level.FAIL:
             say(f"{finding.summary}: {finding.remedy}", err=True)
             for line in finding.diff.splitlines():
@@ -139,11 +137,11 @@ def _print_unread(address: Path, config: HostsConfig) -> None:
 
 
 def remove_and_report(config: HostsConfig) -> bool:
-    """Take ours out and say so; return whether nothing of ours is left."""
+    """Remove our blocks and link, and print the changes; return whether everything was removed."""
     changes, left = remove_hosts(config)
     print_changes(config, changes)
     for file, reason in left.items():
-        say(f"{file} still names this mirror: {reason}", err=True)
+        say(f"{file} may still list the mirror: {reason}", err=True)
     try:
         for link in remove_links(config.hosts_dir.first, node_root(config.hosts_dir.first)):
             say(f"removed {link}")
@@ -154,7 +152,6 @@ def remove_and_report(config: HostsConfig) -> bool:
 
 
 def print_changes(config: HostsConfig, changes: list[Change]) -> None:
-    """Say what was done, or that nothing had to be."""
     for change in changes:
         say(f"{'removed' if change.is_removed else 'wrote'} {change.file}")
     if not changes:

@@ -1,9 +1,10 @@
-"""containerd's `hosts.toml` files: who writes them sends containerd to this mirror.
+"""The `hosts.toml` files that point containerd at this mirror.
 
-files     brings them to what they should be, and undoes that
-plan      what has to change, decided without touching anything
-document  what a file must say, and which lines of it are ours
-disk      reads and changes them so that containerd never sees half of anything
-keeper    looks after them while the node runs
-values    what settings say of them
+files     writes, removes and inspects them
+plan      decides what to change, without I/O
+document  edits the text of one file
+disk      applies changes atomically
+keeper    repairs the files while the node runs
+link      makes containerd 2.x read them without a restart
+values    types of the settings
 """

@@ -1,9 +1,8 @@
-"""Reads and changes the folders of `config_path` so that containerd never sees half of anything.
+"""Reads and atomically updates the folders under `config_path`.
 
-Each change becomes visible by one rename: a file's, or a whole folder's where the
-folder is new, since an empty folder in the way of `_default` means something too. What
-a crash leaves behind has names of ours, which containerd never looks for, and the
-next call clears it.
+Each change becomes visible through one rename. A new folder is renamed into place with its file, because
+even an empty folder overrides `_default`. A crash leaves only temporary names, which containerd ignores
+and the next call removes.
 """
 
 from __future__ import annotations
@@ -26,26 +25,26 @@ MAX_READ_BYTES: Final = 16 * MAX_FILE_BYTES
 """Far above the size that we write, so that our block can still be removed from a file that has grown."""
 
 MAX_FOLDERS: Final = 65_536
-"""Folders of one directory; each is a registry. With more it is some other directory, and none is touched."""
+"""One folder per registry. A directory with more is assumed to be the wrong one, and is not modified."""
 
 _TEMPORARY_FILE: Final = ".hosts.toml.spegel-gossip"
 _TEMPORARY_FOLDER: Final = ".spegel-gossip."
-"""Before the name of a folder that is not there yet, or no longer."""
+"""Prefix of a folder that is being created or removed."""
 
 _FILE_MODE: Final = 0o644
 _FOLDER_MODE: Final = 0o755
 
 
 class ChangedUnderneathError(SpegelGossipError):
-    """Somebody else wrote to the file since it was read; look again."""
+    """Another process modified the file after it was read. Read it again and retry."""
 
 
 def observe(hosts_dir: Path) -> dict[Path, Folder]:
-    """Return the folders as they are, in the order of their names.
+    """Read all folders, sorted by name.
 
     Raises:
         OSError: the directory cannot be read.
-        ConfigError: it has more folders than there are registries.
+        ConfigError: it has more than MAX_FOLDERS folders.
     """
     folders = [entry for entry in sorted(hosts_dir.iterdir()) if entry.is_dir() and not _is_temporary(entry)]
     if len(folders) > MAX_FOLDERS:
@@ -57,26 +56,26 @@ def observe(hosts_dir: Path) -> dict[Path, Folder]:
 
 
 def recover(hosts_dir: Path) -> None:
-    """Clear what a crash left between two steps; nobody else may be at it.
+    """Remove temporary files left by a crash. The caller must hold the lock.
 
     Raises:
-        OSError: it cannot be cleared.
+        OSError: a file cannot be removed.
     """
     for entry in sorted(hosts_dir.iterdir()):
         if _is_temporary(entry):
             _clear(entry, hosts_dir / entry.name.removeprefix(_TEMPORARY_FOLDER))
         elif entry.is_dir() and not entry.is_symlink():
-            # A folder that refuses this refuses its step too, and is named then.
+            # If the folder is not writable, its own step fails and reports that.
             with contextlib.suppress(OSError):
                 (entry / _TEMPORARY_FILE).unlink(missing_ok=True)
 
 
 def apply(step: Step) -> None:
-    """Take one step.
+    """Write or remove one file.
 
     Raises:
-        OSError: the disk refused.
-        ChangedUnderneathError: the file is not what it was when the step was decided.
+        OSError: the write failed.
+        ChangedUnderneathError: the file changed after the step was planned.
     """
     match step:
         case WriteFile(folder, content, was) if folder.exists():
@@ -93,25 +92,25 @@ def _is_temporary(entry: Path) -> bool:
 
 def _observe_folder(folder: Path) -> Folder:
     if folder.is_symlink():
-        # To another folder here, which gets ours itself, or to a place that is none of our business.
-        return Folder(obstacle="the folder is a link: name this mirror in the file that it leads to")
+        # The target is either another folder here, which is handled separately, or outside our scope.
+        return Folder(obstacle="the folder is a symlink: add the mirror to its target by hand")
     try:
         names = sorted(entry.name for entry in folder.iterdir() if entry.is_file())
         content = _read(folder)
     except OSError as exc:
         return Folder(
-            obstacle=f"it cannot be read ({(exc.strerror or str(exc)).lower()}): give this user the right"
+            obstacle=f"it cannot be read ({(exc.strerror or str(exc)).lower()}): grant this user read access"
         )
     if content is not None and len(content) > MAX_READ_BYTES:
         return Folder(obstacle=TOO_LARGE)
     if content is None and os.path.lexists(folder / HOSTS_FILE):
-        # Replacing a link by a file would undo somebody's arrangement.
-        return Folder(obstacle=f"its {HOSTS_FILE} is no plain file: name this mirror in it by hand")
+        # Do not replace an operator's symlink with a regular file.
+        return Folder(obstacle=f"its {HOSTS_FILE} is not a regular file: add the mirror by hand")
     return Folder(content, _certificates(names))
 
 
 def _certificates(names: list[str]) -> dict[str, object]:
-    """Return what a hosts.toml must say for containerd to go by the same files as without one."""
+    """Return the `ca` and `client` keys for the certificates that containerd uses by default."""
     authorities = [name for name in names if name.endswith(".crt")]
     clients = [name.removesuffix(".cert") for name in names if name.endswith(".cert")]
     pairs = [
@@ -137,11 +136,11 @@ def _make(folder: Path, content: bytes) -> None:
     temporary.mkdir()
     temporary.chmod(_FOLDER_MODE)
     _write_file(temporary / _TEMPORARY_FILE, content, None)
-    # A file of that name is whole in whatever folder it stands: that is how `_clear` knows ours.
+    # hosts.toml must be complete even in a temporary folder: `_clear` identifies ours by its content.
     (temporary / _TEMPORARY_FILE).rename(temporary / HOSTS_FILE)
     sync_directory(temporary)
     if folder.exists():
-        # A rename would replace an empty folder in silence.
+        # A rename would silently replace an empty folder.
         raise ChangedUnderneathError(str(folder))
     temporary.rename(folder)
     sync_directory(folder.parent)
@@ -163,13 +162,13 @@ def _write_file(path: Path, content: bytes, like: Path | None) -> None:
         file.write(content)
         file.flush()
         if like is not None and like.exists():
-            # It may hold credentials, and belong to somebody.
+            # Preserve owner and mode: the file may hold credentials.
             old, new = like.stat(), os.fstat(file.fileno())
             if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
                 os.fchown(file.fileno(), old.st_uid, old.st_gid)
             os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode))
         else:
-            # containerd may run as another user, whatever our umask says.
+            # Ignore the umask: containerd may run as another user.
             os.fchmod(file.fileno(), _FILE_MODE)
         os.fsync(file.fileno())
 
@@ -178,7 +177,7 @@ def _remove(folder: Path, was: bytes, *, with_folder: bool) -> None:
     if _read(folder) != was:
         raise ChangedUnderneathError(str(folder))
     if with_folder and [entry.name for entry in folder.iterdir()] == [HOSTS_FILE]:
-        # Emptied in its place it would stand in the way of `_default` until it is gone.
+        # Rename first, because an empty folder would briefly override `_default`.
         temporary = folder.with_name(f"{_TEMPORARY_FOLDER}{folder.name}")
         folder.rename(temporary)
         _clear(temporary, folder)
@@ -189,7 +188,7 @@ def _remove(folder: Path, was: bytes, *, with_folder: bool) -> None:
 
 
 def _clear(temporary: Path, folder: Path) -> None:
-    """Remove a folder under its temporary name, or give it back its own if it holds more than ours."""
+    """Delete a temporary folder, or restore its name if it holds files that are not ours."""
     names = {entry.name for entry in temporary.iterdir()} - {_TEMPORARY_FILE}
     if names <= {HOSTS_FILE} and _is_leftover(_read(temporary)):
         shutil.rmtree(temporary)

@@ -1,17 +1,13 @@
-"""What a `hosts.toml` must say for containerd to ask our mirror first.
+"""Adds the mirror to the text of a `hosts.toml`, and removes it again.
 
-How containerd reads one (`remotes/docker/config/hosts.go`): the `[host]` tables in the
-order of the file, then what the top level says of the registry itself, `server` with
-its `ca`, `client`, `header` and `override_path`. 1.6 rejects a file without any `[host]`
-and then goes by the certificates beside it, as every release does where there is no
-file; `dial_timeout` is honoured from 2.1 on and passed over by older ones.
+containerd (`remotes/docker/config/hosts.go`) tries the `[host]` tables in file order, then the top-level
+`server` with its `ca`, `client`, `header` and `override_path`. Without a file it uses the certificates in
+the folder. So does 1.6 for a file without a `[host]`. Versions before 2.1 ignore `dial_timeout`.
 
-A file that is there is never written anew from its parsed form: our lines are put into
-its text, so every comment, key and blank line of its owner stays where it was. Two marks
-tell our lines from everybody else's. The first carries the digest of what stands between
-them and says what we had to make for it: a table in a file that was there, the file, or
-the file and its folder. So the file itself says how to undo us, byte for byte, without a
-backup that could be lost, grow old, or be restored over what somebody changed since.
+An existing file is edited as text, which preserves its comments and layout. Two marker comments delimit
+our block. The first records the block's digest and what we created: the table, the file, or the folder
+too. That is enough to restore the file byte for byte, without a backup that could be lost or overwrite
+later edits.
 """
 
 from __future__ import annotations
@@ -31,23 +27,23 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.textfiles import TextFileError, byte_order_mark, parse_toml
 
 _DIAL_TIMEOUT: Final = "200ms"
-"""The mirror is on this machine: it accepts at once, or it is not running."""
+"""The mirror is local, so it either accepts immediately or is not running."""
 
 _TABLE: Final = {"capabilities": ["pull", "resolve"], "dial_timeout": _DIAL_TIMEOUT}
 
 _UNSPECIFIED: Final = {"0.0.0.0": "127.0.0.1", "::": "127.0.0.1"}  # noqa: S104 - replaced, not bound
-"""Who listens on `::` takes IPv4 too, and containerd 1.x cannot be given an IPv6 address: its reader takes
-the first `]` of a table's header for the end, in quotes or not, and rejects the file."""
+"""A listener on `::` also accepts IPv4. containerd 1.x rejects an IPv6 address, because its parser ends a
+table header at the first `]`, even inside quotes."""
 
 
 class CreatedFor(StrEnum):
-    """What was made so that our lines could be there, and goes with them."""
+    """What was created to hold our block, and is removed with it."""
 
     FOLDER = "folder"
     FILE = "file"
     TABLE = "table"
     LINE_END_AND_TABLE = "line-end+table"
-    """The file ended without a line break, which our lines had to be given."""
+    """The file had no final newline, so we added one."""
 
 
 _BEGIN: Final = "# >>> spegel-gossip"
@@ -69,16 +65,16 @@ _COMMENTS_AND_HEADER: Final = re.compile(
 
 
 class LeftAloneError(SpegelGossipError):
-    """A file that our table cannot be put into; the message says why, a colon, and what its owner can do."""
+    """The file cannot be edited safely. The message has the form `reason: remedy`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WantedMirror:
-    """What should be in one folder."""
+    """The desired configuration of one folder."""
 
     mirror: str
     registry: RegistryUrl | None = None
-    """None: whatever registry the folder stands for."""
+    """None if the file needs no `server` key."""
 
 
 def mirror_url(listen: Address) -> str:
@@ -89,16 +85,16 @@ def mirror_url(listen: Address) -> str:
 def with_ours(
     content: bytes | None, wish: WantedMirror, certificates: Mapping[str, object], *, is_new_folder: bool
 ) -> bytes:
-    """Return the file as it should be; the same bytes if it is so already.
+    """Return the file with our block added or updated. Idempotent.
 
     Args:
-        content: of the file; None if there is none
-        wish: what should be in it
-        certificates: `ca` and `client` as they are where a file says nothing of them
+        content: the current file; None if it does not exist
+        wish: the desired configuration
+        certificates: `ca` and `client` for the certificates in the folder
         is_new_folder: whether the folder has to be made too
 
     Raises:
-        LeftAloneError: it is no file that our table can be put into.
+        LeftAloneError: the file cannot be edited safely.
     """
     text, made = "", CreatedFor.FOLDER if is_new_folder else CreatedFor.FILE
     if content is not None:
@@ -106,9 +102,9 @@ def with_ours(
         made = found or CreatedFor.TABLE
     theirs = _parsed(text)
     if wish.mirror in _hosts_in(theirs):
-        # Its owner has named this mirror: a second table of that name would make the file unreadable.
+        # The file already lists the mirror, and a duplicate table would be invalid TOML.
         return text.encode()
-    # Top-level keys must stand before any table, and hosts are asked in the order of the file.
+    # Top-level keys must precede all tables, and containerd tries hosts in file order.
     offset = _first_table(text)
     before, after = text[:offset], text[offset:]
     if before and not before.endswith("\n"):
@@ -119,27 +115,27 @@ def with_ours(
     with suppress(LeftAloneError):
         if next(iter(_hosts_in(_parsed(whole))), "") == wish.mirror:
             return whole.encode()
-    # No table can stand before an inline one, or before dotted keys.
-    raise LeftAloneError("its hosts are not tables of their own: write each as [host.'URL']")
+    # A table cannot be inserted before an inline table or dotted keys.
+    raise LeftAloneError("its hosts are inline tables or dotted keys: write each as [host.'URL']")
 
 
 def without_ours(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None]:
-    """Return the file as it is without us, and what we had made for it; None if nothing in it is ours.
+    """Return the file without our block, and what we had created (None if it has no block).
 
     Raises:
-        LeftAloneError: what somebody made of it can no longer be parsed.
+        LeftAloneError: the file cannot be parsed.
     """
-    # An editor may have saved ours in its own encoding since; what is left stays as it was saved.
+    # An editor may have changed the encoding. Preserve it.
     mark, encoding = byte_order_mark(content)
     text, made = _parted(_decoded(content[len(mark) :], encoding), mirror)
     if made is None and _hosts_in(_parsed(text)).get(mirror) == _TABLE:
-        # A program that keeps no comments wrote the file anew.
+        # A program rewrote the file and dropped the marker comments.
         text, made = _without_host(text, mirror), CreatedFor.TABLE
     return (mark + text.encode(encoding) if text or made is None else b""), made
 
 
 def is_all_ours(content: bytes) -> bool:
-    """Return whether a file would not be there without us, nor its folder."""
+    """Return whether we created the file and its folder, and the file holds only our block."""
     with suppress(LeftAloneError):
         text, made = _parted(_text(content))
         return made is CreatedFor.FOLDER and not text.strip()
@@ -147,7 +143,7 @@ def is_all_ours(content: bytes) -> bool:
 
 
 def hosts_of(content: bytes) -> list[str]:
-    """Return whom a file has containerd ask, in this order.
+    """Return the hosts in a file, in the order that containerd tries them.
 
     Raises:
         LeftAloneError: containerd cannot read it either.
@@ -157,14 +153,14 @@ def hosts_of(content: bytes) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Upstream:
-    """A server that containerd asks, and the file of the authority by which it knows it."""
+    """A server that containerd pulls from, with the path of its CA certificate."""
 
     url: str
     authority: str = ""
 
 
 def upstreams_in(content: bytes) -> list[Upstream]:
-    """Return whom a file has containerd ask, the registry itself last if it is named.
+    """Return the hosts in a file, followed by its `server` if it has one.
 
     Raises:
         LeftAloneError: containerd cannot read it either.
@@ -178,14 +174,14 @@ def upstreams_in(content: bytes) -> list[Upstream]:
 
 
 def names_mirror(content: bytes, mirror: str) -> bool:
-    """Return whether its owner put our mirror into the file by hand."""
+    """Return whether the file lists the mirror outside our block."""
     return mirror in _hosts_in(_parsed(_parted(_text(content), mirror)[0]))
 
 
 def is_spegels(content: bytes) -> bool:
-    """Return whether a file is one that Spegel writes: its mirrors first, each with a dial timeout.
+    """Return whether Spegel wrote the file: its mirrors come first, each with a dial timeout.
 
-    After them may stand, where it was told to keep them (`prependExisting`), the hosts it found.
+    With Spegel's `prependExisting`, the original hosts follow them.
     """
     try:
         document = _parsed(_parted(_text(content))[0])
@@ -201,9 +197,9 @@ def is_spegels(content: bytes) -> bool:
 
 
 def _parted(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
-    """Return the text without ours, and what we had made for it; None if it has no marks.
+    """Return the text without our block, and what we had created (None if it has no markers).
 
-    Where somebody changed our lines, our table goes and every other line stays.
+    If the block was edited, only our table is removed.
     """
     block = _BLOCK.search(text)
     if block is not None and _digest(block["body"]) == block["digest"]:
@@ -222,14 +218,14 @@ def _parted(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
 
 def _without_host(text: str, url: str) -> str:
     """Return the text without the table of one host and its sub-tables."""
-    _parsed(text)  # where it is broken, nobody knows where a table ends
+    _parsed(text)  # table boundaries are unknown in invalid TOML
     name = rf"(?:\"{re.escape(url)}\"|'{re.escape(url)}')"
     header = re.compile(rf"^[ \t]*\[[ \t]*host[ \t]*\.[ \t]*{name}[ \t]*[].][^\n]*\n?", re.MULTILINE)
     while (found := header.search(text)) is not None:
         below = text[found.end() :]
         text = text[: found.start()] + below[_first_table(below) :]
     if url in _hosts_in(_parsed(text)):
-        raise LeftAloneError("our table cannot be taken out of it: do it by hand")
+        raise LeftAloneError("the mirror's table cannot be removed automatically: remove it by hand")
     return text
 
 
@@ -237,7 +233,7 @@ def _first_table(text: str) -> int:
     """Return where the first table begins, with the comment above it; the end, if there is none."""
     for found in _COMMENTS_AND_HEADER.finditer(text):
         if found[1]:
-            # The last line of an array may look the same; then what stands before it is no TOML.
+            # A line of a nested array can look like a header. The text before it is then invalid TOML.
             with suppress(LeftAloneError):
                 _parsed(text[: found.start()])
                 return found.start()
@@ -249,10 +245,10 @@ def _body(
 ) -> str:
     keys: dict[str, object] = {}
     if is_file_ours and wish.registry is not None and "server" not in theirs:
-        # Without one, containerd goes on to the registry in the image's own name, by HTTPS.
+        # Without `server`, containerd falls back to the registry in the image name, over HTTPS.
         keys["server"] = wish.registry.server
     if (is_file_ours or "host" not in theirs) and not theirs.keys() & {"ca", "client"}:
-        # From now on there is a file with a host, so the certificates beside it count only if it names them.
+        # Once the file has a host, containerd uses the folder's certificates only if they are listed.
         keys |= certificates
     lines = [f"{key} = {json.dumps(value)}\n" for key, value in keys.items()]
     table = [f"  {key} = {json.dumps(value)}\n" for key, value in _TABLE.items()]
@@ -264,11 +260,11 @@ def _digest(body: str) -> str:
 
 
 def _text(content: bytes) -> str:
-    """Return the text of a file that every containerd reads."""
+    """Decode a file, rejecting encodings that some containerd versions cannot read."""
     mark, encoding = byte_order_mark(content)
     if encoding != "utf-8" or b"\0" in content:
         raise LeftAloneError(
-            "it is not UTF-8 but UTF-16 or the like, which no containerd reads: save it as UTF-8"
+            "it is UTF-16 or a similar encoding, which containerd cannot read: save it as UTF-8"
         )
     if mark:
         raise LeftAloneError(
@@ -297,5 +293,5 @@ def _parsed(text: str) -> dict[str, Any]:
 def _hosts_in(document: dict[str, Any]) -> dict[str, Any]:
     hosts = document.get("host", {})
     if not isinstance(hosts, dict):
-        raise LeftAloneError("it has a `host` that is no table, which no containerd reads: correct it")
+        raise LeftAloneError("it has a `host` that is not a table, which containerd rejects: correct it")
     return hosts

@@ -1,4 +1,4 @@
-"""Brings `hosts.toml` files to what they should be, and undoes that."""
+"""Writes, removes and inspects the mirror's entries in `hosts.toml` files."""
 
 from __future__ import annotations
 
@@ -38,35 +38,35 @@ from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
 FIRST_PAUSE = 0.05
-"""Seconds between a change by others and our answer. Whoever writes one file writes others too."""
+"""Seconds to wait before repairing a file, because other programs rewrite several files in a row."""
 
 MAX_ATTEMPTS = 3
-"""Times that the files are looked at again because somebody wrote to them meanwhile."""
+"""Attempts when files are modified concurrently."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostsConfig:
-    """Which files there should be, and where."""
+    """The desired `hosts.toml` files and their location."""
 
     hosts_dir: ConfigPath
-    """As containerd has it in its own configuration."""
+    """containerd's `config_path`."""
 
     mirror: Address
     """Where containerd on this machine finds our registry."""
 
     registries: tuple[RegistryUrl, ...] = ()
-    """The registries to be a mirror of; empty for all."""
+    """The registries to mirror; empty for all."""
 
     recheck_interval: float = 60.0
-    """Seconds between two looks at files that others may rewrite (k3s does)."""
+    """Seconds between periodic checks. Other programs, such as k3s, rewrite the files."""
 
     def pause_after(self, answers: int) -> float:
-        """Return how long a running node waits before it puts its lines back once more."""
+        """Return the backoff in seconds before a running node repairs the files again."""
         return min(FIRST_PAUSE * 2**answers, self.recheck_interval)
 
     @property
     def mirror_url(self) -> str:
-        """Our registry as `hosts.toml` names it."""
+        """The mirror's URL in `hosts.toml`."""
         return mirror_url(self.mirror)
 
 
@@ -79,13 +79,11 @@ class Change:
 
 
 def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
-    """Bring the files to what is wanted; return what was done and how everything stands now.
-
-    Doing it again changes nothing. Blocks on the disk.
+    """Update the files; return the changes and the resulting state. Idempotent and blocking.
 
     Raises:
-        ConfigError: there is no such directory, or something in it cannot be written to. What could be
-            done is done nevertheless.
+        ConfigError: there is no such directory, or something in it cannot be written to. The other
+            files are still updated.
     """
     with _locked(config.hosts_dir) as directories:
         changes = _take_steps(
@@ -95,9 +93,7 @@ def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
 
 
 def remove_hosts(config: HostsConfig) -> tuple[list[Change], dict[Path, str]]:
-    """Take everything of ours out; return what was done, and what had to be left with the reason.
-
-    Blocks on the disk.
+    """Remove our blocks; return the changes, and the files that were skipped with the reason. Blocks.
 
     Raises:
         ConfigError: there is no such directory, or something in it cannot be written to.
@@ -109,7 +105,7 @@ def remove_hosts(config: HostsConfig) -> tuple[list[Change], dict[Path, str]]:
 
 
 def show_hosts(config: HostsConfig) -> list[HostsEntry]:
-    """Return how the files stand; changes nothing. Blocks on the disk.
+    """Return the state of the files without changing them. Blocks.
 
     Raises:
         ConfigError: there is no such directory, or it cannot be read.
@@ -119,17 +115,17 @@ def show_hosts(config: HostsConfig) -> list[HostsEntry]:
 
 
 def why_unasked(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
-    """Return why containerd does not ask a mirror first; None if it does, or nothing is to be seen. Blocks.
+    """Return why containerd does not try the mirror first; None if it does or that is unknown. Blocks.
 
     Args:
         directories: where containerd looks, in its order
         mirror: where it finds the mirror
-        registry: for whose images; by default for any
+        registry: the registry to check; by default any
     """
     files, url = _deciding_files(directories, registry), mirror_url(mirror)
     if files is None:
         return None
-    usual_remedy = remedy = "give --write-hosts, or put it there before all other hosts"
+    usual_remedy = remedy = "give --write-hosts, or add the mirror there as the first host"
     places = some_of([*map(str, directories)])
     why = f"it looks in {places}, and there is no hosts.toml for {registry or 'any registry'}"
     for file, folder in files.items():
@@ -139,31 +135,28 @@ def why_unasked(directories: Sequence[Path], mirror: Address, registry: str = ""
             reason, _, remedy = str(exc).rpartition(": ")
             why = f"{file} {reason.removeprefix('it ')}"
             continue
-        # A link is not followed, and addresses have many forms.
+        # Unreadable files get the benefit of the doubt. Compare ports, since addresses have many forms.
         if folder.obstacle or _has_port(first, mirror.port):
             return None
         why = f"{file} names {first} first, and not {url}" if first else f"{file} does not name {url}"
         remedy = usual_remedy
-    return Check.HOSTS_READ.warn(f"containerd does not ask this mirror: {why}", remedy)
+    return Check.HOSTS_READ.warn(f"containerd is bypassing the mirror: {why}", remedy)
 
 
 def upstreams_of(directories: Sequence[Path], registry: str, mirror_port: int) -> list[Upstream]:
-    """Return whom containerd asks for a registry's images after this mirror; empty for the registry itself.
-
-    Blocks.
-    """
+    """Return the hosts that containerd tries after the mirror; empty for the default. Blocks."""
     files = _deciding_files(directories, registry) or {}
     try:
         found = [one for folder in files.values() for one in upstreams_in(folder.content or b"")]
     except LeftAloneError:
         return []
-    # In a pod, a file of the node may be out of sight.
+    # The node's CA file may not be mounted in the pod.
     seen_here = [one if Path(one.authority).is_file() else Upstream(one.url) for one in found]
     return [one for one in seen_here if not _has_port(one.url, mirror_port)]
 
 
 def _deciding_files(directories: Sequence[Path], registry: str) -> dict[Path, Folder] | None:
-    """Return the file by which containerd goes for a registry, or all of them; None if none can be seen."""
+    """Return the file that applies to a registry, or all files; None if they cannot be read."""
     there = [directory for directory in directories if directory.is_dir()]
     try:
         seen = _observed(there)
@@ -184,7 +177,7 @@ def _observed(directories: Sequence[Path]) -> dict[Path, Folder]:
 
 
 def _existing(config_path: ConfigPath) -> list[Path]:
-    """Return the directories that are there: containerd passes over the others, if it has a list."""
+    """Return the directories that exist. containerd skips missing entries of a list."""
     found = [directory for directory in config_path.directories if directory.exists()]
     return found or [config_path.first]
 
@@ -216,13 +209,13 @@ def _take_steps(
                 apply(step)
                 taken.append(Change(step.folder / HOSTS_FILE, isinstance(step, RemoveFile)))
             except OSError as exc:
-                # One folder that is mounted read-only must not keep the others from their mirror.
+                # One read-only folder must not block updates to the others.
                 failed[step.folder] = exc
             except ChangedUnderneathError:
                 recover(step.folder.parent)
     if failed:
         for directory in directories:
-            # What is half written on a full disk takes room, too.
+            # Remove partial files, which take up space on a full disk.
             with contextlib.suppress(OSError):
                 recover(directory)
         raise next(iter(failed.values()))
@@ -231,10 +224,10 @@ def _take_steps(
 
 @contextlib.contextmanager
 def _locked(config_path: ConfigPath) -> Iterator[list[Path]]:
-    """Keep others out: `hosts write` and the running node share the names of what is temporary."""
+    """Lock the directories: `hosts write` and the running node use the same temporary names."""
     with _translated(config_path.first), contextlib.ExitStack() as stack:
         directories = _existing(config_path)
-        # In one order, whatever the list's, or two that wait for each other would wait for ever.
+        # A fixed order prevents deadlock.
         for directory in sorted(directories):
             descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
             stack.callback(os.close, descriptor)
@@ -253,6 +246,6 @@ def _translated(hosts_dir: Path) -> Iterator[None]:
             errno.EROFS: "mount it writable",
             errno.EACCES: "run as root, or let this user write to it",
             errno.EPERM: "run as root, or let this user write to it",
-            errno.ENOSPC: "make room on that disk",
+            errno.ENOSPC: "free up space on that disk",
         }.get(exc.errno or 0, "give another directory")
         raise ConfigError(f"--hosts-dir: {where}: {(exc.strerror or str(exc)).lower()}: {remedy}") from exc

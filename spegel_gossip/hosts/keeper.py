@@ -1,4 +1,4 @@
-"""Looks after `hosts.toml` while the node runs: k3s and others write theirs anew when they start."""
+"""Repairs `hosts.toml` while the node runs. k3s and others rewrite these files when they start."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from spegel_gossip.inotify import Inotify, Mask
 
 CHANGES = Counter(
     "spegel_gossip_hosts_changes",
-    "hosts.toml files written or removed because they were not as wanted.",
+    "hosts.toml files written or removed to restore the mirror's configuration.",
     ["change"],
 )
 FAILURES = Counter(
     "spegel_gossip_hosts_failures",
-    "Rounds in which hosts.toml could not be looked after.",
+    "Failed attempts to update hosts.toml.",
 )
 BLOCKED = Gauge(
     "spegel_gossip_hosts_blocked",
-    "Folders where our mirror is wanted and a hosts.toml had to be left alone.",
+    "hosts.toml files that should list the mirror but cannot be edited.",
 )
 
 log = structlog.get_logger(__name__)
@@ -41,18 +41,17 @@ POLL_INTERVAL: Final = 1.0
 """Seconds between checks when inotify is unavailable."""
 
 MANY_ANSWERS: Final = 5
-"""Answers, each after twice the pause of the one before, from which on somebody works against us."""
+"""Consecutive repairs after which a conflict with another program is reported."""
 
 
 class HostsKeeper:
-    """Puts this mirror back into the files whenever it is missing there.
+    """Adds the mirror back whenever it is missing from a file.
 
-    Two programs that each undo what the other did would write without end. So each answer comes
-    later than the one before, until the files have been left in peace for a whole interval.
+    Two programs that undo each other's changes would loop forever. Repairs therefore back off
+    exponentially, until the files stay unchanged for a full interval.
     """
 
     def __init__(self, config: HostsConfig) -> None:
-        """Touch nothing yet."""
         self._config = config
         self._trouble = ""
         self._entries: Sequence[HostsEntry] = ()
@@ -62,10 +61,10 @@ class HostsKeeper:
         self._changed: Change | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> NoReturn:
-        """Write the files, and again when they are found changed, until cancelled.
+        """Write the files and keep repairing them until cancelled.
 
-        Started once the first attempt was made, whether or not it succeeded: a directory
-        that cannot be written to is logged once, and tried again.
+        The task counts as started after the first attempt, even if it failed. A write error is logged once
+        and retried.
         """
         with closing(Watch()) as watch:
             await self._look(watch)
@@ -83,8 +82,8 @@ class HostsKeeper:
                     self._answers = 0
 
     async def _look(self, watch: Watch) -> bool:
-        """Bring the files to what is wanted; return whether somebody had changed them."""
-        # Watched before they are read: nothing falls in between.
+        """Update the files; return whether any needed a change."""
+        # Watch before reading, so that no change is missed.
         await trio.to_thread.run_sync(watch.renew, self._config.hosts_dir.directories)
         if watch.error and not self._watch_error:
             log.warning("cannot watch hosts.toml with inotify; polling instead", reason=watch.error)
@@ -106,27 +105,27 @@ class HostsKeeper:
         blocked = {f"{entry.directory}/{entry.folder}": entry.note for entry in self._blocked()}
         BLOCKED.set(len(blocked))
         if blocked and self._told != blocked:
-            log.warning("hosts.toml left alone: containerd passes this mirror by", folders=blocked)
+            log.warning("cannot edit hosts.toml; containerd is bypassing the mirror", folders=blocked)
         self._told = blocked
         return bool(changes)
 
     def _tell_of_others(self) -> None:
         if self._answers == MANY_ANSWERS and self._changed is not None:
-            log.warning("another program keeps taking this mirror out", file=str(self._changed.file))
+            log.warning("another program keeps removing the mirror", file=str(self._changed.file))
 
     def _blocked(self) -> list[HostsEntry]:
         return [entry for entry in self._entries if entry.is_wanted and entry.state is HostsState.FOREIGN]
 
     def findings(self) -> Iterator[Finding]:
-        """Return whether our lines stand where they should."""
+        """Report whether the mirror is configured in every file."""
         blocked = self._blocked()
         if self._trouble:
             summary, _, remedy = self._trouble.rpartition(": ")
             yield Check.HOSTS_WRITTEN.fail(summary, remedy)
         elif self._answers >= MANY_ANSWERS and self._changed is not None:
             yield Check.HOSTS_WRITTEN.warn(
-                f"another program keeps taking this mirror out of {self._changed.file}",
-                "let one of the two write it: stop that program, or give --no-write-hosts",
+                f"another program keeps removing the mirror from {self._changed.file}",
+                "stop that program, or give --no-write-hosts",
             )
         elif blocked:
             others = f" ({len(blocked) - 1} others too: `spegel-gossip hosts show`)" if blocked[1:] else ""
@@ -141,12 +140,12 @@ class HostsKeeper:
             )
         else:
             count = sum(entry.is_wanted for entry in self._entries)
-            summary = f"this mirror stands in {count} hosts.toml beneath {self._config.hosts_dir}"
+            summary = f"mirror configured in {count} hosts.toml files under {self._config.hosts_dir}"
             yield Check.HOSTS_WRITTEN.ok(summary)
 
 
 class Watch:
-    """Watches directories and their folders; where the kernel gives no watches, time has to do."""
+    """Watches directories and their folders with inotify, falling back to polling."""
 
     def __init__(self) -> None:
         self._inotify: Inotify | None = None
@@ -182,11 +181,10 @@ class Watch:
                 await self._inotify.wait()
 
     def forget(self) -> None:
-        """Take what has changed so far as seen."""
+        """Discard pending events."""
         while self._inotify is not None and any(True for _ in self._inotify.read()):
             pass
 
     def close(self) -> None:
-        """Give the instance back."""
         if self._inotify is not None:
             self._inotify.close()

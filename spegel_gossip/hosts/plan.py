@@ -1,8 +1,7 @@
-"""What has to change under containerd's `config_path`, decided without touching it.
+"""Plans changes under containerd's `config_path`, without any I/O.
 
-A folder there is named after a registry and hides `_default`, which is for every
-registry that has none; so to be asked for everything, our mirror has to stand in
-every folder that there is.
+A folder named after a registry overrides `_default`. To mirror all registries, the mirror must therefore
+be listed in every folder.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from spegel_gossip.oci.reference import normalize_registry
 DEFAULT_FOLDER: Final = "_default"
 
 SPEGELS_BACKUP: Final = "_backup"
-"""Where Spegel puts what it found; containerd never looks there."""
+"""Spegel's backup of the original files. containerd ignores it."""
 
 MAX_FILE_BYTES: Final = 256 * 1024
 """The mirror is not added to a larger file. A file that already has our block is still maintained."""
@@ -43,16 +42,16 @@ _PORTABLE: Final = re.compile(r"(?P<host>.+)_(?P<port>[0-9]{1,5})_")
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """One folder as it was found."""
+    """The observed state of one folder."""
 
     content: bytes | None = None
     """Its `hosts.toml`, if it has one that can be changed."""
 
     certificates: Mapping[str, object] = field(default_factory=dict)
-    """`ca` and `client`: the files beside it, by which containerd goes where there is no `hosts.toml`."""
+    """`ca` and `client` for the folder's certificates, which containerd uses if there is no file."""
 
     obstacle: str = ""
-    """Why its `hosts.toml` can be neither made nor changed, if that is so."""
+    """Why its `hosts.toml` cannot be written; empty if it can."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,24 +61,24 @@ class WriteFile:
     folder: Path
     content: bytes
     was: bytes | None
-    """What it said when this was decided; None if it was not there."""
+    """The content at planning time; None if the file did not exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveFile:
-    """Take the folder's `hosts.toml` away."""
+    """Delete the folder's `hosts.toml`."""
 
     folder: Path
     was: bytes
     with_folder: bool
-    """The folder too, if nothing else is in it: it was not there before us."""
+    """Also delete the folder if it is then empty, because we created it."""
 
 
 Step = WriteFile | RemoveFile
 
 
 class HostsState(StrEnum):
-    """How a folder stands."""
+    """How a folder compares with the desired state."""
 
     CURRENT = "current"
     OUTDATED = "outdated"
@@ -89,7 +88,7 @@ class HostsState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HostsEntry:
-    """A folder, for people: how it stands, and what that means."""
+    """One row of `hosts show`."""
 
     folder: str
     state: HostsState
@@ -98,20 +97,20 @@ class HostsEntry:
 
     note: str
     directory: str
-    """Where the folder is: of a `config_path` that is a list, one of several."""
+    """The entry of `config_path` that contains the folder."""
 
 
 def wanted_in(
     mirror: str, registries: Sequence[RegistryUrl], directories: Sequence[Path], seen: Mapping[Path, Folder]
 ) -> dict[Path, WantedMirror]:
-    """Return in which folders our mirror should be.
+    """Return the folders that should list the mirror.
 
-    containerd goes by the first directory with a folder for the registry, or one for all. So ours
-    goes into the folder that decides already. Where none does, it gets one that hides nobody else's.
+    containerd uses the first directory that has a folder for the registry, or a `_default`. The mirror
+    goes into that folder. If there is none, a new folder is placed where it overrides no other.
 
     Args:
         mirror: our URL
-        registries: those to be a mirror of; empty for all
+        registries: the registries to mirror; empty for all
         directories: of `config_path`, in its order
         seen: the folders in them
     """
@@ -126,16 +125,16 @@ def wanted_in(
 
 
 def is_preexisting(folder: Folder) -> bool:
-    """Return whether a folder would be there without us."""
+    """Return whether a folder has any content or origin other than ours."""
     return bool(folder.certificates) or folder.content is None or not is_all_ours(folder.content)
 
 
 def _deciding_folders(directories: Sequence[Path], standing: Sequence[Path]) -> list[Path]:
-    """Return the folder for all, which may have to be made, and those that decide for one registry."""
+    """Return the `_default` folder, which may not exist yet, and the effective per-registry folders."""
     named = [path for path in standing if is_registry_folder(path.name)]
     for_all = [directory for directory in directories if directory / DEFAULT_FOLDER in standing]
     with_named = [directory for directory in directories if any(path.parent == directory for path in named)]
-    # Nothing behind a `_default` is ever looked at.
+    # containerd never reads the directories after the first `_default`.
     last = for_all[0] if for_all else [directories[0], *with_named][-1]
     deciding, decided = [last / DEFAULT_FOLDER], set[str]()
     for directory in directories[: directories.index(last) + 1]:
@@ -146,9 +145,9 @@ def _deciding_folders(directories: Sequence[Path], standing: Sequence[Path]) -> 
 
 
 def deciding_folder(registry: str, directories: Sequence[Path], standing: Container[Path]) -> Path:
-    """Return the folder that containerd goes by for a registry, or will.
+    """Return the folder that containerd uses for a registry, or the one to create.
 
-    It looks for `host_port_` before `host:port`, which not every file system can hold.
+    It tries `host_port_` before `host:port`, which not every file system allows.
     """
     host, colon, port = registry.rpartition(":")
     names = [*([f"{host}_{port}_"] if colon else []), registry, DEFAULT_FOLDER]
@@ -171,10 +170,7 @@ def is_registry_folder(name: str) -> bool:
 
 
 def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]) -> list[Step]:
-    """Return the steps to what is wanted, the new before the old goes; none if everything is so already.
-
-    Ours goes where it is no longer wanted; what cannot be changed stays as it is.
-    """
+    """Return the steps to the desired state, additions first. Files that cannot be edited are skipped."""
     steps: list[Step] = []
     for path, wish in wanted.items():
         folder = seen.get(path)
@@ -187,7 +183,7 @@ def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[P
 
 
 def plan_remove(mirror: str, seen: Mapping[Path, Folder]) -> list[Step]:
-    """Return the steps after which nothing of ours is left."""
+    """Return the steps that remove all our blocks."""
     steps: list[Step] = []
     for path, folder in seen.items():
         if folder.content is None:
@@ -204,7 +200,7 @@ def plan_remove(mirror: str, seen: Mapping[Path, Folder]) -> list[Step]:
 
 
 def stuck_in(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, str]:
-    """Return the folders whose file names our mirror and cannot be changed, each with the reason."""
+    """Return the folders from which the mirror cannot be removed, each with the reason."""
     stuck: dict[Path, str] = {}
     for path, folder in seen.items():
         if folder.obstacle == TOO_LARGE:
@@ -220,13 +216,13 @@ def stuck_in(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, str]:
 def describe(
     mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]
 ) -> list[HostsEntry]:
-    """Return how every folder stands, the wanted ones first."""
+    """Return the state of every folder, the mirrored ones first."""
     told = {path: (True, *_describe_wanted(wish, seen.get(path))) for path, wish in wanted.items()}
     for path, folder in seen.items():
         if path in wanted:
             continue
         if plan_remove(mirror, {path: folder}):
-            told[path] = False, HostsState.OUTDATED, "no longer wanted: `hosts write` takes ours out"
+            told[path] = False, HostsState.OUTDATED, "no longer mirrored: `hosts write` removes the mirror"
         else:
             told[path] = False, HostsState.FOREIGN, _foreign_note(path.name)
     return [
@@ -236,7 +232,7 @@ def describe(
 
 
 def _becomes(wish: WantedMirror, folder: Folder | None) -> tuple[bytes | None, str]:
-    """Return what the file should say; None, and why, if it must be left alone."""
+    """Return the desired content, or None and the reason why the file cannot be edited."""
     if folder is None:
         return with_ours(None, wish, {}, is_new_folder=True), ""
     if folder.obstacle:
@@ -253,7 +249,7 @@ def _becomes(wish: WantedMirror, folder: Folder | None) -> tuple[bytes | None, s
 def _describe_wanted(wish: WantedMirror, folder: Folder | None) -> tuple[HostsState, str]:
     content, reason = _becomes(wish, folder)
     if content is None:
-        return HostsState.FOREIGN, f"left alone, containerd passes this mirror by: {reason}"
+        return HostsState.FOREIGN, f"skipped, so containerd bypasses the mirror: {reason}"
     if folder is None or folder.content is None:
         return HostsState.MISSING, "`hosts write` writes it"
     if folder.content != content:
@@ -263,16 +259,16 @@ def _describe_wanted(wish: WantedMirror, folder: Folder | None) -> tuple[HostsSt
 
 def _current_note(content: bytes, mirror: str) -> str:
     if names_mirror(content, mirror):
-        return "names this mirror itself, and is left as it is"
+        return "already lists the mirror; not modified"
     if is_spegels(content):
-        return "Spegel's mirrors stand after ours: uninstall Spegel"
+        return "Spegel's mirrors are listed after this one: uninstall Spegel"
     return ""
 
 
 def _foreign_note(name: str) -> str:
     if name == SPEGELS_BACKUP:
         return (
-            "Spegel's backup of what it found: its uninstallation moves this back; if Spegel is gone, remove "
+            "Spegel's backup of the original files, restored by its uninstall; if Spegel is gone, remove "
             "the other folders and move these up by hand"
         )
-    return "not asked for: left alone"
+    return "not mirrored; not modified"

@@ -1,4 +1,4 @@
-"""What settings say of `hosts.toml`: the directories of containerd's `config_path`, and registries."""
+"""Types of the `hosts.toml` settings: containerd's `config_path`, and registry URLs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _DOCKER_HUB_SERVER = "registry-1.docker.io"
 
 @dataclass(frozen=True, slots=True)
 class ConfigPath:
-    """One directory or several; the first that has a folder for the registry, or a `_default`, decides."""
+    """A list of directories. containerd uses the first with a folder for the registry or a `_default`."""
 
     directories: tuple[Path, ...]
 
@@ -34,7 +34,6 @@ class ConfigPath:
 
     @property
     def first(self) -> Path:
-        """The directory that is looked in first."""
         return self.directories[0]
 
     def __str__(self) -> str:
@@ -71,9 +70,9 @@ class RegistryUrl:
 
     @property
     def server(self) -> str:
-        """What `server` in its `hosts.toml` must be: where containerd goes when we answer 404.
+        """The `server` value for `hosts.toml`: containerd's fallback when the mirror returns 404.
 
-        Images are called `docker.io/...`, but nothing serves them under that name.
+        Images are named `docker.io/...`, but Docker Hub's API has another host name.
         """
         return f"{self.scheme}://{_DOCKER_HUB_SERVER if self.host == DOCKER_HUB else self.host}"
 

@@ -190,7 +190,7 @@ def test_a_mirror_that_containerd_cannot_reach_is_named_once_images_came_past_it
     def is_named() -> bool:
         # The first ones may have begun before the node did, and do not count.
         assert not pull(lab, node, next(numbers))
-        return any("came past this mirror" in one["summary"] for one in node.admin("/findings")["findings"])
+        return any("without any request" in one["summary"] for one in node.admin("/findings")["findings"])
 
     wait_until(is_named, what="the images to be noticed", logs=[node.log])
 

@@ -131,7 +131,7 @@ async def test_a_containerd_that_hangs_is_noticed_and_served_without(bench: Cont
     os.kill(pid, signal.SIGSTOP)
     try:
         await bench.witness.until(lambda: not bench.store.availability().is_connected)
-        assert "does not answer" in bench.store.availability().reason
+        assert "not responding" in bench.store.availability().reason
         assert await read_all(bench.store, root_of(artifact)) == content_of(artifact.root)
     finally:
         os.kill(pid, signal.SIGCONT)

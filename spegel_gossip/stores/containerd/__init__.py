@@ -1,12 +1,15 @@
-"""The containerd of this node, followed through every loss of its socket.
+"""This node's containerd as a content store.
 
-store        the content store
-follower     connects, compares, listens
-survey       what it holds, as a whole or blob by blob
-service      its gRPC API, and the connection to it
-wrong_blobs  finds what arrived whole and wrong
-puller       has it pull an image
-hosts_check  whether it reads our hosts.toml
-config_toml  what its own configuration says of registries
-config       where it is
+store         the `ContentStore` implementation
+follower      keeps the inventory in sync, reconnecting as needed
+survey        lists and looks up content
+service       the gRPC client
+retention     keeps layers that containerd would discard
+space         the free-space floor and size budgets
+wrong_blobs   detects and aborts corrupt downloads
+puller        pulls images through CRI
+hosts_check   checks that containerd reads our hosts.toml
+config_toml   reads containerd's registry settings
+config_patch  renders a change to them as a diff
+config        connection settings
 """

@@ -1,4 +1,4 @@
-"""Where containerd is, and how patiently it is asked."""
+"""containerd's location, and the timeouts for calls to it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CONTENT_PLUGIN = "io.containerd.content.v1.content"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerdConfig:
-    """The containerd of this node."""
+    """Connection settings for this node's containerd."""
 
     address: Path = Path("/run/containerd/containerd.sock")
     """containerd's socket. In a pod its *directory* is mounted, so that a restarted containerd is found."""
@@ -25,25 +25,24 @@ class ContainerdConfig:
     """containerd's own root; blobs are read from the content store beneath it."""
 
     call_timeout: float = 5.0
-    """Seconds for one small call. containerd answers in 1 ms; longer than this it is hung."""
+    """Timeout in seconds for a small call, which normally takes 1 ms."""
 
     list_timeout: float = 30.0
-    """Seconds for a call that answers with everything there is, and for reading bytes by gRPC."""
+    """Timeout in seconds for listings, garbage collection and reads over gRPC."""
 
     ping_interval: float = 10.0
-    """Seconds between signs of life asked of a connected containerd: a hung one closes nothing."""
+    """Seconds between health checks. A hung containerd does not close its connections."""
 
     reconcile_interval: float = 300.0
-    """Seconds between two full comparisons; what no event told is noticed then."""
+    """Seconds between full reconciliations, which catch changes that produced no event."""
 
     min_retry_interval: float = 0.1
-    """Seconds before the first new attempt after containerd was lost; doubles each time."""
+    """Initial reconnect delay in seconds. It doubles with each attempt."""
 
     max_retry_interval: float = 10.0
-    """Seconds between attempts while containerd stays away; it is retried for ever."""
+    """Maximum reconnect delay in seconds. Reconnection never gives up."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
         if not self.address.is_absolute():
             raise ConfigError(
                 f"--containerd-address {self.address}: give the absolute path of containerd's socket"

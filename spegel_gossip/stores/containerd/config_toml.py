@@ -1,7 +1,7 @@
-"""What containerd's configuration files say of registries, and what each release makes of it.
+"""Reads the registry settings from containerd's configuration, as each release interprets them.
 
-docs/installation.md has the same as a table. 2.x moved the settings to another table, and takes them over
-from the old one where the file's `version` is older than its own format.
+containerd 2.x moved the settings to a new table. It migrates the old table if the file's `version` is
+older than its own format. docs/installation.md summarises the rules.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from spegel_gossip.textfiles import decode_text, parse_toml
 DEFAULT_FILE: Final = Path("/etc/containerd/config.toml")
 
 NODE_ROOT: Final = Path("/host")
-"""Where the chart mounts the node's directory with that file, beneath the same path as on the node."""
+"""Prefix under which the chart mounts the node's configuration directory."""
 
 MAX_FILES: Final = 64
-"""The file and its imports."""
+"""Limit on the configuration file plus its imports."""
 
 MAX_FILE_BYTES: Final = 1024 * 1024
 
 OLD_PLUGIN: Final = "io.containerd.grpc.v1.cri"
 NEW_PLUGIN: Final = "io.containerd.cri.v1.images"
 OLDEST_PLUGIN: Final = "cri"
-"""What files of version 1 call the old one."""
+"""The CRI plugin's name in version 1 files."""
 
 Release = tuple[int, int]
 _WITH_NEW_PLUGIN: Final = (2, 0)
 WITH_TRANSFER: Final = (2, 1)
-"""From here on pulls go through the transfer service, which takes `config_path` for one directory."""
+"""From this release, pulls use the transfer service, which treats `config_path` as one directory."""
 
 _WITH_DEFAULT_PATH: Final = (2, 2)
 _WITH_FORMAT_4: Final = (2, 3)
@@ -44,21 +44,21 @@ _DEFAULT_PATH: Final = "/etc/containerd/certs.d:/etc/docker/certs.d"
 _DEFAULT_DOWNLOADS: Final = 3
 
 _NAMES: Final = ("config.toml", "containerd.toml", "cri.toml")
-"""What the file is called beside a hosts directory: usually, by MicroK8s, by Talos."""
+"""File names to try next to the hosts directory: the default, MicroK8s's and Talos's."""
 
 _CREDENTIALS: Final = struct.Struct("3i")
 _CONFIG_FLAG: Final = re.compile(r"\0--?c(?:onfig)?[=\0]([^\0]+)")
 _RELEASE: Final = re.compile(r"v?(\d{1,4})\.(\d{1,4})")
 _SNAP_REVISION: Final = re.compile(r"^(/var/snap/[^/]+)/x?\d+/")
 _MADE_OF: Final = re.compile(r"DO NOT EDIT\. Use ([\w.-]+) instead")
-"""What k3s and RKE2 write into the file that they make anew at each start."""
+"""The notice in the file that k3s and RKE2 regenerate on each start."""
 
 ConfigFiles = Sequence[tuple[Path, Mapping[str, Any]]]
 """containerd's configuration file, then what it imports, in the order in which containerd reads them."""
 
 
 _Table = tuple[Path, str, dict[str, Any]]
-"""The file, the plugin, and what it says."""
+"""File path, plugin name and the plugin's settings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,10 +67,10 @@ class Registries:
 
     config_path: str = ""
     excluding: tuple[str, ...] = ()
-    """Settings beside which containerd refuses a `config_path`, and then has no CRI plugin at all."""
+    """Settings that conflict with `config_path`. If both are set, the CRI plugin fails to load."""
 
     reads_lists: bool = True
-    """A `config_path` of several directories counts: no transfer service has a part in its pulls."""
+    """Whether `config_path` may be a list, which is true unless pulls use the transfer service."""
 
     discards_layers: bool = False
 
@@ -85,7 +85,7 @@ class Registries:
 
     @property
     def directories(self) -> list[Path]:
-        """Return the directories in which it really looks."""
+        """The directories that containerd actually reads."""
         found = [settled(Path(part)) for part in self.config_path.split(":") if part]
         if self.link_target is not None:
             return found[:1] if self.is_linked else []
@@ -94,7 +94,7 @@ class Registries:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PluginTable:
-    """Where the settings of registries belong: which plugin's table of which file counts."""
+    """The file and plugin table in which registry settings take effect."""
 
     plugin: str
     file: str
@@ -116,20 +116,20 @@ class PluginTable:
 
 
 def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | None:
-    """Return containerd's configuration file, and the root beneath which this process sees it.
+    """Return containerd's configuration file and the root it is visible under; None if not found.
 
-    The arguments of the process on the socket say it, or it is the file beside the hosts directory: k3s
-    blanks its arguments, and from inside a pod no process is in sight. None if nothing is to be seen.
+    The path comes from containerd's command line. k3s blanks its arguments and a pod cannot see the
+    process, so the fallback is the file next to the hosts directory.
     """
     roots = [NODE_ROOT, Path("/")]
     # A pod that sees the node's /etc/containerd without a file in it: containerd runs on its defaults.
     usual = (DEFAULT_FILE, NODE_ROOT) if node_root(DEFAULT_FILE) == NODE_ROOT else None
-    with suppress(OSError):  # of another user
+    with suppress(OSError):  # the process belongs to another user
         if (process := _listener(address)) is not None:
             roots = [process / "root"]
             arguments = (process / "cmdline").read_bytes().decode(errors="replace")
             if named := _CONFIG_FLAG.search(arguments):
-                # The directory counts where the path is relative.
+                # A relative path is resolved against containerd's working directory.
                 return (process / "cwd").readlink() / named[1], process / "root"
             if not arguments.endswith("\0\0"):  # not blanked
                 usual = DEFAULT_FILE, process / "root"
@@ -166,7 +166,7 @@ def version_line(release: Release) -> str:
 
 
 def environment_of(address: Path) -> dict[str, str] | None:
-    """Return the environment of the process on containerd's socket; None if that is out of sight."""
+    """Return containerd's environment; None if its process is not visible."""
     with suppress(OSError):
         if (process := _listener(address)) is not None:
             entries = (process / "environ").read_bytes().decode(errors="replace").split("\0")
@@ -175,7 +175,7 @@ def environment_of(address: Path) -> dict[str, str] | None:
 
 
 def _listener(address: Path) -> Path | None:
-    """Return the directory in /proc of the process that listens on a socket; None if it is out of sight."""
+    """Return the /proc directory of the process listening on a socket; None if it is not visible."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         probe.connect(str(address))
         credentials = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
@@ -184,13 +184,13 @@ def _listener(address: Path) -> Path | None:
 
 
 def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
-    """Return the file and all that it imports, in the order in which containerd reads them.
+    """Return the file and its imports, in the order that containerd reads them.
 
-    Nothing if the file is the usual one and not there: containerd runs without.
+    The result is empty if the default file does not exist, because containerd runs without it.
 
     Raises:
         OSError: one cannot be read.
-        TextFileError: one is no TOML.
+        TextFileError: one is not valid TOML.
     """
     if file == DEFAULT_FILE and not _seen(file, root).exists():
         return []
@@ -205,7 +205,7 @@ def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
         except FileNotFoundError:
             if not found:
                 raise
-            # containerd would not run without its import: it is only out of our sight.
+            # containerd would not start without the import, so it exists but is not mounted here.
             continue
         imports = document.get("imports")
         for pattern in imports if isinstance(imports, list) else []:
@@ -229,18 +229,18 @@ def _text(path: Path, root: Path) -> str:
 
 
 def settled(path: Path) -> Path:
-    """Return a path as it stays. A snap (MicroK8s) has its revision in there, and a link to it, `current`."""
+    """Replace the revision in a snap's path (MicroK8s) with the stable `current` symlink."""
     return Path(_SNAP_REVISION.sub(r"\1/current/", str(path)))
 
 
 def parse_release(version: str) -> Release | None:
-    """Return the first two numbers of a version, whatever a distribution wrote behind them."""
+    """Return the major and minor version, ignoring any suffix."""
     found = _RELEASE.match(version)
     return None if found is None else (int(found[1]), int(found[2]))
 
 
 def of_status(config: Mapping[str, Any]) -> Registries | None:
-    """Return what the CRI plugin's verbose status says; None if it does not speak of registries (2.x)."""
+    """Parse the CRI plugin's verbose status; None if it has no registry settings (2.x)."""
     registry = _table(config, "registry")
     if "configPath" not in registry:
         return None
@@ -252,7 +252,7 @@ def of_status(config: Mapping[str, Any]) -> Registries | None:
 
 
 def of_exports(exports: Mapping[str, str]) -> Registries | None:
-    """Return what the image plugin says of itself; None before 2.4."""
+    """Parse the image plugin's exports; None before 2.4."""
     if "RegistryConfigPath" not in exports:
         return None
     discards = exports.get("DiscardUnpackedLayers") == "true"
@@ -262,7 +262,7 @@ def of_exports(exports: Mapping[str, str]) -> Registries | None:
 
 
 def of_files(release: Release, files: ConfigFiles) -> Registries:
-    """Return what containerd's files say together."""
+    """Return the effective settings of the merged files."""
     settings = _settings(release, files)
     registry = _table(settings, "registry")
     switches = ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")
@@ -280,9 +280,9 @@ def of_files(release: Release, files: ConfigFiles) -> Registries:
 
 
 def place_in(release: Release, files: ConfigFiles, *, file: Path) -> PluginTable:
-    """Return where a line of ours would count: the strongest table that has such settings, or the usual one.
+    """Return the table to edit: the one with registry settings that takes precedence, or the default.
 
-    `file` is where containerd would look for one, if it runs without.
+    `file` is the path to create if containerd runs without a configuration file.
     """
     usual = OLD_PLUGIN if release < _WITH_NEW_PLUGIN else NEW_PLUGIN
     if not files:
@@ -295,11 +295,11 @@ def place_in(release: Release, files: ConfigFiles, *, file: Path) -> PluginTable
 
 
 def as_edited(place: PluginTable, root: Path) -> PluginTable:
-    """Return the same place in the file that a person edits, where the one named is made of another.
+    """If the file is generated, return the same table in its template.
 
     Raises:
         OSError: the file cannot be read.
-        TextFileError: it is no text.
+        TextFileError: it cannot be decoded.
     """
     path = Path(place.file)
     if not _seen(path, root).exists():
@@ -313,7 +313,7 @@ def as_edited(place: PluginTable, root: Path) -> PluginTable:
 
 
 def unseen_place(release: Release) -> PluginTable:
-    """Return where a line of ours belongs if containerd's configuration file cannot be seen from here."""
+    """Return the table to edit when the configuration file is not visible."""
     file = "containerd's configuration"
     if release < _WITH_NEW_PLUGIN:
         return PluginTable(plugin=OLD_PLUGIN, file=file)
@@ -322,19 +322,19 @@ def unseen_place(release: Release) -> PluginTable:
 
 
 def _settings(release: Release, files: ConfigFiles) -> Mapping[str, Any]:
-    """Return the settings of images, as this release merges files and takes over the old table."""
+    """Return the image settings, merged and migrated as this release does it."""
     groups = [[[table for _, _, table in kind] for kind in group] for group in _tables(release, files)]
     if release < _WITH_NEW_PLUGIN:
-        # The last table counts whole.
+        # The last table replaces all earlier ones.
         return _flat(next((table for _, old in groups for table in old[::-1] if table), {}))
     return _merged(*(_merged(*new) | _flat(_merged(*old)) for new, old in groups))
 
 
 def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table], list[_Table]]]:
-    """Yield the new tables that count and the old ones that hide them, for files that are migrated together.
+    """Yield the new tables, and the old ones that override them, for each group of files.
 
-    Up to 2.2 all are, by one version, and from 2.3 on each for itself. What is older than the release's own
-    format has its old tables taken over.
+    Up to 2.2 all files are migrated together under one version; from 2.3 each is migrated separately. Old
+    tables apply only if that version is older than the release's own format.
     """
     own_format = 3 if release < _WITH_FORMAT_4 else 4
     for group in [files] if release < _WITH_FORMAT_4 else [[one] for one in files]:
@@ -346,7 +346,7 @@ def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table]
 
 
 def _flat(old_table: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings of the old table as they stand in the new one."""
+    """Convert the old table's layout to the new one."""
     return old_table | _table(old_table, "containerd")
 
 

@@ -1,9 +1,8 @@
-"""Follows containerd through every loss: connects, compares everything, then listens.
+"""Keeps the inventory in sync with containerd: connects, reconciles, then follows events.
 
-One task owns the connection. What it learns from news, requests may ask for a moment earlier, by the same
-`look_for_blobs` and `look_for_image`. Removals come from the disk's watch, and are remembered while a
-comparison is under way so that its older view does not bring them back. The `Agenda` says what is still to
-be looked into.
+One task owns the connection and reconnects after every failure. A request that arrives before its event
+can trigger the same lookups, `look_for_blobs` and `look_for_image`. Removals come from the disk watch.
+They are recorded during a reconciliation, so that its older listing does not restore them.
 """
 
 from __future__ import annotations
@@ -38,32 +37,36 @@ from spegel_gossip.stores.inventory import ImageRecord, Inventory, tag_of
 log = structlog.get_logger(__name__)
 
 MAX_PENDING = 4_096
-"""Digests and names waiting to be looked into; more are one full comparison instead."""
+"""Limit on queued digests and names. Beyond it, one full reconciliation runs instead."""
 
 DEBOUNCE_INTERVAL = 0.01
-"""Seconds that news waits for its like, so that twenty layers are one trip to containerd."""
+"""Seconds to batch events, so that twenty layers cost one round of calls."""
 
 BLOB_RETRIES = 8
-"""Looks at a blob that is on disk and not yet listed, each twice as late as the one before: 5 s in all.
-containerd renames the file first and then waits for its database's fsync, slow on a busy disk. What
-is not listed by then belongs to another namespace."""
+"""Retries, with exponential backoff over 5 s, for a blob that is on disk but not yet listed.
+
+containerd renames the file before it syncs its database, which is slow on a busy disk. A blob that is
+still unlisted afterwards belongs to another namespace.
+"""
 
 BLOB_BURST = 256
-"""Blobs added or removed before the other tasks get a turn: some 2 ms."""
+"""Blobs processed before yielding to other tasks: about 2 ms."""
 
 COLLECTION_INTERVAL = 10.0
-"""Seconds after an image was deleted until everything is compared: by then its content is collected,
-and where another namespace keeps the files, only containerd's list tells that they are ours no more."""
+"""Seconds from an image's deletion to the next reconciliation, enough for garbage collection.
+
+If another namespace keeps the files, only containerd's listing shows that ours has lost them.
+"""
 
 INGEST_POLL_INTERVAL = 2.0
-"""Seconds between lists of the ingests where the content root cannot be watched."""
+"""Seconds between ingest listings when the content directory cannot be watched."""
 
 NAMESPACE_POLL_INTERVAL = 10.0
-"""Seconds between comparisons while the namespace does not exist; it comes with its first image."""
+"""Seconds between reconciliations until the first pull creates the namespace."""
 
 
 class ContainerdFollower:
-    """Keeps the inventory true to containerd."""
+    """Keeps the inventory in sync with containerd."""
 
     def __init__(
         self, config: ContainerdConfig, inventory: Inventory, *, on_wrong_blob: Callable[[Digest], None]
@@ -84,7 +87,7 @@ class ContainerdFollower:
                 on_watching=lambda: self.agenda.reconcile(after=0),
                 on_arrival=self._on_arrival,
                 on_removal=self.remove_blobs,
-                # Whether it is whole and ours, containerd tells by its list; and it writes no other files.
+                # containerd's listing decides whether the blob is complete and in our namespace.
                 on_written_in_place=self._on_arrival,
                 on_file=lambda _name: None,
             ),
@@ -92,7 +95,7 @@ class ContainerdFollower:
         self._removed_meanwhile: dict[Digest, None] | None = None
 
     def remove_blobs(self, digests: Sequence[Digest]) -> None:
-        """Take note at once that blobs are gone, and with them the tags that rest on them."""
+        """Remove blobs from the inventory, along with the tags that depend on them."""
         if self._removed_meanwhile is not None:
             self._removed_meanwhile |= dict.fromkeys(digests)
         gone = [digest for digest in digests if self._inventory.remove_blob(digest)]
@@ -131,7 +134,7 @@ class ContainerdFollower:
                 except ContentStoreUnavailableError as exc:
                     if self._is_connected:
                         retry = self._config.min_retry_interval
-                    # grpc's own words for a lost socket tell an operator nothing.
+                    # grpc's message for a lost socket does not help an operator.
                     self._lost(socket_trouble(self._config.address) or str(exc))
                 await trio.sleep(retry)
                 retry = min(2 * retry, self._config.max_retry_interval)
@@ -139,14 +142,14 @@ class ContainerdFollower:
             self.link.cut("the store is shut down")
 
     async def _follow_one_subscription(self) -> None:
-        # Subscribed first, compared second: what changes in between is told by both.
+        # Subscribe before reconciling, so that no change is missed in between.
         subscription = await self.link.ask(ContainerdService.subscribe)
-        # Raised at the end: who shuts the store down meanwhile hears of no failure.
+        # Raised only at the end, so that a concurrent shutdown sees no error.
         failures: list[ContentStoreUnavailableError] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._listen, subscription, nursery.cancel_scope, failures)
             try:
-                # One round trip, so that containerd has surely begun to queue for us.
+                # One round trip ensures that the subscription is active.
                 await self.link.ask(ContainerdService.version)
                 await self._work()
             except ContentStoreUnavailableError as exc:
@@ -169,7 +172,7 @@ class ContainerdFollower:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_at_end, subscription)
-            # Has a thread of its own, outside the few: it waits for as long as the subscription lasts.
+            # This blocks for the whole subscription, so it does not use the shared thread pool.
             await trio.to_thread.run_sync(pump, limiter=trio.CapacityLimiter(1))
             nursery.cancel_scope.cancel()
         turn.cancel()
@@ -185,7 +188,7 @@ class ContainerdFollower:
 
     async def _work(self) -> None:
         if not self._is_connected:
-            # Whatever is asked for before all was read is looked up in containerd itself.
+            # Until the first reconciliation ends, requests are looked up in containerd directly.
             self._inventory.set_availability(Availability(is_connected=False, is_readable=True))
         await self._reconcile()
         ping_at = trio.current_time() + self._config.ping_interval
@@ -235,19 +238,19 @@ class ContainerdFollower:
         self._connected(result, corrections=len(result.added) + len(result.removed))
 
     async def look_for_blobs(self, digests: Collection[Digest]) -> None:
-        """Take in those of these blobs that containerd has by now.
+        """Add to the inventory those of these blobs that containerd has.
 
         Raises:
-            ContentStoreUnavailableError: it cannot be asked.
+            ContentStoreUnavailableError: containerd is unavailable.
         """
         sizes = await self._ask(lambda content: {digest: content.size(digest) for digest in digests})
         await self._take_in({digest: size for digest, size in sizes.items() if size is not None})
 
     async def look_for_image(self, name: str) -> None:
-        """Take in what an image's name stands for by now, and all of it that containerd has.
+        """Refresh an image record and its blobs in the inventory.
 
         Raises:
-            ContentStoreUnavailableError: it cannot be asked.
+            ContentStoreUnavailableError: containerd is unavailable.
         """
         found: dict[Digest, int] = {}
 
@@ -270,9 +273,9 @@ class ContainerdFollower:
         await self._take_in(found, name)
 
     async def _take_in(self, found: dict[Digest, int], *names: str) -> None:
-        """Add blobs, and judge the images that rest on them besides those that are named."""
+        """Add blobs, then re-evaluate the named images and those that depend on the blobs."""
         root = self.disk.root
-        # A file may have gone since containerd spoke of it.
+        # A file may have been deleted since containerd listed it.
         there = {one: size for one, size in found.items() if root is None or root.blob_size(one) is not None}
         await self._add(there.items())
         await self._images.judge_all([*names, *self._images.affected_by(there)], self._load)
@@ -285,7 +288,7 @@ class ContainerdFollower:
                 await trio.lowlevel.checkpoint()
 
     def _look_again(self, looked_for: Mapping[Digest, int]) -> None:
-        """Look later for what containerd does not list yet: it may still have to write the entry."""
+        """Schedule retries for blobs whose database entry containerd may still be writing."""
         for digest, attempt in looked_for.items():
             if digest in self._inventory.blobs or not self.agenda.check(digest, attempt=attempt + 1):
                 self.ingests.settle(digest)
@@ -301,7 +304,7 @@ class ContainerdFollower:
     def _connected(self, result: Survey, *, corrections: int) -> None:
         reason = ""
         if self._config.namespace not in result.namespaces:
-            # The first pull makes it; only where others have pulled already is it a likely mistake.
+            # The first pull creates it. It is only suspicious if other namespaces exist.
             if result.namespaces:
                 reason = (
                     f"containerd has no namespace {self._config.namespace!r} (it has: "
@@ -310,14 +313,14 @@ class ContainerdFollower:
             self.agenda.reconcile(after=NAMESPACE_POLL_INTERVAL)
         elif result.root is None:
             reason = (
-                f"containerd's content cannot be read beneath {self._config.root}, so blobs go through its "
+                f"containerd's content cannot be read under {self._config.root}, so blobs go through its "
                 "socket, slowly: mount the directory, or correct --containerd-root"
             )
         if self._is_connected:
             metrics.RECONCILE_CORRECTIONS.inc(corrections)
         else:
             log.info(
-                "containerd is followed",
+                "connected to containerd",
                 version=self.link.version,
                 address=str(self._config.address),
                 blobs=len(self._inventory.blobs),
@@ -338,7 +341,7 @@ class ContainerdFollower:
         if before.is_connected:
             metrics.LOSSES.inc()
         if before.is_connected or before.reason != reason:
-            log.warning("containerd cannot be asked; trying for ever", reason=reason, is_readable=is_readable)
+            log.warning("containerd is unavailable; retrying", reason=reason, is_readable=is_readable)
         self._inventory.set_availability(
             Availability(is_connected=False, is_readable=is_readable, reason=reason)
         )
@@ -352,25 +355,25 @@ async def _cancel_at_end(subscription: Subscription) -> None:
 
 
 class Agenda:
-    """Things to do, each with the time it is due. Filled from anywhere on the loop, emptied by one task."""
+    """A queue of lookups with due times. Any task may add to it; one task consumes it."""
 
     def __init__(self) -> None:
         self._things: dict[Digest | str | None, tuple[float, int]] = {}
-        """Blobs to ask about, images to look into, None for a comparison of all; when, and which attempt."""
+        """Due time and attempt for each digest or image name. None stands for a reconciliation."""
         self._woken = trio.Event()
 
     def check(self, digest: Digest, *, attempt: int = 0) -> bool:
-        """Ask containerd about a blob soon; return False if it was asked often enough."""
+        """Schedule a blob lookup; return False if its retries are exhausted."""
         if attempt <= BLOB_RETRIES:
             self._add(digest, after=DEBOUNCE_INTERVAL * 2**attempt, attempt=attempt)
         return attempt <= BLOB_RETRIES
 
     def examine(self, name: str) -> None:
-        """Look into an image soon."""
+        """Schedule an image lookup."""
         self._add(name, after=DEBOUNCE_INTERVAL)
 
     def reconcile(self, *, after: float) -> None:
-        """Compare everything, `after` seconds from now at the latest."""
+        """Schedule a reconciliation within `after` seconds."""
         self._add(None, after=after)
 
     def _add(self, thing: Digest | str | None, *, after: float, attempt: int = 0) -> None:
@@ -381,11 +384,10 @@ class Agenda:
         self._woken.set()
 
     def is_reconcile_due(self) -> bool:
-        """Return whether everything should be compared now."""
         return None in self._things and self._things[None][0] <= trio.current_time()
 
     def clear(self) -> dict[Digest, int]:
-        """Forget everything, before a comparison of all; return the digests, each with its attempt."""
+        """Empty the queue before a reconciliation; return the pending digests and their attempts."""
         forgotten = {one: attempt for one, (_, attempt) in self._things.items() if isinstance(one, Digest)}
         self._things.clear()
         return forgotten

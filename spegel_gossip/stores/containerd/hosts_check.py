@@ -1,6 +1,6 @@
-"""Whether containerd reads our hosts.toml: by what it says, by its files, and by what it pulls.
+"""Checks whether containerd reads our hosts.toml, using its API, its configuration and its pulls.
 
-If it does not, a finding names the line to change.
+If it does not, the finding gives the edit to make.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from spegel_gossip.textfiles import TextFileError
 log = structlog.get_logger(__name__)
 
 ASK_INTERVAL: Final = 60.0
-"""Seconds between two looks: the files may be changed while containerd runs."""
+"""Seconds between checks. The files can change while containerd runs."""
 
 RETRY_INTERVAL: Final = 1.0
-"""Seconds until a containerd that is starting is asked again."""
+"""Retry delay in seconds while containerd is starting."""
 
 SETTLING_TIME: Final = 10.0
-"""Seconds after a start for which pulls do not count: they may have begun before there was a mirror."""
+"""Seconds after startup during which pulls are ignored: they may predate the mirror."""
 
 MAX_BEGUN: Final = 256
-"""Blobs that are remembered until the image is whole to which they may belong."""
+"""Limit on the ingests remembered until their image is complete."""
 
-_PAST: Final = "images came past this mirror, and none through it"
+_PAST: Final = "images were pulled without any request to the mirror"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,13 +48,13 @@ class Configuration:
     version: str
     release: Release
     place: PluginTable
-    """Where a line that is missing belongs."""
+    """The table to edit."""
 
     told: Registries | None = None
-    """What the running containerd says: on 1.x and from 2.4 on."""
+    """The settings that the running containerd reports (1.x, and 2.4 or later)."""
 
     written: Registries | None = None
-    """What its files say now, if they can be seen; it may not have read them yet."""
+    """The settings in its files, if visible. It may not have loaded them yet."""
 
     has_cri: bool = True
 
@@ -63,7 +63,7 @@ class Configuration:
 
     @property
     def known(self) -> Registries | None:
-        """The best that is known of what it goes by."""
+        """The best estimate of the settings in effect."""
         return self.told or self.written
 
     def with_links(self) -> Configuration:
@@ -73,10 +73,10 @@ class Configuration:
 
 
 def ask(service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]) -> Configuration | None:
-    """Return what containerd and its files say; None if its version is none. Blocks.
+    """Query containerd and read its files; None if its version cannot be parsed. Blocks.
 
     Raises:
-        ContentStoreUnavailableError: containerd cannot be asked.
+        ContentStoreUnavailableError: containerd is unavailable.
     """
     version = service.version()
     release = config_toml.parse_release(version)
@@ -90,13 +90,13 @@ def ask(service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]) -
             written = config_toml.of_files(release, files)
             text = config_toml.text_of(place, found[1])
     except (OSError, TextFileError):
-        # Of another user, or broken since containerd has read it.
+        # The file is not readable by this user, or became invalid after containerd loaded it.
         pass
     status = service.cri_config()
     told = config_toml.of_status(status or {})
     exported = config_toml.of_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
     if told is None and exported is not None:
-        # Whether it reads a list, only its files tell.
+        # Only the files show whether it reads a list.
         told = replace(exported, reads_lists=exported.reads_lists or (written or exported).reads_lists)
         if written is None and told.config_path and not config_toml.with_link(told).directories:
             told = None
@@ -118,11 +118,10 @@ def judge(
     *,
     keeps_layers: bool = True,
 ) -> Iterator[Finding]:
-    """Return whether containerd reads these directories, and whether it keeps layers.
+    """Report whether containerd reads these directories, and whether layers are kept.
 
-    Nothing where nobody knows: the first image that is pulled will tell. `hosts_dirs` is where our
-    hosts.toml stand, empty if we write none. `past` is for how many seconds images have come, while
-    containerd never asked this mirror.
+    Reports nothing if that is unknown; the first pull will show it. `hosts_dirs` is empty if we write no
+    hosts.toml. `past` is the number of seconds for which pulls have bypassed the mirror.
     """
     if configuration is None:
         return
@@ -130,23 +129,23 @@ def judge(
     if not configuration.has_cri:
         if written.config_path and written.excluding:
             yield Check.HOSTS_READ.fail(
-                f"containerd {configuration.version} runs without its CRI plugin, since it refuses "
-                f"config_path beside {some_of(written.excluding)}",
+                f"containerd {configuration.version} runs without its CRI plugin, since it rejects "
+                f"config_path combined with {some_of(written.excluding)}",
                 f"{_moving_out(configuration, written.excluding)}, and restart containerd",
             )
         return
     ours = [config_toml.settled(directory) for directory in hosts_dirs]
     read = known.directories if known else []
     if past is not None and (not ours or set(read) == set(ours)):
-        remedy = "name this mirror where this platform configures containerd, or give --write-hosts"
+        remedy = "add the mirror to this platform's containerd settings, or give --write-hosts"
         if ours:
             remedy = (
-                "restart containerd if it was told of hosts.toml since its start, or see whether the address "
-                "there answers on this node (behind a hostPort, the CNI has to forward it on 127.0.0.1)"
+                "restart containerd if config_path changed since it started, or check that the mirror's "
+                "address is reachable on this node (with a hostPort, the CNI must forward it on 127.0.0.1)"
             )
         yield Check.HOSTS_READ.warn(
-            f"containerd does not ask this mirror: {_PAST}",
-            f"if it was `ctr` that pulled, give it --hosts-dir; else {remedy}",
+            f"containerd is bypassing the mirror: {_PAST}",
+            f"if the pulls came from `ctr`, pass it --hosts-dir; otherwise {remedy}",
             age=past,
         )
     elif ours and (known is not None or past is not None):
@@ -166,7 +165,7 @@ def _reading(
         return Check.HOSTS_READ.ok(f"{name} reads {joined}{how}")
     if not set(read).isdisjoint(ours):
         return Check.HOSTS_READ.warn(
-            f"{name} reads {_joined(read)}, and this mirror stands in {joined}: one may hide the other",
+            f"{name} reads {_joined(read)}, but the mirror writes to {joined}, which may be overridden",
             f"give --hosts-dir {_joined(read)}",
         )
     if known is None:
@@ -174,12 +173,12 @@ def _reading(
     elif not known.config_path:
         why = "its config_path is not set"
     elif not read:
-        why = f"it takes no list such as {known.config_path}"
+        why = f"it treats the list {known.config_path} as one path"
     else:
         # The default is a list.
         is_said = len(read) == 1 and known.config_path == written.config_path
         why = f"it reads {known.config_path}" + (f", as {configuration.place.file} says" if is_said else "")
-    # What it reads already needs no change of its own, and no restart.
+    # Writing to a directory that containerd already reads avoids a restart.
     is_written = not set(ours).isdisjoint(written.directories)
     if read and not is_written:
         remedy, diff = f"give --hosts-dir {_joined(read)}", ""
@@ -252,11 +251,11 @@ def _joined(directories: Sequence[Path]) -> str:
 
 @dataclass(eq=False)
 class ConfigurationFollower:
-    """Asks containerd whenever it was connected anew, and takes note of images that came past the mirror.
+    """Reloads containerd's configuration on each reconnect, and detects pulls that bypass the mirror.
 
-    containerd opens an ingest for each blob that it pulls, and asks the mirror then. So an image that came
-    without a single request shows, on every release, that hosts.toml is not read. Manifests do not count:
-    an import writes them in the same way.
+    containerd opens an ingest for each blob that it pulls, then requests it from the mirror. An image that
+    arrives without any request therefore proves that hosts.toml is not read. Manifests are ignored,
+    because imports write them in the same way.
     """
 
     link: Link
@@ -264,14 +263,14 @@ class ConfigurationFollower:
     """containerd's socket."""
 
     hosts_dirs: Sequence[Path]
-    """Where our hosts.toml stand; empty if we write none."""
+    """The directories with our hosts.toml files; empty if we write none."""
 
     _: KW_ONLY
     keeps_layers: bool = True
     """Whether the mirror keeps the layers that containerd discards."""
 
     requests: Callable[[], int]
-    """How often the mirror was asked since this process began."""
+    """Returns the number of requests to the mirror since startup."""
 
     is_mirrored: Callable[[TagName], bool]
     """Whether containerd should ask this mirror for an image."""
@@ -280,20 +279,19 @@ class ConfigurationFollower:
     """Whether a blob is here and is a config or a layer."""
 
     def __post_init__(self) -> None:
-        """Ask nothing yet."""
         self._configuration: Configuration | None = None
         self._told = ""
         self._begin()
 
     def _begin(self) -> None:
-        """Forget what an earlier containerd did."""
+        """Reset the observations, after a start or a reconnect."""
         self._requests_before = self.requests()
         self._counts_from = trio.current_time() + SETTLING_TIME
         self._begun: BoundedTable[Digest, None] = BoundedTable(MAX_BEGUN)
         self._past_at: float | None = None
 
     async def run(self) -> NoReturn:
-        """Keep asking until cancelled."""
+        """Reload the configuration periodically until cancelled."""
         while True:
             connection = self.link.connected
             pause = ASK_INTERVAL
@@ -303,14 +301,14 @@ class ConfigurationFollower:
                 )
                 self._tell()
             except ContentStoreUnavailableError:
-                # Why, the store says.
+                # The store reports the outage.
                 pause = RETRY_INTERVAL
             with trio.move_on_after(pause):
                 await connection.wait()
                 self._begin()
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Take note of what is pulled."""
+        """Track pulls."""
         now = trio.current_time()
         match event:
             case PartialChanged(digest, status) if status.offset == 0 and now > self._counts_from:
@@ -350,11 +348,11 @@ class ConfigurationFollower:
         yield from judge(configuration, self.hosts_dirs, past, keeps_layers=self.keeps_layers)
 
     def _tell(self) -> None:
-        """Log once what keeps the mirror from being asked."""
+        """Log the reason for a bypass, once."""
         told = ""
         for one in self.findings():
             if one.check is Check.HOSTS_READ and one.level is Level.FAIL:
                 told = one.summary
                 if told != self._told:
-                    log.warning("containerd does not ask this mirror", reason=told, remedy=one.remedy)
+                    log.warning("containerd is bypassing the mirror", reason=told, remedy=one.remedy)
         self._told = told

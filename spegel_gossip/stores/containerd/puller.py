@@ -1,11 +1,8 @@
-"""Has containerd pull an image, by the interface through which the kubelet has it pull.
+"""Pulls images for `prefetch` through CRI, as the kubelet does.
 
-Of containerd's own interfaces only 2.x has one that pulls (the transfer service), and it knows no
-credentials of the node; the CRI plugin has been there all along, reads the node's own registry configuration,
-and goes to the mirrors of hosts.toml as for any pod. It works on the namespace k8s.io alone.
-
-That an image is made is the second thing that this project changes in containerd (the first is an
-abort of a wrong ingest), and it is never done but on an operator's word.
+containerd's own pull API (the transfer service) exists only in 2.x and has none of the node's credentials.
+The CRI plugin exists in all versions, and uses the node's registry configuration and mirrors. It works
+only on the k8s.io namespace.
 """
 
 from __future__ import annotations
@@ -25,10 +22,10 @@ from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService, Link
 
 NAMESPACE: Final = "k8s.io"
-"""Into which the CRI plugin pulls, whatever it is asked."""
+"""The only namespace that the CRI plugin pulls into."""
 
 MAX_PULLS: Final = 4
-"""Threads that wait for a pull; those of given-up ones end as soon as their call is cancelled."""
+"""Threads that wait for pulls. A cancelled pull frees its thread immediately."""
 
 _UNAUTHORISED = re.compile(
     r"\b401\b|\b403\b|unauthori[sz]ed|insufficient_scope|authorization failed|access denied", re.IGNORECASE
@@ -67,8 +64,8 @@ def _begin(service: ContainerdService, image: str) -> Any:  # noqa: ANN401  # gr
     try:
         return service.cri_images.PullImage.future(request, timeout=PULL_TIMEOUT)
     except (grpc.RpcError, ValueError) as exc:
-        # The connection was given up while this waited for a thread.
-        raise PullFailedError(PullProblem.UNAVAILABLE, f"containerd went away: {exc}") from exc
+        # The connection was closed while this call waited for a thread.
+        raise PullFailedError(PullProblem.UNAVAILABLE, f"lost the connection to containerd: {exc}") from exc
 
 
 def _wait(call: Any) -> None:  # noqa: ANN401  # grpc's future
@@ -80,23 +77,25 @@ def _wait(call: Any) -> None:  # noqa: ANN401  # grpc's future
 
 
 def translated(exc: Exception) -> PullFailedError:
-    """Return our error for what the CRI plugin says; versions differ in codes, so its words count too."""
+    """Translate a CRI error. Status codes vary between versions, so the message is matched too."""
     code = exc.code() if isinstance(exc, grpc.Call) else None
     details = str(exc.details() if isinstance(exc, grpc.Call) else exc)
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return PullFailedError(
             PullProblem.UNSUPPORTED,
             "this containerd has no CRI plugin (it is in disabled_plugins, or failed to load: see "
-            "`ctr plugins ls`), and without it nobody can have it pull",
+            "`ctr plugins ls`), which prefetching requires",
         )
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return PullFailedError(
-            PullProblem.TIMED_OUT, f"containerd had not pulled it within {PULL_TIMEOUT:.0f} s"
+            PullProblem.TIMED_OUT, f"containerd did not finish the pull within {PULL_TIMEOUT:.0f} s"
         )
     is_gone = code is grpc.StatusCode.UNAVAILABLE and "failed to pull" not in details
-    # CANCELLED: by nobody but this node, whose link to containerd was cut meanwhile.
+    # CANCELLED means that we closed the connection.
     if is_gone or code is grpc.StatusCode.CANCELLED:
-        return PullFailedError(PullProblem.UNAVAILABLE, f"containerd went away: {details[-MAX_DETAIL:]}")
+        return PullFailedError(
+            PullProblem.UNAVAILABLE, f"lost the connection to containerd: {details[-MAX_DETAIL:]}"
+        )
     problem = PullProblem.FAILED
     if _UNAUTHORISED.search(details):
         problem = PullProblem.UNAUTHORISED

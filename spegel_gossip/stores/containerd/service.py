@@ -1,8 +1,7 @@
-"""containerd's gRPC API: besides `puller`, the only module that knows grpc.
+"""A client for containerd's gRPC API. Only this module and `puller` import grpc.
 
-Everything here blocks and is called from worker threads: grpcio has no trio. Every
-call has a deadline, because trio cannot cancel a thread. The generated stubs carry
-no types, so what they return is checked or cast in this module and nowhere else.
+All calls block and run in worker threads, because grpcio does not support trio. Each has a deadline,
+because trio cannot cancel a thread. The generated stubs are untyped, so their results are converted here.
 """
 
 from __future__ import annotations
@@ -51,16 +50,16 @@ from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
 log = structlog.get_logger(__name__)
 
 MAX_BLOBS = 500_000
-"""Blobs known of one namespace; a busy node has a few thousand. Beyond it the rest is not shared."""
+"""Limit on the blobs shared from one namespace. A busy node has a few thousand."""
 
 MAX_IMAGES = 50_000
-"""Images known of one namespace."""
+"""Limit on the images shared from one namespace."""
 
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
-"""Of one gRPC answer: a list of 50,000 images fits. containerd itself sends 16 MiB at most by default."""
+"""Limit on a gRPC response, enough for 50,000 images. containerd's own default is 16 MiB."""
 
 MAX_CALLS = 8
-"""Calls in flight at once. They are short; more threads only take memory and turns of the interpreter."""
+"""Concurrent calls. They are short, so more threads would only cost memory and GIL time."""
 
 GC_REFERENCE = "containerd.io/gc.ref.content."
 """Prefix of the labels that protect the blob in their value from garbage collection."""
@@ -72,7 +71,7 @@ T = TypeVar("T")
 
 _CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
-    # We make a channel an attempt; a shared pool would carry grpc's own back-off over.
+    # Each attempt opens a new channel. A shared pool would inherit grpc's reconnect backoff.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
     # Some versions derive the authority from the socket's path, which grpc-go refuses.
@@ -90,7 +89,7 @@ class ImageNews:
 
 @dataclass(frozen=True, slots=True)
 class ContentNews:
-    """A blob was committed (containerd 2.1 and later say so)."""
+    """A blob was committed (containerd 2.1 and later)."""
 
     digest: Digest
 
@@ -108,7 +107,7 @@ class ManifestRecord:
 
 
 class ContainerdService:
-    """One connection to containerd, seen from one namespace. Blocks: for worker threads only."""
+    """A connection to containerd, scoped to one namespace. All methods block."""
 
     def __init__(self, config: ContainerdConfig) -> None:
         self._config = config
@@ -121,18 +120,17 @@ class ContainerdService:
         self._namespaces: Any = namespaces_pb2_grpc.NamespacesStub(self._channel)
         self._leases: Any = leases_pb2_grpc.LeasesStub(self._channel)
         self._version: Any = version_pb2_grpc.VersionStub(self._channel)
-        # Made here as all of them are: grpcio ends the process where a stub is made on a closed channel.
+        # Create all stubs now: grpcio crashes if a stub is created on a closed channel.
         self._cri_runtime: Any = cri_pb2_grpc.RuntimeServiceStub(self._channel)
         self.cri_images: Any = cri_pb2_grpc.ImageServiceStub(self._channel)
-        """The CRI plugin's image service. Whoever calls it translates grpc's errors, and the ValueError that
-        a call raises once the connection was closed."""
+        """The CRI image service. Callers translate grpc errors, and the ValueError of a closed channel."""
 
     def close(self) -> None:
         """Drop the connection; calls in flight fail."""
         self._channel.close()
 
     def version(self) -> str:
-        """Return containerd's version: the cheapest sign of life."""
+        """Return containerd's version. This is also the cheapest health check."""
         return str(self._call(self._version.Version, Empty()).version)
 
     def namespaces(self) -> list[str]:
@@ -145,13 +143,13 @@ class ContainerdService:
         return self.plugin_exports("io.containerd.content.v1", "content").get("root")
 
     def plugin_exports(self, kind: str, plugin_id: str) -> dict[str, str]:
-        """Return what a plugin says of itself; nothing if it is not there."""
+        """Return a plugin's exports; empty if the plugin does not exist."""
         request = introspection_pb2.PluginsRequest(filters=[f"type=={kind},id=={plugin_id}"])
         plugins = self._call(self._introspection.Plugins, request).plugins
         return {str(name): str(value) for plugin in plugins for name, value in plugin.exports.items()}
 
     def cri_config(self) -> dict[str, Any] | None:
-        """Return the CRI plugin's configuration, as far as it tells; None if there is no CRI plugin."""
+        """Return the configuration that the CRI plugin reports; None if the plugin is not loaded."""
         request = cri_pb2.StatusRequest(verbose=True)
         try:
             info = self._cri_runtime.Status(request, timeout=self._config.call_timeout).info
@@ -171,7 +169,7 @@ class ContainerdService:
                 if digest is not None:
                     found[digest] = int(info.size)
             if len(found) > MAX_BLOBS:
-                log.warning("more blobs than can be known; the rest is not shared", limit=MAX_BLOBS)
+                log.warning("blob limit exceeded; the rest are not shared", limit=MAX_BLOBS)
                 break
         return found
 
@@ -201,7 +199,7 @@ class ContainerdService:
         return [IngestRecord(str(s.ref), int(s.offset), int(s.total)) for s in answer.statuses]
 
     def abort(self, ref: str) -> None:
-        """Throw an ingest away; the only thing that is ever changed in containerd unasked."""
+        """Abort an ingest and discard its data."""
         self._find(self._content.Abort, content_pb2.AbortRequest(ref=ref))
 
     def manifests(self) -> list[ManifestRecord]:
@@ -241,12 +239,12 @@ class ContainerdService:
         self.delete_lease(lease)
 
     def images(self) -> list[ImageRecord]:
-        """Return all images of the namespace whose target can be understood."""
+        """Return all images of the namespace that have a valid target digest."""
         answer = self._call(
             self._images.List, images_pb2.ListImagesRequest(), timeout=self._config.list_timeout
         )
         if len(answer.images) > MAX_IMAGES:
-            log.warning("more images than can be known; the rest is not shared", limit=MAX_IMAGES)
+            log.warning("image limit exceeded; the rest are not shared", limit=MAX_IMAGES)
         records = (_image(image) for image in answer.images[:MAX_IMAGES])
         return [record for record in records if record is not None]
 
@@ -256,9 +254,9 @@ class ContainerdService:
         return None if answer is None else _image(answer.image)
 
     def subscribe(self) -> Subscription:
-        """Begin to listen to the namespace's news, for one reconcile interval."""
+        """Subscribe to the namespace's events for one reconcile interval."""
         namespace = self._config.namespace
-        # One filter a topic: filters are alternatives, the parts of one are all required.
+        # One filter per topic: filters are ORed, and the terms within a filter are ANDed.
         filters = [f'namespace=="{namespace}",topic~="^/{kind}/"' for kind in ("images", "content")]
         stream = self._events.Subscribe(
             events_pb2.SubscribeRequest(filters=filters),
@@ -288,16 +286,16 @@ class ContainerdService:
 
 
 class Subscription:
-    """News of the namespace, from now on."""
+    """A stream of the namespace's events."""
 
     def __init__(self, stream: Any) -> None:  # noqa: ANN401  # stubs
         self._stream = stream
 
     def news(self) -> Iterator[News]:
-        """Yield news until the subscription's time is up or it was cancelled.
+        """Yield events until the subscription expires or is cancelled.
 
         Raises:
-            ContentStoreUnavailableError: containerd went away.
+            ContentStoreUnavailableError: lost the connection to containerd.
         """
         try:
             for envelope in self._stream:
@@ -309,7 +307,7 @@ class Subscription:
                 raise _translated(exc) from exc
 
     def cancel(self) -> None:
-        """End the news; may be called from any thread, and twice."""
+        """End the stream. Thread-safe and idempotent."""
         self._stream.cancel()
 
 
@@ -322,23 +320,23 @@ def _code(exc: Exception) -> grpc.StatusCode | None:
 
 
 def _translated(exc: Exception) -> ContentStoreUnavailableError:
-    """Return our error for grpc's, or for the ValueError of a channel that was closed meanwhile."""
+    """Translate a grpc error, or the ValueError of a closed channel."""
     code = _code(exc)
     if code is grpc.StatusCode.NOT_FOUND:
-        return _NotFoundError("containerd has no such thing")
+        return _NotFoundError("not found in containerd")
     metrics.RPC_ERRORS.labels(code="CLOSED" if code is None else code.name).inc()
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return ContentStoreUnavailableError(
-            "containerd does not answer: look at its log, it may be overloaded or hung"
+            "containerd is not responding: check its log, it may be overloaded or hung"
         )
     details = exc.details() if isinstance(exc, grpc.Call) else str(exc)
-    return ContentStoreUnavailableError(f"containerd failed a call ({details}): look at its log")
+    return ContentStoreUnavailableError(f"a call to containerd failed ({details}): check its log")
 
 
 def _image(image: Any) -> ImageRecord | None:  # noqa: ANN401  # generated message
     digest = Digest.parse_or_none(image.target.digest)
     if digest is None:
-        log.warning("image skipped: its target is no digest", image=str(image.name)[:200])
+        log.warning("image skipped: invalid target digest", image=str(image.name)[:200])
         metrics.IMAGES_SKIPPED.inc()
         return None
     target = Descriptor(digest, int(image.target.size), str(image.target.media_type))
@@ -355,36 +353,34 @@ def _news(topic: str, event: bytes) -> News | None:
             digest = Digest.parse_or_none(events_pb2.ContentEvent.FromString(event).digest)
             return None if digest is None else ContentNews(digest)
     except DecodeError:
-        log.warning(
-            "event skipped: it cannot be parsed; the next comparison makes up for it", topic=topic[:100]
-        )
+        log.warning("skipped a malformed event; the next reconciliation will catch up", topic=topic[:100])
     return None
 
 
 class Link:
-    """What the store asks containerd through. The follower connects it and cuts it."""
+    """The shared async connection to containerd. The follower opens and closes it."""
 
     def __init__(self, config: ContainerdConfig) -> None:
         self._config = config
         self._limiter = trio.CapacityLimiter(MAX_CALLS)
         self._service: ContainerdService | None = None
-        self._reason = f"containerd at {config.address} was not asked yet"
+        self._reason = f"containerd at {config.address} is not connected yet"
         self.connected = trio.Event()
-        """Set by the next connection, which then leaves a new one here."""
+        """Set, and then replaced, each time a connection is established."""
 
         self.version = ""
-        """containerd's, when it was last connected."""
+        """containerd's version at the last connection."""
 
     @property
     def is_up(self) -> bool:
-        """Whether containerd answered when it was last asked."""
+        """Whether the connection is open."""
         return self._service is not None
 
     async def connect(self) -> None:
-        """Open a connection that answers.
+        """Connect, and check that containerd responds.
 
         Raises:
-            ContentStoreUnavailableError: there is none, and the message says why.
+            ContentStoreUnavailableError: the connection failed.
         """
         reason = socket_trouble(self._config.address)
         if reason is not None:
@@ -400,14 +396,14 @@ class Link:
         self.connected = trio.Event()
 
     def cut(self, reason: str) -> None:
-        """Give the connection up; whoever asks hears `reason`."""
+        """Close the connection. Later calls fail with `reason`."""
         self._reason = reason
         if self._service is not None:
             self._service.close()
             self._service = None
 
     async def ask(self, question: Callable[[ContainerdService], T]) -> T:
-        """Ask containerd something, in a thread.
+        """Call containerd in a worker thread.
 
         Raises:
             ContentStoreUnavailableError: there is no connection, or it failed.
@@ -417,9 +413,9 @@ class Link:
         return await self.run(question, self._service)
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
-        """Run something that blocks, in one of the few threads.
+        """Run a blocking function in the bounded thread pool.
 
-        A cancelled caller goes on at once; the thread ends by the call's own deadline.
+        On cancellation the caller returns immediately, and the thread ends at the call's deadline.
 
         Raises:
             ContentStoreUnavailableError: the disk failed, or there are no descriptors left.
@@ -430,14 +426,14 @@ class Link:
             )
         except OSError as exc:
             raise ContentStoreUnavailableError(
-                f"containerd's content cannot be looked at ({exc}): look at the disk"
+                f"containerd's content cannot be read ({exc}): check the disk"
             ) from exc
 
 
 def socket_trouble(address: Path) -> str | None:
-    """Return what is wrong with containerd's socket and what to do, or None if it takes connections.
+    """Return why containerd's socket is unusable and what to do; None if it accepts connections.
 
-    grpc says only "failed to connect"; the operator needs to know which of them it is.
+    grpc only reports "failed to connect", without the cause.
     """
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:

@@ -1,6 +1,6 @@
-"""containerd as a content store: the port, over the inventory, the disk and the socket.
+"""The `ContentStore` implementation for containerd.
 
-Blobs are read from the content root. Where that cannot be read, their bytes come through containerd.
+Blobs are read from the content directory, or over gRPC if that directory is not readable.
 """
 
 from __future__ import annotations
@@ -37,27 +37,25 @@ MAX_SERVICE_READ = 4 * 1024 * 1024
 
 
 class ContainerdStore(InventoriedStore):
-    """What this node's containerd holds in one namespace.
+    """The content of one containerd namespace.
 
-    Serving what the inventory knows touches neither gRPC nor a thread: one open()
-    and the kernel does the rest. While containerd is away the inventory of before
-    stays, and the disk is served from.
+    Serving a known blob takes one open(), with no gRPC call or thread. While containerd is down, the last
+    inventory stays valid and blobs are served from disk.
     """
 
     def __init__(
         self, config: ContainerdConfig, *, on_wrong_blob: Callable[[Digest], None] = lambda _digest: None
     ) -> None:
-        """Ask nothing yet."""
-        super().__init__(f"containerd at {config.address} was not asked yet")
+        super().__init__(f"containerd at {config.address} is not connected yet")
         self._follower = ContainerdFollower(config, self._inventory, on_wrong_blob=on_wrong_blob)
         self.link = self._follower.link
         """The connection to this containerd."""
 
         self.puller = ContainerdPuller(config, self.link)
-        """Has this containerd pull, when an operator asks for it."""
+        """Pulls images for `prefetch`."""
 
     async def run(self, emit: Emit) -> None:
-        """Follow containerd until cancelled, through every loss of its socket."""
+        """Track containerd until cancelled, reconnecting as needed."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inventory.run_emitter, emit)
             await self._follower.run()
@@ -90,15 +88,14 @@ class ContainerdStore(InventoriedStore):
         await trio.lowlevel.checkpoint()
         root = self._follower.disk.root
         if root is None:
-            # Only the disk shows an ingest's bytes; the content service reads committed blobs. But
-            # that there is one it says, and then `partials` has it.
+            # An ingest's bytes can only be read from disk. The API still lists it, so update `partials`.
             if digest not in self._inventory.partials and self.link.is_up:
                 self._follower.ingests.compare(await self.link.ask(lambda service: service.ingests()))
             raise ContentNotFoundError(digest)
         return self._follower.ingests.open(root, digest)
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Return what a tag names here, only while its whole image is here."""
+        """Resolve a tag whose image is complete on this node."""
         if name not in self._inventory.tags:
             await self._follower.look_for_image(str(name))
         if name not in self._inventory.tags:
@@ -107,7 +104,7 @@ class ContainerdStore(InventoriedStore):
 
     async def _look_further(self, digest: Digest) -> int:
         root = self._follower.disk.root
-        # The common miss, answered without containerd: what is not on disk is not held.
+        # The common miss needs no gRPC call: the file does not exist.
         if root is not None and self._size_on_disk(root, digest) is None:
             raise ContentNotFoundError(digest)
         await self._follower.look_for_blobs([digest])
@@ -128,7 +125,7 @@ class ContainerdStore(InventoriedStore):
 
 @dataclass(frozen=True, slots=True)
 class ServiceReader:
-    """A committed blob where the content root is not mounted: its bytes come by gRPC."""
+    """Reads a committed blob over gRPC when the content directory is not mounted."""
 
     link: Link
     digest: Digest

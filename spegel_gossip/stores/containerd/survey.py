@@ -1,4 +1,4 @@
-"""What containerd holds, asked as a whole or blob by blob. Everything here blocks: for worker threads."""
+"""Lists and looks up containerd's content. All functions block."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROOT_SAMPLE = 3
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """Everything the namespace holds, and how that differs from what was known."""
+    """The namespace's content, and its difference from the inventory."""
 
     root: ContentRoot | None
     added: dict[Digest, int]
@@ -31,7 +31,7 @@ class Survey:
 
 
 def survey(service: ContainerdService, configured_root: Path, known: Mapping[Digest, int]) -> Survey:
-    """Ask for everything. What is listed but not on disk is not held."""
+    """List the namespace. Blobs that are listed but missing on disk are left out."""
     exported = service.content_root()
     listed = service.blobs()
     root = choose_root(exported, configured_root, listed)
@@ -50,11 +50,10 @@ def survey(service: ContainerdService, configured_root: Path, known: Mapping[Dig
 
 
 def choose_root(exported: str | None, configured: Path, listed: Iterable[Digest]) -> ContentRoot | None:
-    """Return the directory from which this containerd's blobs can be read, or None.
+    """Return the directory from which containerd's blobs can be read, or None.
 
-    containerd's own word comes first, but it is a path of *its* mount namespace: in a
-    pod something else may lie there, so the blobs it lists must be found beneath it.
-    Where it lists none, the directory may not be made yet.
+    The path that containerd reports is preferred. In a pod that path may hold something else, so it must
+    contain blobs that containerd lists. If there are none yet, the directory may not exist.
     """
     usual = configured / CONTENT_PLUGIN
     roots = [ContentRoot(path) for path in ([Path(exported)] if exported else []) + [usual]]
@@ -69,16 +68,13 @@ def choose_root(exported: str | None, configured: Path, listed: Iterable[Digest]
 
 @dataclass(frozen=True, slots=True)
 class Readable:
-    """What can be read of containerd's content: the disk, if it is in sight, else the service."""
+    """Reads containerd's content from disk if it is mounted, and otherwise over gRPC."""
 
     service: ContainerdService
     root: ContentRoot | None
 
     def size(self, digest: Digest) -> int | None:
-        """Return the size of a blob if the namespace holds it and it can be read, else None.
-
-        The disk is asked first: what is not there is not held, and that answer is free.
-        """
+        """Return the size of a readable blob of the namespace, or None. The cheap disk check comes first."""
         on_disk = None if self.root is None else self.root.blob_size(digest)
         if self.root is not None and on_disk is None:
             return None
@@ -86,7 +82,7 @@ class Readable:
         return size if on_disk is None or size == on_disk else None
 
     def manifest(self, digest: Digest) -> bytes:
-        """Return a blob's bytes, a few more than a manifest may have at most."""
+        """Return a blob's bytes, truncated just above the manifest size limit."""
         if self.root is not None:
             return self.root.read_manifest(digest)
         data = self.service.read(digest, 0, MAX_MANIFEST_BYTES + 1)

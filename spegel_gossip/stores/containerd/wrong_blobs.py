@@ -1,12 +1,11 @@
-"""Finds blobs that arrived whole and wrong, and throws them away.
+"""Detects downloads whose digest does not match, and aborts them.
 
-containerd verifies a blob when it commits it. What fails goes with the client's lease,
-or, where that lives on, stays behind as an ingest at its full size: every later pull of
-it then finds nothing left to fetch and fails, until somebody aborts the ingest. Either
-way nobody but us knows that the bytes came from a peer, who will send them again. The
-hash decides, never the fate of the ingest alone: a commit may be slow, a client may
-leave, and one wrong layer takes its innocent siblings with it. So each ingest's file is
-kept open, and can be read when it is gone.
+containerd verifies a blob on commit. A failed ingest is deleted with the client's lease. If the lease
+lives on, the ingest stays at full size, and every later pull fails until it is aborted. In both cases only
+the mirror knows that a peer sent the bytes, and would send them again.
+
+Only the hash proves corruption: a commit may be slow, a client may disconnect, and one bad layer aborts
+the others. Each ingest's file is therefore kept open, so that it can be hashed after deletion.
 """
 
 from __future__ import annotations
@@ -33,19 +32,19 @@ from spegel_gossip.stores.inventory import digest_of_ref
 log = structlog.get_logger(__name__)
 
 LOOK_INTERVAL: Final = 1.0
-"""Seconds between looks at the ingests; a look costs one question to the kernel for each."""
+"""Seconds between checks, which cost one fstat per ingest."""
 
 REST_TIMEOUT: Final = 5.0
-"""Seconds at full size, neither committed nor growing, after which an ingest is hashed."""
+"""Seconds that an ingest may stay uncommitted at full size before it is hashed."""
 
 HASH_STEP: Final = 4 << 20
-"""Bytes hashed between two looks at whether we are to stop."""
+"""Bytes hashed between cancellation checks."""
 
 MAX_OPEN: Final = 256
-"""Ingests kept open, the newest; a node pulls a few at a time, and older ones were left behind."""
+"""Limit on open ingest files. A node pulls a few at a time, so the oldest are abandoned ones."""
 
 MAX_WAITING: Final = 64
-"""Ingests that went at their full size and wait to be hashed; the rest is not judged."""
+"""Limit on deleted ingests waiting to be hashed. Any beyond it are not checked."""
 
 
 @dataclass(slots=True, eq=False)
@@ -57,7 +56,7 @@ class _Watched:
     written_at: int = 0
     rests_since: float = 0.0
     is_right: bool | None = None
-    """What its hash said; None until it was hashed as it is now."""
+    """Whether the digest matches; None if the current content has not been hashed."""
 
     @property
     def digest(self) -> Digest:
@@ -69,10 +68,10 @@ class _Watched:
 
 
 class Inspector:
-    """Hashes ingests that rest at full size, or went at full size without a commit."""
+    """Hashes full-size ingests that stall, or that are deleted without a commit."""
 
     def __init__(self, link: Link, on_wrong_blob: Callable[[Digest], None]) -> None:
-        """Take whom to tell of a blob whose bytes are wrong; it is told before the ingest goes."""
+        """`on_wrong_blob` is called for a corrupt blob before its ingest is aborted."""
         self._link = link
         self._on_wrong_blob = on_wrong_blob
         self._watched: dict[str, _Watched] = {}
@@ -87,25 +86,25 @@ class Inspector:
             os.close(self._watched.pop(next(iter(self._watched))).file)
 
     def data_went(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
-        """Let an ingest's file go, or have it hashed where it was full and was not committed."""
+        """Close an ingest's file, or queue it for hashing if it was full but not committed."""
         watched = self._watched.pop(ingest.id, None)
         if watched is None:
             return
-        with suppress(trio.WouldBlock, OSError):  # too many wait, or the disk has failed
+        with suppress(trio.WouldBlock, OSError):  # the queue is full, or the disk has failed
             if not is_committed and watched.is_right is None and watched.is_full:
                 self._gone_send.send_nowait(watched)
                 return
         os.close(watched.file)
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Check ingests until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._judge_gone)
                 while True:
                     await trio.sleep(LOOK_INTERVAL)
                     for ingest_id in list(self._watched):
-                        # It may have gone while another was hashed.
+                        # It may have ended while another was being hashed.
                         if (watched := self._watched.get(ingest_id)) is not None:
                             with suppress(OSError):  # the disk has failed
                                 await self._look(watched, trio.current_time())
@@ -135,12 +134,12 @@ class Inspector:
             try:
                 await self._link.ask(partial(_abort, digest=watched.digest))
             except ContentStoreUnavailableError as exc:
-                log.warning("a wrong ingest could not be aborted; trying again", reason=str(exc))
+                log.warning("cannot abort a corrupt ingest; retrying", reason=str(exc))
 
     async def _judge(self, watched: _Watched) -> None:
-        """Hash an ingest, and tell if it is not the blob that it should be."""
+        """Hash an ingest and report a mismatch."""
         try:
-            # One of its own: the other is closed when the ingest goes.
+            # Duplicate the descriptor, because the original is closed when the ingest ends.
             file = os.dup(watched.file)
             try:
                 watched.is_right = await trio.to_thread.run_sync(_has_digest, file, watched.digest)
@@ -151,14 +150,14 @@ class Inspector:
         if watched.is_right is False:
             metrics.WRONG_BLOBS.inc()
             log.warning(
-                "a blob arrived whole and wrong; those who sent it are to blame", digest=str(watched.digest)
+                "downloaded blob does not match its digest; banning its senders", digest=str(watched.digest)
             )
             self._on_wrong_blob(watched.digest)
 
 
 def _has_digest(file: int, digest: Digest) -> bool:
     whole, offset = digest.hasher(), 0
-    # By its offset: another thread may read the same file.
+    # pread, because another thread may share the file offset.
     while data := os.pread(file, HASH_STEP, offset):
         whole.update(data)
         offset += len(data)

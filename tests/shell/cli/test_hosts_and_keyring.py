@@ -32,9 +32,9 @@ def test_a_file_that_must_be_left_alone_fails_unless_that_is_allowed(
     theirs.write_text("[host\n")
 
     assert run_cli(["hosts", "write", "--hosts-dir", str(tmp_path)]) == 1
-    assert "left alone" in capsys.readouterr().err
+    assert "skipped" in capsys.readouterr().err
     assert run_cli(["hosts", "write", "--lenient", "--hosts-dir", str(tmp_path)]) == 0
-    assert "left alone" in capsys.readouterr().err
+    assert "skipped" in capsys.readouterr().err
 
     assert theirs.read_text() == "[host\n"
     assert (tmp_path / "_default" / "hosts.toml").exists()

@@ -52,5 +52,5 @@ async def test_an_image_that_is_imported_did_not_come_past_the_mirror(
     name = Reference.parse("registry.lab/team/app:v1").tag_name
     await follower.on_content(TagChanged(name, Descriptor(MANIFEST, 10, OCI_MANIFEST), 0.0))
 
-    found = [one for one in follower.findings() if "came past this mirror" in one.summary]
+    found = [one for one in follower.findings() if "without any request" in one.summary]
     assert len(found) == complaints

@@ -278,17 +278,17 @@ def test_ours_makes_way_for_a_table_that_its_owner_wrote_beside_it() -> None:
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        (b"\xff\xfe", "UTF-16.*no containerd reads"),
-        ('server = "https://a"\n'.encode("utf-16-be"), "UTF-16.*no containerd reads"),
+        (b"\xff\xfe", "UTF-16.*cannot read"),
+        ('server = "https://a"\n'.encode("utf-16-be"), "UTF-16.*cannot read"),
         (b"\xff", "not UTF-8"),
         (b'\xef\xbb\xbfserver = "https://a"\n', "byte-order mark, which containerd 2.x does not read"),
         (b"a = " + b"[" * 600 + b"]" * 600, "nested"),
         (b"a = " + b"9" * 5000, "5000 characters"),
         (b"a" + b".a" * 10_000 + b" = 1", "nested"),
         (b"[host", "not TOML"),
-        (b"host = 5\n", "no table"),
-        (b'host = {"http://b" = {capabilities = ["pull"]}}\n', "tables of their own"),
-        (b'host."http://b".capabilities = ["pull"]\n', "tables of their own"),
+        (b"host = 5\n", "not a table"),
+        (b'host = {"http://b" = {capabilities = ["pull"]}}\n', "inline tables or dotted keys"),
+        (b'host."http://b".capabilities = ["pull"]\n', "inline tables or dotted keys"),
     ],
 )
 def test_what_our_table_cannot_be_put_into_is_left_alone_with_a_reason(content: bytes, reason: str) -> None:

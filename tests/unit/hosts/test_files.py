@@ -215,7 +215,7 @@ def test_an_odd_file_keeps_no_other_registry_from_its_mirror(config: HostsConfig
     assert states == dict.fromkeys([f"{name}.lan" for name in odd], HostsState.FOREIGN) | dict.fromkeys(
         ["_default", "docker.io"], HostsState.CURRENT
     )
-    assert all("left alone" in entry.note for entry in entries if entry.state is HostsState.FOREIGN)
+    assert all("skipped" in entry.note for entry in entries if entry.state is HostsState.FOREIGN)
     assert remove_hosts(config)[1] == {}
     assert tree(config.hosts_dir.first) == before
 

@@ -105,4 +105,4 @@ async def test_a_file_that_was_left_alone_is_named_with_what_to_do(
 
     (finding,) = keeper.findings()
     assert finding.level is Level.WARN
-    assert f"{tmp_path}/docker.io is left alone" in finding.summary
+    assert f"{tmp_path}/docker.io is skipped" in finding.summary

@@ -195,4 +195,4 @@ def test_a_file_that_its_owner_points_at_us_is_current() -> None:
     (entry,) = describe(MIRROR, {DIRECTORY: WISH}, {DIRECTORY: Folder(by_hand)})
 
     assert entry.state is HostsState.CURRENT
-    assert "itself" in entry.note
+    assert "already lists" in entry.note

@@ -185,7 +185,7 @@ def test_images_that_came_past_the_mirror_tell_where_nothing_else_does() -> None
     (found,) = judge(configuration(), [CERTS], 5.0)
 
     assert (found.check, found.level, found.age) == (Check.HOSTS_READ, Level.FAIL, 5.0)
-    assert "images came past this mirror" in found.summary
+    assert "without any request" in found.summary
     assert f'set config_path = "{CERTS}" under [{NEW}.registry]' in found.remedy
 
 
@@ -196,7 +196,7 @@ def test_a_mirror_that_is_passed_by_although_hosts_toml_is_read_may_not_be_reach
     passed, _ = judge(configuration(told=told), [CERTS], 5.0)
 
     assert (read.level, passed.level) == (Level.OK, Level.WARN)
-    assert "images came past this mirror" in passed.summary
+    assert "without any request" in passed.summary
     assert "hostPort" in passed.remedy
 
 
