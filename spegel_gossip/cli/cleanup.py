@@ -50,7 +50,7 @@ def cleanup_content(**flags: object) -> None:
 
     Stop the mirror first. Images that containerd pulled stay usable.
     """
-    _release_content(flags)
+    _release_content(_containerd(flags))
 
 
 @cleanup.command("node")
@@ -58,7 +58,12 @@ def cleanup_content(**flags: object) -> None:
 @click.option(
     "--remove-hosts/--keep-hosts", default=True, help="Remove the mirror from hosts.toml.", show_default=True
 )
-@click.option("--remove-content", is_flag=True, help="Also release the content kept in containerd.")
+@click.option(
+    "--remove-content",
+    is_flag=True,
+    envvar="SPEGEL_GOSSIP_REMOVE_CONTENT",
+    help="Also release the content kept in containerd.",
+)
 @click.option("--remove-state", is_flag=True, help="Also empty the state directory.")
 @click.option(
     "--answer", metavar="ADDRESS:PORT", required=True, help="Where to accept connections after cleanup."
@@ -77,7 +82,12 @@ def cleanup_node(
     while (remove_content or remove_state) and has_listener(admin_socket_path(None, state_dir)):
         time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
     if remove_content:
-        _release_content(flags)
+        containerd = _containerd(flags)
+        if containerd.address.exists():
+            _release_content(containerd)
+        else:
+            # A release that was installed with the wrong paths must still uninstall.
+            say(f"{containerd.address} does not exist, so no content was released", err=True)
     if remove_state:
         _empty(state_dir)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
@@ -105,13 +115,16 @@ def remove_hosts_until_stable(config: HostsConfig) -> None:
     say("a mirror still runs on this node and keeps restoring hosts.toml", err=True)
 
 
-def _release_content(flags: Mapping[str, object]) -> None:
+def _containerd(flags: Mapping[str, object]) -> ContainerdConfig:
+    values = load_settings(flags)
+    return ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
+
+
+def _release_content(config: ContainerdConfig) -> None:
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.retention import release_all
     from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
 
-    values = load_settings(flags)
-    config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
     if (trouble := socket_trouble(config.address)) is not None:
         raise SpegelGossipError(trouble)
     with closing(ContainerdService(config)) as service:
