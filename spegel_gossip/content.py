@@ -16,7 +16,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, parse_manifest_untrusted
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.reference import Reference, TagName
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -112,13 +112,19 @@ class TagRemoved:
 
 
 @dataclass(frozen=True, slots=True)
-class UntaggedImage:
-    """An image is here that no tag names: it was pulled by its digest. All of it need not be here."""
+class ImageChanged:
+    """An image record was created or updated. The image may be incomplete."""
 
-    registry: str
-    repository: str
+    name: Reference
+    """Has either a tag or a digest."""
+
     digest: Digest
-    """Of its manifest or index."""
+    updated_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class ImageRemoved:
+    name: Reference
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +161,8 @@ ContentEvent = (
     | BlobRemoved
     | TagChanged
     | TagRemoved
-    | UntaggedImage
+    | ImageChanged
+    | ImageRemoved
     | PartialChanged
     | PartialRemoved
     | PartialLeft

@@ -80,6 +80,9 @@ class Check(StrEnum):
     WRONG_BLOBS = "wrong-blobs"
     """Nobody sends bytes that are not what their digest says."""
 
+    REGISTRY = "registry"
+    """Registries respond to the probes that pulls trigger."""
+
     IMAGE = "image"
     """Images come; of one that was asked about, from whom."""
 

@@ -45,6 +45,12 @@ class Proxies:
         return None if any(_covers(one, host, port) for one in self._exceptions) else proxy
 
 
+def is_loopback(host: str) -> bool:
+    """Whether a host name or address, without a port, is this machine. Go never uses a proxy for it."""
+    address = _address(host)
+    return host == "localhost" if address is None else address.is_loopback
+
+
 def _covers(exception: str, host: str, port: int) -> bool:
     if exception == "*":
         return True

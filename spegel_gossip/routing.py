@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
+from spegel_gossip.directory.facts import Fact, FactKey
 from spegel_gossip.directory.keys import Key
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.oci.digest import Digest
@@ -192,6 +193,22 @@ class Router(Protocol):
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
         """Remember how fast a holder was; feeds the choice between two holders."""
+
+
+class Facts(Protocol):
+    """Versioned values shared through the directory. Implemented by `FactTable`."""
+
+    def own(self, key: FactKey) -> Fact | None:
+        """Return the fact that this node publishes."""
+
+    def publish(self, key: FactKey, fact: Fact) -> None:
+        """Replace this node's fact. A fact about a tag is dropped if it predates a purge of that tag."""
+
+    def withdraw(self, key: FactKey) -> None:
+        """Remove this node's fact, if there is one."""
+
+    async def lookup(self, key: FactKey) -> Fact | None:
+        """Return the highest version that a live node publishes; this node's if no owner responds."""
 
 
 class FetchRouter(Protocol):

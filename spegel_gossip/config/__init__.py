@@ -24,6 +24,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB
+from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.space import FreeSpaceFloor
@@ -267,15 +268,26 @@ class NodeConfig:
         is_many=True,
         default_text="none",
     )
+    resolve_policies: ResolvePolicies = setting.about(
+        "resolve-policy",
+        ResolvePolicies.parse,
+        "REGEX=POLICY",
+        "When the cluster may resolve an image of a matching `registry/repository` in place of the registry: "
+        "`fallback` (imports, and outages), `registry` (never) or `cluster` (always, without a credential "
+        "check). The first match wins.",
+        default=ResolvePolicies(),
+        is_many=True,
+        default_text="none: `fallback` for all",
+    )
     tag_policies: TagPolicies = setting.about(
         "tag-policy",
         values.parse_tag_policies,
         "REGEX=POLICY",
-        "Who may say what a tag names, for tags whose full name the expression matches: `never`, "
-        "`cluster` or `fresh:30s`; the first match wins.",
+        "Replaces `fallback` for matching tags: the cluster resolves them `never`, always (`cluster`), or "
+        "for a time after the registry did (`fresh:30s`), without a credential check. The first match wins.",
         default=TagPolicies.parse(()),
         is_many=True,
-        default_text="none: `fresh:30s` for `latest`, `cluster` for all others",
+        default_text="none",
     )
     repository_scope: bool = setting.about(
         "repository-scope",

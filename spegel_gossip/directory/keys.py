@@ -41,6 +41,11 @@ def pack_key(key: Key) -> PackedKey:
     return PackedKey(bytes((_TAG,)) + str(key).encode())
 
 
+def pack_private_tag(name: bytes) -> PackedKey:
+    """Return a key that owners treat as a tag, and that no `TagName` packs to."""
+    return PackedKey(bytes((_TAG, 0)) + name)
+
+
 def unpack_key_untrusted(packed: bytes) -> Key:
     """Parse a packed key that came from the network.
 

@@ -282,15 +282,18 @@ class Exchange:
         self._has_unread_body = False
         return body
 
-    async def answer(self, status: int, headers: Mapping[str, str] = NO_HEADERS, body: bytes = b"") -> None:
+    async def answer(
+        self, status: int, headers: Mapping[str, str] = NO_HEADERS, body: bytes = b"", *, reason: str = ""
+    ) -> None:
         """Send a whole answer.
 
         Args:
             status: the HTTP status
             headers: with Content-Length only where a HEAD is answered, and the body is not at hand
             body: not sent for HEAD, but its length is
+            reason: replaces the standard reason phrase
         """
-        head = self._head(status, headers, len(body))
+        head = self._head(status, headers, len(body), reason)
         await self._connection.send(head if self.request.method == "HEAD" else head + body)
         self.is_complete = True
 
@@ -326,14 +329,14 @@ class Exchange:
         """Say how many bytes of the body went out; after fewer than promised the connection ends with FIN."""
         self.is_complete = sent == self._promised
 
-    def _head(self, status: int, headers: Mapping[str, str], content_length: int) -> bytes:
+    def _head(self, status: int, headers: Mapping[str, str], content_length: int, reason: str = "") -> bytes:
         if self.is_answered:
             raise RuntimeError("a request is answered once")
         fields = {"Date": _date(int(time.time())), "Content-Length": str(content_length), **headers}
         self._decide_whether_last()
         if self.is_last:
             fields["Connection"] = "close"
-        head = render_head(status, fields)
+        head = render_head(status, fields, reason)
         self.is_answered = True
         return head
 

@@ -145,13 +145,13 @@ def render_request(method: str, target: str, headers: Mapping[str, str], body: b
     return _render(f"{method} {target} HTTP/1.1", headers) + body
 
 
-def render_head(status: int, headers: Mapping[str, str]) -> bytes:
+def render_head(status: int, headers: Mapping[str, str], reason: str = "") -> bytes:
     """Return the head of an answer, with the empty line at its end.
 
     Raises:
         ValueError: a header would end its line early.
     """
-    return _render(f"HTTP/1.1 {status} {_REASONS.get(status, '')}", headers)
+    return _render(f"HTTP/1.1 {status} {reason or _REASONS.get(status, '')}", headers)
 
 
 def _render(first_line: str, headers: Mapping[str, str]) -> bytes:

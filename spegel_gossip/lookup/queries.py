@@ -100,6 +100,14 @@ class HolderFinder:
             case LookupOutcome.UNREACHABLE:
                 raise OwnersUnreachableError(key)
 
+    async def query(self, key: PackedKey) -> KeyAnswer:
+        """Return the owners' uncached response for a key; an empty one if no member knows it."""
+        order = reading_order(self._directory.live_owners(key), self._directory.name)
+        answer, outcome = await self._asker.inquire(key, order)
+        if outcome is LookupOutcome.UNREACHABLE:
+            return await self._asker.ask_any(key, self._strangers(key)) or answer
+        return answer
+
     def know(self, key: PackedKey, answer: KeyAnswer) -> None:
         """Keep what is known of a key for a moment."""
         self._cache.put(key, answer, trio.current_time())

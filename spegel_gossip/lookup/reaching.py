@@ -7,11 +7,12 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from spegel_gossip.content import TagChanged, UntaggedImage
+from spegel_gossip.content import ImageChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 
 ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
@@ -26,34 +27,29 @@ class Reacher:
         reach: Reach,
         read: ReadManifest,
         *,
-        allows: Callable[[str, str], bool] = lambda _registry, _repository: True,
+        allows: Callable[[str, str, str | None], bool] = lambda _registry, _repository, _tag: True,
     ) -> None:
         """Take what is noted, the store, and whether the operator's filters allow a repository."""
         self.reach = reach
         self._read = read
         self._allows = allows
         # As many as there are images here: bounded by the store.
-        self._waiting: dict[tuple[str, str, str], Digest] = {}
+        self._waiting: dict[Reference, Digest] = {}
         self._woken = trio.Event()
 
-    def look_at(self, tag: TagChanged) -> None:
-        """Look through an image soon."""
-        name = tag.name
-        self._waiting[name.registry, name.repository, name.tag] = tag.target.digest
-        self._woken.set()
-
-    def look_at_untagged(self, image: UntaggedImage) -> None:
-        """Look through an image soon, if its repository may be known."""
-        if self._allows(image.registry, image.repository):
-            self._waiting[image.registry, image.repository, str(image.digest)] = image.digest
+    def look_at(self, image: ImageChanged) -> None:
+        """Schedule a walk of an image, unless the filters exclude it."""
+        name = image.name
+        if self._allows(name.registry, name.repository, name.tag):
+            self._waiting[name] = image.digest
             self._woken.set()
 
     async def run(self) -> None:
         """Look through images until cancelled."""
         while True:
             while self._waiting:
-                registry, repository, _ = name = next(iter(self._waiting))
-                await self._walk(registry, repository, self._waiting.pop(name))
+                name = next(iter(self._waiting))
+                await self._walk(name.registry, name.repository, self._waiting.pop(name))
             self._woken = trio.Event()
             await self._woken.wait()
 

@@ -15,19 +15,21 @@ from spegel_gossip.content import (
     BlobAdded,
     BlobRemoved,
     ContentEvent,
+    ImageChanged,
+    ImageRemoved,
     PartialChanged,
     PartialLeft,
     PartialRemoved,
     TagChanged,
     TagRemoved,
-    UntaggedImage,
 )
 from spegel_gossip.directory.advertisement import SPREAD_INTERVAL
 from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.keys import Key, pack_key
+from spegel_gossip.directory.keys import Key, pack_key, unpack_key_untrusted
 from spegel_gossip.directory.messages import EngineCounts, KeyAnswer, PurgeItem
 from spegel_gossip.lookup import metrics
 from spegel_gossip.lookup.choice import HolderChoice
+from spegel_gossip.lookup.facts import FactTable
 from spegel_gossip.lookup.fetch_driver import FetchDriver
 from spegel_gossip.lookup.queries import HolderFinder, unix_ms
 from spegel_gossip.lookup.reaching import Reacher
@@ -35,7 +37,7 @@ from spegel_gossip.lookup.tags import Tagging
 from spegel_gossip.lookup.transport import BATCH_PATH, Transport
 from spegel_gossip.lookup.views import KeyView, PurgeView, digest_of, survey
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing import (
     Holders,
@@ -148,6 +150,9 @@ class Lookup:
         self._asker = self._driver.asker
         self._finder = HolderFinder(self._directory, self._asker, rng=rng)
         self._tagging = Tagging(self._directory, config.state_dir, wake_driver=self._driver.wake)
+        self.facts = FactTable(
+            self._directory, config.state_dir, query=self._finder.query, wake_driver=self._driver.wake
+        )
         self._unreached: dict[Digest, int] = {}
         if reacher is not None:
             reacher.reach.on_reached = self._reached
@@ -260,7 +265,7 @@ class Lookup:
         now = trio.current_time()
         self._driver.on_content(event)
         match event:
-            case PartialChanged() | PartialRemoved() | PartialLeft() | AvailabilityChanged():
+            case PartialChanged() | PartialRemoved() | PartialLeft() | AvailabilityChanged() | ImageRemoved():
                 # Only what is whole is a record, and availability is the store's own affair: the driver
                 # need not wake for it, up to fifty times a second for each ingest.
                 return
@@ -273,9 +278,9 @@ class Lookup:
                 self._tag_changed(event, now)
             case TagRemoved(name):
                 self._tagging.removed(name, now)
-            case UntaggedImage():
+            case ImageChanged():
                 if self._reacher is not None:
-                    self._reacher.look_at_untagged(event)
+                    self._reacher.look_at(event)
         self._driver.wake()
         await trio.lowlevel.checkpoint()
 
@@ -314,6 +319,7 @@ class Lookup:
         """Drive the engine until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tagging.run)
+            nursery.start_soon(self.facts.run)
             if self._reacher is not None:
                 nursery.start_soon(self._reacher.run)
             await self._driver.run(task_status=task_status)
@@ -346,6 +352,8 @@ class Lookup:
     def _purged(self, item: PurgeItem) -> None:
         self._finder.forget(item.key)
         self._tagging.purged(item)
+        if isinstance(name := unpack_key_untrusted(item.key), TagName):
+            self.facts.withdraw_purged(name)
 
     def _blob_added(self, digest: Digest, size: int, now: float) -> None:
         is_reached = self._reacher is None or self._reacher.reach.is_reached(digest)
@@ -365,5 +373,6 @@ class Lookup:
             self._directory.withdraw(pack_key(event.name), now)
             return
         if self._reacher is not None:
-            self._reacher.look_at(event)
+            name = Reference(event.name.registry, event.name.repository, event.name.tag, None)
+            self._reacher.look_at(ImageChanged(name, event.target.digest, event.updated_at))
         self._tagging.changed(event, now)

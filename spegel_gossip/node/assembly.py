@@ -31,6 +31,7 @@ from spegel_gossip.node.advertising import Advertising
 from spegel_gossip.node.checks import Readiness, plaintext_remedy
 from spegel_gossip.node.inspected import InspectedParts
 from spegel_gossip.node.listeners import listen, listen_for_status
+from spegel_gossip.node.resolution import make_resolver
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.pulling import ImagePuller
@@ -157,6 +158,13 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         on_event=lookup.on_membership,
         clock=time.time,
     )
+    registry_config = RegistryConfig(
+        default_registry=config.default_registry,
+        tag_policies=config.tag_policies,
+        resolve_policies=config.resolve_policies,
+        repository_scope=config.repository_scope,
+    )
+    resolver = make_resolver(config, registry_config, store, lookup, gossip)
     transfer = TransferConfig(
         max_uploads=config.max_uploads,
         max_partial_uploads=config.max_partial_uploads,
@@ -188,11 +196,8 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         fetcher=fetcher,
         health=readiness.check,
         filters=config.content_filter,
-        config=RegistryConfig(
-            default_registry=config.default_registry,
-            tag_policies=config.tag_policies,
-            repository_scope=config.repository_scope,
-        ),
+        config=registry_config,
+        resolver=resolver,
         pump=pump,
         reach=reach if needs_reach else None,
     )
@@ -202,6 +207,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     # Alone, a node has them among the reasons for it.
     diagnosis.add(lambda: advertising.findings() if gossip.has_reached_seed else ())
     diagnosis.add(fetcher.findings)
+    diagnosis.add(resolver.upstreams.findings)
     return Parts(
         config=config,
         status_listeners=status_listeners,
@@ -215,6 +221,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         lookup=lookup,
         pump=pump,
         registry=registry,
+        resolver=resolver,
         readiness=readiness,
         fetcher=fetcher,
         reports=reports,

@@ -24,6 +24,7 @@ from spegel_gossip.admin.shapes import (
     ExplainShape,
     PullShape,
 )
+from spegel_gossip.config.values import Store
 from spegel_gossip.content import local_manifest
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.findings import Check, some_of
@@ -200,6 +201,13 @@ class Explainer:
         kept_out = self._kept_out(name.registry, name.repository, name) or passed_by
         if kept_out is not None:
             return kept_out, None
+        reference = Reference(name.registry, name.repository, name.tag, None)
+        if self._parts.config.store is Store.CONTAINERD and self._parts.resolver.handles(reference):
+            candidate, is_served, why = await self._parts.resolver.preview(reference)
+            if candidate is not None:
+                known = Observation(candidate.digest, candidate.confirmed_at_ms / 1000)
+                holder = "local" if known.digest in self._parts.store.blobs() else "peer"
+                return {"source": holder if is_served else "upstream", "members": [], "why": why}, known
         policy, now = self._parts.config.tag_policies.policy_of(name), time.time()
         try:
             answer = (await self._tags.acceptable(name, policy, now))[0]

@@ -9,6 +9,7 @@ from spegel_gossip.gossip.driver import Gossip
 from spegel_gossip.lookup.router import Lookup
 from spegel_gossip.node.checks import Readiness
 from spegel_gossip.oci.reach import Reach
+from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.splice.pump import Pump
 from spegel_gossip.transfer.arrivals import Reports
@@ -26,6 +27,7 @@ class InspectedParts:
     lookup: Lookup
     pump: Pump
     registry: RegistryServer
+    resolver: Resolver
     readiness: Readiness
     fetcher: PeerBlobFetcher
     reports: Reports

@@ -111,7 +111,13 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     await nursery.start(admin.run)
     nursery.start_soon(run_lateness_probe, checks.froze)
     nursery.start_soon(export_findings, parts.diagnosis.findings)
-    listeners = [parts.lookup.on_content, parts.reports.on_content, prefetching.jobs.on_content]
+    # The resolver comes first: an image's facts are published no later than its tag.
+    listeners = [
+        parts.resolver.on_content,
+        parts.lookup.on_content,
+        parts.reports.on_content,
+        prefetching.jobs.on_content,
+    ]
     if configuration is not None and use is not None:
         listeners.append(configuration.on_content)
         nursery.start_soon(configuration.run)
@@ -123,6 +129,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         parts.diagnosis.add(retention.findings)
     nursery.start_soon(parts.store.run, partial(_on_content, listeners))
     nursery.start_soon(parts.reports.run)
+    nursery.start_soon(parts.resolver.run)
     nursery.start_soon(prefetching.run)
     if parts.peer_tls is not None:
         await nursery.start(parts.peer_tls.run)

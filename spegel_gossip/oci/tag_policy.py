@@ -87,7 +87,11 @@ class TagPolicies:
         Raises:
             ConfigError: if one is not of that form.
         """
-        return cls(tuple(_parse_rule(rule) for rule in (*rules, DEFAULT_RULE)))
+        return cls((*map(_parse_rule, rules), _DEFAULT))
+
+    def has_rule_for(self, name: TagName) -> bool:
+        """Whether one of the operator's rules matches, as opposed to a default."""
+        return any(rule[0].search(str(name)) for rule in self.rules if rule is not _DEFAULT)
 
     def policy_of(self, name: TagName) -> TagPolicy:
         """Return the policy for a tag; `CLUSTER` where no rule speaks of it."""
@@ -121,3 +125,6 @@ def _parse_policy(text: str) -> TagPolicy:
         f"{text!r} is not a policy: "
         "use never, cluster, or fresh: with a duration such as fresh:30s, fresh:5m, fresh:12h"
     )
+
+
+_DEFAULT = _parse_rule(DEFAULT_RULE)

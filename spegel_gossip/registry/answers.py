@@ -26,7 +26,7 @@ from spegel_gossip.oci.errors import (
     UnknownEndpointError,
 )
 from spegel_gossip.oci.range import ByteRange, unsatisfied_content_range
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.registry.rules import FilteredError, OutOfScopeError
 from spegel_gossip.routing import AllHoldersFailedError, NoHolderError, OwnersUnreachableError
 
@@ -96,6 +96,9 @@ class RegistryAnswer:
     body: bytes | BlobBody
     outcome: AnswerOutcome
 
+    reason: str = ""
+    """The reason phrase: the only text of a response to `HEAD` that containerd quotes in its error."""
+
     def because(self, decision: str) -> Self:
         """Return the same answer with what was decided in its headers."""
         return replace(self, headers={**self.headers, DECISION_HEADER: decision})
@@ -109,6 +112,25 @@ class TagLeftToUpstreamError(SpegelGossipError):
         self.name = name
         self.why = why
         super().__init__(f"--tag-policy leaves {name} to the registry: {why}")
+
+
+class DeferredToRegistryError(SpegelGossipError):
+    """The registry resolves this name."""
+
+    def __init__(self, why: str, known: Digest | None = None) -> None:
+        self.known = known
+        """The digest that the cluster has for the name."""
+        super().__init__(why)
+
+
+class RegistryDownError(SpegelGossipError):
+    def __init__(self, registry: str, detail: str) -> None:
+        super().__init__(f"Registry outage: {registry} is unreachable ({detail}) and no node has this image")
+
+
+class ForeignManifestError(SpegelGossipError):
+    def __init__(self, name: Reference) -> None:
+        super().__init__(f"no node holds the manifest {name}")
 
 
 class NotAManifestError(SpegelGossipError):
@@ -185,6 +207,9 @@ ANSWERS: tuple[tuple[type[Exception], ErrorAnswer], ...] = (
     (AllHoldersFailedError, ErrorAnswer(404, "", f"{_UPSTREAM}; `detail` says what each attempt met")),
     (NotAManifestError, ErrorAnswer(404, "MANIFEST_UNKNOWN", "ask for it as a blob")),
     (TagLeftToUpstreamError, ErrorAnswer(404, "MANIFEST_UNKNOWN", _UPSTREAM)),
+    (DeferredToRegistryError, ErrorAnswer(404, "", _UPSTREAM)),
+    (ForeignManifestError, ErrorAnswer(404, "", _UPSTREAM)),
+    (RegistryDownError, ErrorAnswer(503, "UNAVAILABLE", "check the registry, or import the image on a node")),
     (OutOfScopeError, ErrorAnswer(404, "", _UPSTREAM, AnswerOutcome.FILTERED)),
     (FilteredError, ErrorAnswer(404, "NAME_UNKNOWN", _UPSTREAM, AnswerOutcome.FILTERED)),
     (InvalidRangeError, ErrorAnswer(416, "RANGE_INVALID", "ask for bytes that it has", AnswerOutcome.ERROR)),
@@ -226,4 +251,5 @@ def answer_failure(failure: Exception, kind: Kind) -> RegistryAnswer:
     elif isinstance(failure, MethodNotAllowedError):
         headers["Allow"] = "GET, HEAD"
     body = json.dumps({"errors": [error]}).encode()
-    return RegistryAnswer(kind, answer.status, headers, body, answer.outcome)
+    reason = quote(str(failure), safe=" :()[]") if isinstance(failure, RegistryDownError) else ""
+    return RegistryAnswer(kind, answer.status, headers, body, answer.outcome, reason)

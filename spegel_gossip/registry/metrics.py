@@ -46,6 +46,16 @@ TAGS_REFUSED = Counter(
     ["policy"],
 )
 
+FALLBACKS = Counter(
+    "spegel_gossip_registry_fallbacks",
+    "Names that the cluster resolved for a container runtime in place of the registry, by reason.",
+    ["reason"],
+)
+for _reason in ("outage", "rate_limit", "import", "policy"):
+    FALLBACKS.labels(_reason)
+
+PROBES = Counter("spegel_gossip_registry_probes", "Anonymous registry probes, by outcome.", ["outcome"])
+
 STORE_FAILURES = Counter(
     "spegel_gossip_registry_store_failures",
     "Requests for which the local content store could not say whether it has the content.",

@@ -20,11 +20,12 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.answers import (
     AnswerOutcome,
+    DeferredToRegistryError,
     Kind,
     RegistryAnswer,
     TagLeftToUpstreamError,
@@ -32,6 +33,7 @@ from spegel_gossip.registry.answers import (
 )
 from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.manifests import Manifests, Tags, VerifiedManifest
+from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig, check_name
 from spegel_gossip.routing import Router, RoutingError
 
@@ -110,6 +112,7 @@ class Mirror:
         filters: ContentFilter,
         config: RegistryConfig,
         reach: Reach | None,
+        resolver: Resolver | None,
         wall_clock: Callable[[], float],
     ) -> None:
         self._store = store
@@ -118,6 +121,7 @@ class Mirror:
         self._filters = filters
         self._config = config
         self._reach = reach
+        self._resolver = resolver
         self._wall_clock = wall_clock
         self.last_pulls = LastPulls()
         self._blobs = Blobs(store=store, fetcher=fetcher)
@@ -150,7 +154,7 @@ class Mirror:
         self._repeated[target] = manifest, answer
 
     async def answer(
-        self, request: DistributionRequest, *, is_head: bool, range_header: str | None
+        self, request: DistributionRequest, *, is_head: bool, range_header: str | None, is_runtime: bool
     ) -> RegistryAnswer:
         """Return the answer to a request; the caller sends it and closes its body.
 
@@ -158,6 +162,7 @@ class Mirror:
             request: what was asked for
             is_head: whether only the head of the answer will be sent
             range_header: a GET's Range; If-Range is always true of what has a digest
+            is_runtime: whether the client is a container runtime, whose requests go through the resolver
 
         Raises:
             SpegelGossipError: there is none; `registry/answers.py` says how to tell.
@@ -172,17 +177,47 @@ class Mirror:
         if isinstance(reference, Digest):
             # Also where nobody has it: containerd gets it from the registry then, and this node can share it.
             self._note_reach(request, (reference,))
-        if isinstance(request, ManifestRequest):
+        resolver = self._resolver if is_runtime else None
+        if isinstance(request, BlobRequest):
+            answer = await self._blob(request, resolver, is_head=is_head, range_header=range_header)
+            return answer.because(_BY_DIGEST[answer.outcome])
+        if resolver is None:
             manifest, why = await self._manifest(request.reference, is_head=is_head)
-            self._note_reach(request, (manifest.digest, *manifest.children))
-            if not is_head:
-                self._tell_what_lacks(manifest)
-            return _answer_manifest(manifest).because(why)
-        if is_head:
-            answer = await self._blobs.head(request.digest)
         else:
-            answer = await self._blobs.get(request.digest, parse_range_header(range_header))
-        return answer.because(_BY_DIGEST[answer.outcome])
+            manifest, why = await self._manifest_for_runtime(request, resolver, is_head=is_head)
+        self._note_reach(request, (manifest.digest, *manifest.children))
+        if not is_head:
+            self._tell_what_lacks(manifest)
+        return _answer_manifest(manifest).because(why)
+
+    async def _manifest_for_runtime(
+        self, request: ManifestRequest, resolver: Resolver, *, is_head: bool
+    ) -> tuple[VerifiedManifest, str]:
+        """A `GET` by digest fetches a manifest. Every other request resolves a name."""
+        name = _name_of(request, request.reference)
+        if name.digest is not None and not is_head:
+            manifest = await resolver.fetch_manifest(name, name.digest, self._manifests)
+            return manifest, _BY_DIGEST[manifest.outcome]
+        if not resolver.handles(name):
+            manifest, why = await self._manifest(request.reference, is_head=is_head)
+            resolver.resolved_by_cluster(name, manifest.digest, "policy", why)
+            return manifest, why
+        try:
+            return await resolver.resolve(name, self._manifests)
+        except DeferredToRegistryError as deferred:
+            # With --repository-scope, the tag still brings its image into scope for the fetch that follows.
+            self._note_reach(request, () if deferred.known is None else (deferred.known,))
+            raise
+
+    async def _blob(
+        self, request: BlobRequest, resolver: Resolver | None, *, is_head: bool, range_header: str | None
+    ) -> RegistryAnswer:
+        name, digest = _name_of(request, request.digest), request.digest
+        if resolver is not None and resolver.handles(name):
+            await resolver.admit_blob(name, digest, is_head=is_head)
+        if is_head:
+            return await self._blobs.head(digest)
+        return await self._blobs.get(digest, parse_range_header(range_header))
 
     def _note_reach(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
         if self._reach is not None:
@@ -223,6 +258,12 @@ class Mirror:
         lacking = ((child, size) for child, size in manifest.children.items() if child not in held)
         if parts := dict(islice(lacking, MAX_LACKING)):
             self._router.lacks(parts)
+
+
+def _name_of(request: ManifestRequest | BlobRequest, reference: Digest | TagName) -> Reference:
+    if isinstance(reference, Digest):
+        return Reference(request.registry, request.repository, None, reference)
+    return Reference(request.registry, request.repository, reference.tag, None)
 
 
 def _answer_manifest(manifest: VerifiedManifest) -> RegistryAnswer:

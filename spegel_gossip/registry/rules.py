@@ -10,6 +10,7 @@ from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import DOCKER_HUB, TagName, normalize_registry
+from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
 
 
@@ -86,6 +87,8 @@ class RegistryConfig:
 
     tag_policies: TagPolicies = field(default_factory=TagPolicies)
     """Which tags the cluster may answer for."""
+
+    resolve_policies: ResolvePolicies = field(default_factory=ResolvePolicies)
 
     repository_scope: bool = False
     """Whether a digest is served only under a repository an image of which, here, reaches it."""

@@ -30,6 +30,8 @@ from spegel_gossip.registry.answers import (
     answer_failure,
 )
 from spegel_gossip.registry.mirror import Mirror
+from spegel_gossip.registry.resolve.decision import is_runtime
+from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.tag_lists import TagsOf, answer_tag_list
 from spegel_gossip.routing import Router
@@ -60,6 +62,7 @@ class RegistryServer:
         config: RegistryConfig,
         pump: Pump,
         reach: Reach | None = None,
+        resolver: Resolver | None = None,
         tags_of: TagsOf | None = None,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
@@ -75,6 +78,7 @@ class RegistryServer:
             config: the operator's choices
             pump: the process's one
             reach: told what requests lead to, where filters or scopes need to know it
+            resolver: resolves names for container runtimes; None where this server is the registry
             tags_of: the tags of a repository, where all of them are known: a mirror lists none
             wall_clock: unix seconds, to judge the age of a tag's observation
         """
@@ -85,6 +89,7 @@ class RegistryServer:
             filters=filters,
             config=config,
             reach=reach,
+            resolver=resolver,
             wall_clock=wall_clock,
         )
         self.last_pulls = self._mirror.last_pulls
@@ -108,13 +113,14 @@ class RegistryServer:
         """Answer one request; stop looking for an answer when the client is gone."""
         request, begun_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
-        answer = None if method == "other" else self._mirror.answer_again(request.target)
+        from_runtime = is_runtime(request.headers.get("user-agent", ""))
+        answer = None if method == "other" or from_runtime else self._mirror.answer_again(request.target)
         if answer is None:
             if method != "other" and request.path in QUART_PATHS:
                 await self._quart(exchange)
                 return
             with exchange.while_client_waits():
-                answer = await self._answer(request)
+                answer = await self._answer(request, from_runtime=from_runtime)
             if answer is None:
                 raise trio.BrokenResourceError("the client left while its answer was looked for")
         counts = metrics.counts(answer.kind.value, method, answer.outcome.value)
@@ -129,7 +135,7 @@ class RegistryServer:
             # None of the bytes that it promises follow, so containerd asks again.
             await exchange.start(answer.status, answer.headers, content_length=1)
             return
-        await exchange.answer(answer.status, answer.headers, answer.body)
+        await exchange.answer(answer.status, answer.headers, answer.body, reason=answer.reason)
         if answer.status == 200 and method != "HEAD":  # an error's text is no content
             counts.sent_bytes.inc(len(answer.body))
 
@@ -151,7 +157,7 @@ class RegistryServer:
             )
         return delivery.moved
 
-    async def _answer(self, request: Request) -> RegistryAnswer:
+    async def _answer(self, request: Request, *, from_runtime: bool) -> RegistryAnswer:
         """Return an answer to whatever was asked. This is where a bug becomes a logged 500."""
         kind = Kind.OTHER
         try:
@@ -168,12 +174,16 @@ class RegistryServer:
             )
             kind = _KINDS[type(asked)]
             answer = await self._mirror.answer(
-                asked, is_head=request.method == "HEAD", range_header=request.headers.get("range")
+                asked,
+                is_head=request.method == "HEAD",
+                range_header=request.headers.get("range"),
+                is_runtime=from_runtime,
             )
         except Exception as exc:
             answer = answer_failure(exc, kind)
             if answer.status == 500:
                 log.exception("a request failed by a bug", path=request.path)
         else:
-            self._mirror.keep_answer(request.target, asked, answer)
+            if not from_runtime:
+                self._mirror.keep_answer(request.target, asked, answer)
         return answer

@@ -15,14 +15,14 @@ import structlog
 import trio
 
 from spegel_gossip.bounded import BoundedTable
-from spegel_gossip.content import ContentNotFoundError, TagChanged
+from spegel_gossip.content import ContentNotFoundError, ImageChanged, TagChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.wholeness import Wholeness, wholeness
 from spegel_gossip.stores import metrics
-from spegel_gossip.stores.inventory import ImageRecord, Inventory, untagged_image_of
+from spegel_gossip.stores.inventory import ImageRecord, Inventory
 
 log = structlog.get_logger(__name__)
 
@@ -45,6 +45,7 @@ class Images:
         self._inventory = inventory
         self._manifests = manifests
         self._records: dict[str, ImageRecord] = {}
+        self._aliases: dict[Reference, dict[str, ImageRecord]] = {}
         self._whole: dict[TagName, dict[str, ImageRecord]] = {}
         self._looked_at: dict[str, tuple[Digest, ...]] = {}
         self._resting: dict[Digest, dict[str, None]] = {}
@@ -53,15 +54,19 @@ class Images:
 
     def put(self, record: ImageRecord) -> bool:
         """Take an image in, or its new target; return whether it must be judged."""
-        if record.tag is None or self._records.get(record.name) == record:
+        if record.reference is None or self._records.get(record.name) == record:
             return False
         self._records[record.name] = record
-        return True
+        self._aliases.setdefault(record.reference, {})[record.name] = record
+        self._publish_image(record.reference)
+        return record.tag is not None
 
     def remove(self, name: str) -> None:
         """Forget an image that was deleted."""
         record = self._records.pop(name, None)
-        if record is not None:
+        if record is not None and record.reference is not None:
+            del self._aliases[record.reference][name]
+            self._publish_image(record.reference)
             self._rest(name, ())
             self._odd.pop(name, None)
             self._unread.pop(name, None)
@@ -72,12 +77,6 @@ class Images:
         present = {record.name: record for record in records}
         for name in [name for name in self._records if name not in present]:
             self.remove(name)
-        # The CRI plugin names each image by its digest too; one that has a tag is known by that.
-        tagged = {record.target.digest for record in present.values() if record.tag is not None}
-        others = (record for record in present.values() if record.target.digest not in tagged)
-        self._inventory.set_untagged(
-            {image: None for record in others if (image := untagged_image_of(record)) is not None}
-        )
         return [name for name, record in present.items() if self.put(record)]
 
     def unread(self) -> list[str]:
@@ -96,7 +95,7 @@ class Images:
         """Judge one image by what is known; return False if its manifests must be read first."""
         self._unread.pop(name, None)
         record = self._records.get(name)
-        if record is None:
+        if record is None or record.tag is None:
             return True
         held = self._inventory.blobs.__contains__
         try:
@@ -144,22 +143,34 @@ class Images:
         for digest in digests:
             self._resting.setdefault(digest, {})[name] = None
 
+    def _publish_image(self, reference: Reference) -> None:
+        if records := self._aliases[reference]:
+            newest = _newest(records.values())
+            self._inventory.set_image(ImageChanged(reference, newest.target.digest, newest.updated_at))
+        else:
+            del self._aliases[reference]
+            self._inventory.remove_image(reference)
+
     def _publish(self, record: ImageRecord, *, is_whole: bool) -> None:
         tag = record.tag
         if tag is None:
             return
-        # Two names may be one tag (index.docker.io and docker.io): the newer one speaks.
         whole = self._whole.setdefault(tag, {})
         if is_whole:
             whole[record.name] = record
         else:
             whole.pop(record.name, None)
         if whole:
-            newest = max(whole.values(), key=lambda one: (one.updated_at, one.name))
+            newest = _newest(whole.values())
             self._inventory.set_tag(TagChanged(tag, newest.target, newest.updated_at))
         else:
             del self._whole[tag]
             self._inventory.remove_tag(tag)
+
+
+def _newest(aliases: Iterable[ImageRecord]) -> ImageRecord:
+    """Choose among records whose names are one reference, such as index.docker.io and docker.io."""
+    return max(aliases, key=lambda one: (one.updated_at, one.name))
 
 
 class ManifestCache:

@@ -6,7 +6,7 @@ import re
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import trio
 
@@ -17,18 +17,19 @@ from spegel_gossip.content import (
     BlobRemoved,
     ContentEvent,
     Emit,
+    ImageChanged,
+    ImageRemoved,
     PartialChanged,
     PartialLeft,
     PartialRemoved,
     PartialStatus,
     TagChanged,
     TagRemoved,
-    UntaggedImage,
 )
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
-from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.reference import DOCKER_HUB, Reference, TagName
 from spegel_gossip.stores import metrics
 
 _DIGEST_AT_END = re.compile(r"(?:sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})$")
@@ -46,12 +47,15 @@ class ImageRecord:
     updated_at: float
     """Unix seconds, by the store's clock."""
 
-    tag: TagName | None = field(init=False)
-    """The tag that the name is, or None: the CRI plugin also names images by digest and by id."""
+    reference: Reference | None = field(init=False)
 
     def __post_init__(self) -> None:
-        """Read the tag once: records are made in threads and asked often on the loop."""
-        object.__setattr__(self, "tag", tag_of(self.name))
+        # Parsed once: records are created in threads and read often on the event loop.
+        object.__setattr__(self, "reference", reference_of(self.name))
+
+    @property
+    def tag(self) -> TagName | None:
+        return None if self.reference is None else self.reference.tag_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,29 +67,26 @@ class IngestRecord:
     total: int
 
 
-def tag_of(name: str) -> TagName | None:
-    """Return the tag that an image's name is, or None where it is no tag.
+def reference_of(name: str) -> Reference | None:
+    """Parse the name of an image record into a reference with either a tag or a digest.
 
-    `sha256:…` is the CRI plugin's image id; `repository@sha256:…` names a digest;
-    `import-2026-01-01@sha256:…` is `ctr`'s. A name without a registry is nobody's.
+    Returns None for a name without a registry: an image ID, `import-2026-01-01@sha256:…`, or `team/app:v1`.
+    No pull produces such a name, so it must not be shared as Docker Hub's.
     """
-    if "/" not in name or "@" in name:
+    host, slash, _ = name.partition("/")
+    if not slash or not ("." in host or ":" in host or host == "localhost"):
         return None
     try:
-        return Reference.parse(name).tag_name
+        reference = Reference.parse(name)
     except InvalidReferenceError:
         return None
+    return reference if reference.digest is None else replace(reference, tag=None)
 
 
-def untagged_image_of(record: ImageRecord) -> UntaggedImage | None:
-    """Return what an image is called that was pulled by its digest, or None where its name does not say."""
-    if record.tag is not None or "/" not in record.name:
-        return None
-    try:
-        name = Reference.parse(record.name)
-    except InvalidReferenceError:
-        return None
-    return UntaggedImage(name.registry, name.repository, record.target.digest)
+def tag_of(name: str) -> TagName | None:
+    """Parse a tag in an image layout or archive, where Docker's short form `team/app:v1` is customary."""
+    reference = reference_of(name) or (reference_of(f"{DOCKER_HUB}/{name}") if "/" in name else None)
+    return None if reference is None else reference.tag_name
 
 
 def digest_of_ref(ref: str) -> Digest | None:
@@ -109,7 +110,7 @@ class Inventory:
         self.blobs: dict[Digest, int] = {}
         self.tags: dict[TagName, TagChanged] = {}
         self.partials: dict[Digest, PartialStatus] = {}
-        self._untagged: dict[UntaggedImage, None] = {}
+        self.images: dict[Reference, ImageChanged] = {}
         self._awaited: dict[Digest, trio.Event] = {}
         self.availability = availability
         self._news: deque[ContentEvent] = deque([AvailabilityChanged(availability)])
@@ -148,12 +149,14 @@ class Inventory:
             metrics.TAGS.set(len(self.tags))
             self._tell(TagRemoved(name))
 
-    def set_untagged(self, images: dict[UntaggedImage, None]) -> None:
-        """Record all images that no tag names."""
-        for image in images:
-            if image not in self._untagged:
-                self._tell(image)
-        self._untagged = images
+    def set_image(self, image: ImageChanged) -> None:
+        if self.images.get(image.name) != image:
+            self.images[image.name] = image
+            self._tell(image)
+
+    def remove_image(self, name: Reference) -> None:
+        if self.images.pop(name, None) is not None:
+            self._tell(ImageRemoved(name))
 
     def set_partial(self, digest: Digest, status: PartialStatus | None) -> None:
         """Record how far a blob has come; None: nothing of it arrives any more."""

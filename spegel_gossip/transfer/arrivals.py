@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from spegel_gossip.bounded import BoundedTable
-from spegel_gossip.content import BlobAdded, BlobRemoved, ContentEvent, TagChanged, UntaggedImage
+from spegel_gossip.content import BlobAdded, BlobRemoved, ContentEvent, ImageChanged, TagChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, ManifestKind
 from spegel_gossip.transfer import metrics
@@ -97,7 +97,7 @@ class Reports:
                     await self._expect(str(digest), digest, has_tag=False)
             case BlobRemoved(digest):
                 self.arrivals.removed(digest)
-            case UntaggedImage(digest=digest):
+            case ImageChanged(digest=digest):
                 self.arrivals.unpacked(digest, now)
             case TagChanged(name, target):
                 self.arrivals.unpacked(target.digest, now)

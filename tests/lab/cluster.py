@@ -14,6 +14,7 @@ from lab.containerd import Containerd, ContainerdBuild, containerd_build
 from lab.network import Network
 from lab.node import MIRROR_PORT, PEER_PORT, Node
 from lab.registry import HOST, REGISTRY_PORT, Registry
+from lab.tokens import TOKEN_PORT
 
 NODE_NAMES = "abcdefghijklmnop"
 _REGISTRY_HOST = 2
@@ -56,7 +57,7 @@ class Lab:
             stack.callback(shutil.rmtree, name, ignore_errors=True)
             self.key = self.directory / "key"
             self.write_key(self.key)
-            reachable = self.network.add("reg", _REGISTRY_HOST, open_ports=[REGISTRY_PORT])
+            reachable = self.network.add("reg", _REGISTRY_HOST, open_ports=[REGISTRY_PORT, TOKEN_PORT])
             self.registry = Registry(reachable, self.directory)
             stack.callback(self.registry.stop)
             self.outsider = self.network.add("out", _OUTSIDER_HOST, open_ports=[PEER_PORT])

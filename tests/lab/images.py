@@ -112,7 +112,7 @@ def image(
     """An image for one platform, with layers of these sizes (0: as small as it comes)."""
     rng = random.Random(f"{seed} {architecture}")
     layers = [layer(rng, size, compressed=compressed) for size in layer_sizes]
-    return _image(layers, str(seed), architecture)
+    return image_of(layers, str(seed), architecture)
 
 
 def derived_images(
@@ -122,10 +122,10 @@ def derived_images(
     rng = random.Random(f"{seed} derived")
     shared = [layer(rng, size) for size in shared_layers]
     own = [layer(rng, size) for size in own_layers]
-    return _image(shared, f"{seed} base", "amd64"), _image([*shared, *own], f"{seed} derived", "amd64")
+    return image_of(shared, f"{seed} base", "amd64"), image_of([*shared, *own], f"{seed} derived", "amd64")
 
 
-def _image(layers: Sequence[tuple[Blob, str]], label: str, architecture: str) -> Artifact:
+def image_of(layers: Sequence[tuple[Blob, str]], label: str, architecture: str) -> Artifact:
     config = {
         "architecture": architecture,
         "os": "linux",

@@ -1,6 +1,7 @@
 """docker-registry in a namespace of its own, and what its access log says was asked of it."""
 
 import re
+import shutil
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from lab.images import Artifact
 from lab.network import Namespace
 from lab.process import Process, wait_until
 from lab.pushing import push
+from lab.tokens import BASIC, LOGIN, TokenService
 
 REGISTRY_PORT = 5000
 
@@ -25,11 +27,13 @@ _LINE = re.compile(
 _CONFIG = """\
 version: 0.1
 log: {{level: warn, accesslog: {{disabled: false}}}}
-storage: {{filesystem: {{rootdirectory: {storage}}}, maintenance: {{uploadpurging: {{enabled: false}}}}}}
+storage:
+  filesystem: {{rootdirectory: {storage}}}
+  maintenance: {{uploadpurging: {{enabled: false}}}}
 http: {{addr: '{address}:{port}', secret: lab, relativeurls: true}}
 """
 
-USER, PASSWORD = "lab", "lab"
+USER, PASSWORD = LOGIN
 
 _HTPASSWD = f"{USER}:$2b$04$abcdefghijklmnopqrstuuBma4em9AU5Wse0h3BzRWqUYtwFfWqNy\n"
 _AUTH = "auth: {{htpasswd: {{realm: lab, path: {path}}}}}\n"
@@ -72,6 +76,17 @@ def parse_access_log(text: str) -> list[Request]:
     ]
 
 
+def _authorize(connection, authorization: str) -> None:
+    """Add the header to every request on the connection."""
+    end_headers = connection.endheaders
+
+    def with_authorization(*arguments, **options):
+        connection.putheader("Authorization", authorization)
+        end_headers(*arguments, **options)
+
+    connection.endheaders = with_authorization
+
+
 class Registry:
     """The upstream of a lab: starts empty, keeps what was pushed over a stop and a start."""
 
@@ -83,23 +98,27 @@ class Registry:
         self._storage = directory / "registry"
         self._process: Process | None = None
         self._is_private = False
+        self._tokens: TokenService | None = None
         self._counted_from = 0
 
-    def start(self, *, is_private: bool = False) -> None:
+    def start(self, *, is_private: bool = False, tokens: TokenService | None = None) -> None:
         """Start it and wait until it answers; nothing happens when it runs that way already.
 
         Args:
-            is_private: whether it wants `USER` and `PASSWORD`; pushes go to one that does not
+            is_private: whether it wants `USER` and `PASSWORD`
+            tokens: the service whose bearer tokens it wants instead
         """
-        if self._process is not None and self._is_private == is_private:
+        if self._process is not None and (self._is_private, self._tokens) == (is_private, tokens):
             return
         self.stop()
-        self._is_private = is_private
+        self._is_private, self._tokens = is_private, tokens
         text = _CONFIG.format(storage=self._storage, address=self.namespace.address, port=REGISTRY_PORT)
         if is_private:
             passwords = self._config.with_name("registry.htpasswd")
             passwords.write_text(_HTPASSWD)
             text += _AUTH.format(path=passwords)
+        if tokens is not None:
+            text += tokens.registry_config
         self._config.write_text(text)
         argv = self.namespace.argv("docker-registry", "serve", str(self._config))
         self._process = process = Process(argv, log=self.log, environment={"OTEL_TRACES_EXPORTER": "none"})
@@ -127,8 +146,15 @@ class Registry:
     def push(self, artifact: Artifact, repository: str, tag: str | None = "latest") -> str:
         """Push an artifact and return a reference to it, by tag, or by digest when `tag` is None."""
         with closing(self.namespace.http(self.namespace.address, REGISTRY_PORT, timeout=120.0)) as connection:
+            if self._is_private or self._tokens is not None:
+                authorization = BASIC if self._tokens is None else self._tokens.push_authorization(repository)
+                _authorize(connection, authorization)
             push(connection, artifact, repository, tag)
         return f"{HOST}/{repository}" + (f"@{artifact.root.digest}" if tag is None else f":{tag}")
+
+    def delete_tag(self, repository: str, tag: str) -> None:
+        """Remove a tag and keep its manifest."""
+        shutil.rmtree(self._storage / f"docker/registry/v2/repositories/{repository}/_manifests/tags/{tag}")
 
     def requests(self, *, client: str | None = None) -> Sequence[Request]:
         """What was asked of it since the last `forget`, of all or of one client address; pushes left out."""

@@ -35,6 +35,7 @@ EXAMPLES = {
     "mirror_registries": "https://ghcr.io",
     "default_registry": "ghcr.io",
     "registry_filters": "^ghcr",
+    "resolve_policies": "^ghcr=registry",
     "tag_policies": "latest$=never",
     "max_uploads": "7",
     "max_partial_uploads": "5",

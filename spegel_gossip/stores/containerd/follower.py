@@ -32,7 +32,7 @@ from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.disk_watch import DiskNews, DiskWatch
 from spegel_gossip.stores.images import Images, ManifestCache
 from spegel_gossip.stores.ingests import Ingests
-from spegel_gossip.stores.inventory import ImageRecord, Inventory, tag_of
+from spegel_gossip.stores.inventory import ImageRecord, Inventory, reference_of
 
 log = structlog.get_logger(__name__)
 
@@ -181,7 +181,7 @@ class ContainerdFollower:
         if not isinstance(news, ImageNews):
             self.agenda.check(news.digest)
             return
-        if tag_of(news.name) is not None:
+        if reference_of(news.name) is not None:
             self.agenda.examine(news.name)
         if news.is_deleted:
             self.agenda.reconcile(after=COLLECTION_INTERVAL)

@@ -24,9 +24,9 @@ from spegel_gossip.content import (
     BlobRemoved,
     ContentEvent,
     ContentStoreUnavailableError,
+    ImageChanged,
     PartialChanged,
     TagChanged,
-    UntaggedImage,
     local_manifest,
 )
 from spegel_gossip.findings import Check, Finding
@@ -36,7 +36,6 @@ from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService, ManifestRecord
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.inventory import untagged_image_of
 
 log = structlog.get_logger(__name__)
 
@@ -158,7 +157,7 @@ class LayerRetention:
         """Track changes to the store. Ingests also reveal pulls that bypass the mirror."""
         if isinstance(event, PartialChanged) and event.status.offset == 0:
             self._request(event.digest)
-        elif isinstance(event, BlobAdded | BlobRemoved | TagChanged | UntaggedImage | AvailabilityChanged):
+        elif isinstance(event, BlobAdded | BlobRemoved | TagChanged | ImageChanged | AvailabilityChanged):
             self._is_stale |= bool(self._kept) or self.may_discard()
 
     async def run(self) -> None:
@@ -277,7 +276,7 @@ class LayerRetention:
             root = image.target.digest
             if image.tag is not None:
                 is_allowed = self.filters.allows_tag(image.tag)
-            elif root not in tagged and (name := untagged_image_of(image)) is not None:
+            elif root not in tagged and (name := image.reference) is not None:
                 is_allowed = self.filters.allows(name.registry, name.repository)
             else:
                 continue

@@ -20,7 +20,7 @@ from spegel_gossip.content import (
     TagChanged,
 )
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.reference import DOCKER_HUB, TagName
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.follower import ContainerdFollower
@@ -31,6 +31,8 @@ from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
 from spegel_gossip.stores.inventory import InventoriedStore
 
 log = structlog.get_logger(__name__)
+
+_SOURCE_LABEL = "containerd.io/distribution.source."
 
 MAX_SERVICE_READ = 4 * 1024 * 1024
 """Bytes that one `read_at` asks of the content service; it answers in messages of 1 MiB."""
@@ -101,6 +103,18 @@ class ContainerdStore(InventoriedStore):
         if name not in self._inventory.tags:
             raise ContentNotFoundError(name)
         return self._inventory.tags[name]
+
+    async def pull_sources(self, digest: Digest) -> set[str]:
+        """Return each `host/repository` from which containerd pulled a blob. An import has none."""
+        labels = await self.link.ask(lambda service: service.blob_labels(digest))
+        if labels is None:
+            raise ContentNotFoundError(digest)
+        return {
+            f"{DOCKER_HUB if host.endswith('.' + DOCKER_HUB) else host}/{repository}"
+            for label, repositories in labels.items()
+            if label.startswith(_SOURCE_LABEL) and (host := label.removeprefix(_SOURCE_LABEL).lower())
+            for repository in repositories.split(",")
+        }
 
     async def _look_further(self, digest: Digest) -> int:
         root = self._follower.disk.root

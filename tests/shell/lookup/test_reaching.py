@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from shell.lookup.nodes import Nodes, until_true
-from spegel_gossip.content import BlobAdded, TagChanged, UntaggedImage
+from spegel_gossip.content import BlobAdded, ImageChanged, TagChanged
 from spegel_gossip.lookup.reaching import Reacher
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.routing import NoHolderError, Purpose
 
 SHOWN = TagName("docker.io", "library/nginx", "1.27")
@@ -46,9 +46,7 @@ def changed(name: TagName, content: bytes, media_type: str = types.OCI_MANIFEST)
     return TagChanged(name, Descriptor(Digest.of(content), len(content), media_type), 0.0)
 
 
-def reader(
-    *contents: bytes, allows: Callable[[str, str], bool] = lambda _registry, _repository: True
-) -> Reacher:
+def reader(*contents: bytes, allows: Callable[..., bool] = lambda *_: True) -> Reacher:
     held = {Digest.of(content): parse_manifest_untrusted(content) for content in contents}
 
     async def read(digest: Digest) -> Manifest | None:
@@ -62,7 +60,7 @@ async def test_an_image_reaches_all_that_is_here_of_it(nursery: trio.Nursery) ->
     image = manifest(LAYER)
     whole, reacher = index(image, b"of another platform"), reader(index(image, b"of another platform"), image)
     nursery.start_soon(reacher.run)
-    reacher.look_at(changed(SHOWN, whole, types.OCI_INDEX))
+    reacher.look_at(ImageChanged(Reference.parse(str(SHOWN)), Digest.of(whole), 0.0))
     digests = [Digest.of(one) for one in (whole, image, CONFIG, LAYER)]
     await until_true(lambda: all(reacher.reach.reaches("docker.io", "library/nginx", one) for one in digests))
     assert not reacher.reach.reaches("docker.io", "secret/app", digests[0])
@@ -94,13 +92,14 @@ async def test_with_a_filter_an_image_pulled_by_its_digest_is_advertised_after_a
     nodes: Nodes,
 ) -> None:
     shown, secret = manifest(LAYER), manifest(SECRET)
-    reacher = reader(shown, secret, allows=lambda _registry, repository: repository == SHOWN.repository)
+    reacher = reader(shown, secret, allows=lambda _registry, repository, _tag: repository == SHOWN.repository)
     node = await nodes.make("a", reacher=reacher)
     for content in (shown, secret, CONFIG, LAYER, SECRET):
         await node.lookup.on_content(BlobAdded(Digest.of(content), len(content)))
 
     for name, content in ((HIDDEN, secret), (SHOWN, shown)):
-        await node.lookup.on_content(UntaggedImage(name.registry, name.repository, Digest.of(content)))
+        pinned = Reference(name.registry, name.repository, None, Digest.of(content))
+        await node.lookup.on_content(ImageChanged(pinned, Digest.of(content), 0.0))
 
     await until_true(lambda: node.lookup.counts().advertised == 3)
     assert not reacher.reach.is_reached(Digest.of(SECRET))

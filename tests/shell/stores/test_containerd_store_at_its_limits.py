@@ -9,7 +9,7 @@ import trio
 from lab import images
 from shell.stores.conformance import Witness, content_of, read_all
 from shell.stores.fake_containerd import FakeContainerd
-from spegel_gossip.content import ContentNotFoundError, ContentStoreUnavailableError, UntaggedImage
+from spegel_gossip.content import ContentNotFoundError, ContentStoreUnavailableError, ImageChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -162,19 +162,22 @@ async def test_an_image_is_found_by_its_event_even_where_its_layers_brought_no_n
     assert {Digest.parse(one) for one in artifact.digests} == set(table.store.blobs())
 
 
-async def test_an_image_without_a_tag_is_told_of_by_its_repository(table: Table) -> None:
+async def test_only_images_whose_names_have_a_registry_are_reported(table: Table) -> None:
     by_digest, by_tag = images.image(1), images.image(2)
     table.put(by_digest, f"registry.test:5000/team/pinned@{by_digest.root.digest}")
     # As the CRI plugin names what it pulled by a tag.
     table.put(by_tag, NAME)
     table.put(by_tag, f"registry.test/app@{by_tag.root.digest}")
     table.put(by_tag, by_tag.blobs[-1].digest)
+    table.put(by_tag, "team/app:v1")
 
     await table.follow()
     await table.witness.until(lambda: table.witness.availability == table.store.availability())
 
-    found = [event for event in table.witness.events if isinstance(event, UntaggedImage)]
-    assert found == [UntaggedImage("registry.test:5000", "team/pinned", Digest.parse(by_digest.root.digest))]
+    found = {str(event.name) for event in table.witness.events if isinstance(event, ImageChanged)}
+    pinned = f"registry.test:5000/team/pinned@{by_digest.root.digest}"
+    assert found == {pinned, NAME, f"registry.test/app@{by_tag.root.digest}"}
+    assert list(table.store.tags()) == [TAG]
 
 
 async def test_a_tag_resolves_before_its_event(table: Table) -> None:

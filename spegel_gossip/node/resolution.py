@@ -1,0 +1,67 @@
+"""Connects the resolver to this node's store, membership and containerd configuration."""
+
+from __future__ import annotations
+
+import platform
+import time
+from functools import partial
+from typing import Final
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.content import ContentStore
+from spegel_gossip.errors import ConfigError
+from spegel_gossip.gossip.driver import Gossip
+from spegel_gossip.hosts.endpoints import registry_endpoints
+from spegel_gossip.lookup.router import Lookup
+from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.oci.platforms import platform_of_machine
+from spegel_gossip.proxies import Proxies
+from spegel_gossip.registry.resolve.probe import Prober
+from spegel_gossip.registry.resolve.resolver import Resolver
+from spegel_gossip.registry.rules import RegistryConfig
+from spegel_gossip.stores.containerd.config_toml import environment_of
+from spegel_gossip.stores.containerd.store import ContainerdStore
+
+_RELEASES_WITHOUT_FACTS: Final = ("0.1.", "0.2.")
+
+
+def make_resolver(
+    config: NodeConfig, registry: RegistryConfig, store: ContentStore, lookup: Lookup, gossip: Gossip
+) -> Resolver:
+    def is_legacy(name: str) -> bool:
+        member = gossip.get(name)
+        return member is not None and member.record.version.startswith(_RELEASES_WITHOUT_FACTS)
+
+    endpoints_of = partial(registry_endpoints, config.hosts_dir.directories, config.mirror)
+    return Resolver(
+        store=store,
+        router=lookup,
+        facts=lookup.facts,
+        probe=Prober(endpoints_of, partial(_proxies, config)).probe,
+        pull_sources=store.pull_sources if isinstance(store, ContainerdStore) else None,
+        is_legacy=is_legacy,
+        platform=_own_platform(),
+        filters=config.content_filter,
+        config=registry,
+        wall_clock=time.time,
+    )
+
+
+def _proxies(config: NodeConfig) -> Proxies:
+    """Use containerd's proxy settings where its process is visible, and otherwise this process's."""
+    environment = environment_of(config.containerd_address)
+    if environment is None:
+        return Proxies()
+    return Proxies(
+        {
+            scheme: environment.get(f"{scheme.upper()}_PROXY") or environment.get(f"{scheme}_proxy", "")
+            for scheme in ("http", "https", "no")
+        }
+    )
+
+
+def _own_platform() -> Platform:
+    try:
+        return platform_of_machine(platform.machine())
+    except ConfigError:
+        return Platform("linux", platform.machine())

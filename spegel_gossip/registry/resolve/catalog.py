@@ -1,0 +1,215 @@
+"""Publishes the origin of each image on this node, and finds the cluster's best image for a name."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from spegel_gossip.content import (
+    ContentStore,
+    ContentStoreError,
+    ImageChanged,
+    local_manifest,
+    read_whole,
+)
+from spegel_gossip.directory.facts import Fact, FactKey, FactKind
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, ManifestKind, Platform
+from spegel_gossip.oci.media_type import MANIFESTS
+from spegel_gossip.oci.platforms import normalize
+from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
+from spegel_gossip.registry.resolve.decision import Origin
+from spegel_gossip.registry.resolve.pulls import pinned
+from spegel_gossip.registry.resolve.scope import ManifestScope
+from spegel_gossip.routing import Facts, Router, RoutingError
+
+PullSources = Callable[[Digest], Awaitable[Collection[str]]]
+"""Returns each `host/repository`, without a port, from which the store pulled a manifest."""
+
+# Ranks of images that the registry has not confirmed. An import ranks by its time, above both.
+_RETAGGED: Final = 1
+_PULLED: Final = 2
+
+_ANY_PLATFORM: Final = ""
+_PORT: Final = re.compile(r":[0-9]+$")
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """The image with which the cluster would resolve a name."""
+
+    digest: Digest
+    confirmed_at_ms: int = 0
+    rank: int = _PULLED
+
+    @property
+    def origin(self) -> Origin:
+        return {_PULLED: Origin.PULLED, _RETAGGED: Origin.RETAGGED}.get(self.rank, Origin.IMPORTED)
+
+
+@dataclass(slots=True, kw_only=True)
+class Catalog:
+    store: ContentStore
+    router: Router
+    facts: Facts
+    scope: ManifestScope
+    is_legacy: Callable[[str], bool]
+    platform: Platform
+    started_at_ms: int
+
+    pull_sources: PullSources | None
+    """None for a store that does not record them."""
+
+    # -- the cluster's images -------------------------------------------------------------------
+
+    async def find(self, name: Reference) -> Candidate | None:
+        """Return the digest that the registry confirmed last, or else the image with the highest rank."""
+        found: list[Candidate] = []
+
+        async def look_up(kind: FactKind, platform: str = _ANY_PLATFORM) -> None:
+            if (fact := await self.facts.lookup(FactKey(kind, str(name), platform))) is None:
+                return
+            if kind is FactKind.CONFIRMED:
+                found.append(Candidate(fact.digest, confirmed_at_ms=fact.version))
+            else:
+                found.append(Candidate(fact.digest, rank=fact.version))
+
+        async def look_up_legacy(tag: TagName) -> None:
+            with suppress(RoutingError):
+                record = await self.router.lookup_tag(tag)
+                if any(self.is_legacy(peer.name) for peer in record.holders):
+                    at_ms = int(record.observed_at * 1000)
+                    found.append(Candidate(record.digest, at_ms, _PULLED if at_ms else _RETAGGED))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(look_up, FactKind.CONFIRMED)
+            if name.tag_name is None:
+                nursery.start_soon(look_up, FactKind.LOCAL)
+            else:
+                nursery.start_soon(look_up, FactKind.HELD)
+                nursery.start_soon(look_up, FactKind.HELD, _platform_key(self.platform))
+                nursery.start_soon(look_up_legacy, name.tag_name)
+        default = None if name.digest is None else Candidate(name.digest)
+        return max(found, key=lambda one: (one.confirmed_at_ms, one.rank, str(one.digest)), default=default)
+
+    def adopt(self, name: Reference, candidate: Candidate) -> None:
+        """Copy the facts about an image that this node receives, so that they outlive its first holder."""
+        if candidate.confirmed_at_ms:
+            self.confirm(name, candidate.digest, candidate.confirmed_at_ms)
+        elif candidate.origin is not Origin.PULLED:
+            self.facts.publish(_local_key(name, candidate.digest), Fact(candidate.rank, candidate.digest))
+
+    # -- this node's images ---------------------------------------------------------------------
+
+    def confirm(self, name: Reference, digest: Digest, at_ms: int) -> None:
+        """Record the registry's response. It outlives the image, so that a tag never rolls back."""
+        self.facts.withdraw(_local_key(name, digest))
+        for subject in (name, pinned(name, digest)):
+            self.facts.publish(FactKey(FactKind.CONFIRMED, str(subject)), Fact(at_ms, digest))
+
+    async def origin_in_store(self, image: ImageChanged) -> Origin:
+        """Return the origin as the store records it. To the store, a copy of a peer's import was pulled."""
+        if self.pull_sources is None:
+            return Origin.PULLED if self._observed_at_ms(image) else Origin.IMPORTED
+        try:
+            sources = await self.pull_sources(image.digest)
+        except ContentStoreError:
+            return Origin.PULLED
+        if f"{_PORT.sub('', image.name.registry).strip('[]')}/{image.name.repository}" in sources:
+            return Origin.PULLED
+        return Origin.RETAGGED if sources else Origin.IMPORTED
+
+    async def describe(self, image: ImageChanged, origin: Origin) -> dict[FactKey, Fact]:
+        """Publish the image's manifests and origin, and return the `HELD` facts for its tag.
+
+        The image need not be complete: containerd skips a layer whose unpacked form it already has.
+        """
+        manifests = await self._stored_manifests(image.digest)
+        held = self.store.blobs()
+        for digest in manifests.keys() & held.keys():
+            self.scope.add(image.name, digest)
+        if not manifests:
+            return {}
+        rank = self._record_origin(image, origin)
+        if image.name.tag is None:
+            return {}
+        if rank == _PULLED:
+            return {FactKey(FactKind.HELD, str(image.name)): Fact(rank, image.digest)}
+        facts = {}
+        for manifest in manifests.values():
+            if manifest.kind is not ManifestKind.INDEX:
+                # An incomplete import must not take a pull away from a registry that is up.
+                is_complete = all(child.digest in held for child in manifest.children)
+                key = FactKey(FactKind.HELD, str(image.name), await self._platform_of(manifest))
+                facts[key] = Fact(rank if is_complete else min(rank, _PULLED), image.digest)
+        has_platforms = any(key.platform for key in facts)
+        return {key: fact for key, fact in facts.items() if key.platform or not has_platforms}
+
+    def _record_origin(self, image: ImageChanged, origin: Origin) -> int:
+        """Return the image's rank."""
+        key = _local_key(image.name, image.digest)
+        if origin is Origin.IMPORTED:
+            self.facts.publish(key, Fact(max(int(image.updated_at * 1000), _PULLED + 1), image.digest))
+        elif self.facts.own(key) is None:
+            if origin is Origin.RETAGGED:
+                self.facts.publish(key, Fact(_RETAGGED, image.digest))
+            else:
+                self._confirm_from_observation(image)
+        local = self.facts.own(key)
+        return _PULLED if local is None else local.version
+
+    def _confirm_from_observation(self, image: ImageChanged) -> None:
+        """Use `tags.json` for pulls that the resolver did not see: before an upgrade, or into a layout."""
+        at_ms = self._observed_at_ms(image)
+        is_known = self.facts.own(FactKey(FactKind.CONFIRMED, str(image.name))) is not None
+        if at_ms and (self.pull_sources is None or (at_ms < self.started_at_ms and not is_known)):
+            self.confirm(image.name, image.digest, at_ms)
+
+    def _observed_at_ms(self, image: ImageChanged) -> int:
+        tag = image.name.tag_name
+        return 0 if tag is None else int(1000 * (self.router.tag_observed_at(tag, image.digest) or 0))
+
+    async def _stored_manifests(self, root: Digest) -> dict[Digest, Manifest]:
+        manifests: dict[Digest, Manifest] = {}
+        waiting = [root]
+        while waiting and len(manifests) < MAX_MANIFESTS_VISITED:
+            digest = waiting.pop()
+            if digest in manifests or digest not in self.store.blobs():
+                continue
+            if (manifest := await local_manifest(self.store, digest)) is not None:
+                manifests[digest] = manifest
+                entries = (entry.descriptor for entry in manifest.manifests)
+                waiting += [entry.digest for entry in entries if entry.media_type in MANIFESTS]
+        return manifests
+
+    async def _platform_of(self, manifest: Manifest) -> str:
+        """Read an image's platform from its config. An artifact suits every platform."""
+        if manifest.kind is not ManifestKind.IMAGE or manifest.config is None:
+            return _ANY_PLATFORM
+        try:
+            reader = await self.store.open(manifest.config.digest)
+            try:
+                config = json.loads(await read_whole(reader) if reader.size <= MAX_MANIFEST_BYTES else b"")
+            finally:
+                await reader.aclose()
+            if not config.get("architecture"):
+                return _ANY_PLATFORM
+            return _platform_key(Platform(config.get("os") or "linux", config["architecture"]))
+        except (ContentStoreError, ValueError, AttributeError, RecursionError):
+            return "unknown/unknown"
+
+
+def _local_key(name: Reference, digest: Digest) -> FactKey:
+    return FactKey(FactKind.LOCAL, str(pinned(name, digest)))
+
+
+def _platform_key(platform: Platform) -> str:
+    normal = normalize(platform)
+    return f"{normal.os}/{normal.architecture}".encode("ascii", "replace").decode()

@@ -1,0 +1,85 @@
+"""Decides whether the registry or the cluster resolves a name. No I/O."""
+
+from __future__ import annotations
+
+import re
+from enum import Enum, StrEnum, auto
+from typing import Final
+
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.registry.rules import RegistryConfig
+
+_RUNTIME: Final = re.compile(r"(?:^|[\s(])(?:containerd|docker|buildkit|nerdctl)[\w-]*/", re.IGNORECASE)
+
+
+class RegistryState(Enum):
+    """What an anonymous probe says about the registry and the requested name."""
+
+    HAS_IMAGE = auto()
+    LACKS_IMAGE = auto()
+
+    UNDISCLOSED = auto()
+    """Up, but only containerd can learn more: it has the credentials, the CA or the network path."""
+
+    RATE_LIMITED = auto()
+    """429, for a repository that is known to be public."""
+
+    DOWN = auto()
+
+
+class Origin(Enum):
+    """How the cluster's best image for a name got that name."""
+
+    PULLED = auto()
+    IMPORTED = auto()
+
+    RETAGGED = auto()
+    """Pulled from another repository and tagged on a node, or of unknown origin."""
+
+    ABSENT = auto()
+
+
+class Action(StrEnum):
+    DEFER = "defer"
+    """Respond with 404. containerd then asks the registry, with the pod's credentials."""
+
+    REPORT_OUTAGE = "report_outage"
+    """Respond with 503. containerd still tries the registry, and quotes the mirror if that fails."""
+
+    # The cluster responds. These values label the fallback metric.
+    SERVE_IMPORT = "import"
+    SERVE_OUTAGE = "outage"
+    SERVE_RATE_LIMIT = "rate_limit"
+
+
+_DEFER, _REPORT, _IMPORT, _OUTAGE, _LIMIT = Action
+
+# fmt: off
+_TABLE: Final = {
+    #                            PULLED   IMPORTED RETAGGED ABSENT
+    RegistryState.HAS_IMAGE:    (_DEFER,  _DEFER,  _DEFER,  _DEFER),
+    RegistryState.LACKS_IMAGE:  (_DEFER,  _IMPORT, _IMPORT, _DEFER),
+    RegistryState.UNDISCLOSED:  (_DEFER,  _IMPORT, _DEFER,  _DEFER),
+    RegistryState.RATE_LIMITED: (_LIMIT,  _IMPORT, _DEFER,  _DEFER),
+    RegistryState.DOWN:         (_OUTAGE, _IMPORT, _IMPORT, _REPORT),
+}
+# fmt: on
+
+
+def decide(state: RegistryState, origin: Origin) -> Action:
+    """Return the action under the default policy, `fallback`."""
+    return _TABLE[state][list(Origin).index(origin)]
+
+
+def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
+    """Return the policy for a name. An explicit `--tag-policy` rule replaces the default."""
+    policy, tag = config.resolve_policies.policy_of(name), name.tag_name
+    if policy is ResolvePolicy.FALLBACK and tag is not None and config.tag_policies.has_rule_for(tag):
+        return ResolvePolicy.CLUSTER
+    return policy
+
+
+def is_runtime(user_agent: str) -> bool:
+    """Whether the client resolves a name as containerd does, trying one host after another."""
+    return _RUNTIME.search(user_agent) is not None

@@ -1,0 +1,98 @@
+"""Infers from a runtime's requests which pulls the registry confirmed. No I/O.
+
+The mirror never sees the registry's response. It sees a resolve request that it deferred, then the manifest
+requests that follow, and finally the image in the store.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from spegel_gossip.bounded import BoundedTable
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+
+MAX_PULL_MS: Final = 2 * 3_600_000
+"""Longest time from a resolve request to the stored image."""
+
+MAX_REPOSITORIES: Final = 1_024
+
+MAX_PULLS: Final = 64
+"""Unfinished pulls per repository, and manifests per pull."""
+
+
+def repository_of(name: Reference) -> str:
+    return f"{name.registry}/{name.repository}"
+
+
+def pinned(name: Reference, digest: Digest) -> Reference:
+    """Return `repository@digest` in the repository of `name`."""
+    return Reference(name.registry, name.repository, None, digest)
+
+
+@dataclass(slots=True, eq=False)
+class DeferredPull:
+    name: Reference
+    resolved_at_ms: int
+
+    is_registry_down: bool = False
+    probes_blocked_since_ms: int = 0
+    fetched: set[Digest] = field(default_factory=set)
+    """Manifests of the repository that the runtime has requested since."""
+
+
+@dataclass(slots=True)
+class _Repository:
+    pulls: list[DeferredPull] = field(default_factory=list)
+    is_deferred: bool = False
+
+
+class PullTracker:
+    def __init__(self) -> None:
+        self._repositories: BoundedTable[str, _Repository] = BoundedTable(MAX_REPOSITORIES)
+
+    def deferred(self, pull: DeferredPull) -> None:
+        pulls = [*self._get(pull.name).pulls, pull][-MAX_PULLS:]
+        self._repositories[repository_of(pull.name)] = _Repository(pulls, is_deferred=True)
+
+    def resolved_by_cluster(self, name: Reference) -> None:
+        repository = self._get(name)
+        repository.pulls = [pull for pull in repository.pulls if pull.name != name]
+        repository.is_deferred = False
+
+    def is_deferred(self, name: Reference) -> bool:
+        """Whether the latest resolve request for the repository was left to the registry."""
+        return self._get(name).is_deferred
+
+    def manifest_requested(self, name: Reference, digest: Digest) -> None:
+        if self.is_deferred(name):
+            for pull in self._get(name).pulls:
+                if len(pull.fetched) < MAX_PULLS:
+                    pull.fetched.add(digest)
+
+    def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
+        """Return the deferred pull that stored an image, if any, and forget it and earlier attempts.
+
+        A runtime does not request a manifest that it already has. While the registry seems down, such an
+        image is more likely an operator's `ctr images tag` than a successful pull.
+        """
+        repository = self._get(name)
+        matching = [
+            pull
+            for pull in repository.pulls
+            if pull.name == name
+            and 0 <= stored_at_ms - pull.resolved_at_ms <= MAX_PULL_MS
+            and (digest in pull.fetched or not pull.is_registry_down)
+        ]
+        best = max(matching, key=lambda pull: (digest in pull.fetched, pull.resolved_at_ms), default=None)
+        if best is not None:
+            repository.pulls = [
+                one
+                for one in repository.pulls
+                if one.name != name or one.resolved_at_ms > best.resolved_at_ms
+            ]
+        return best
+
+    def _get(self, name: Reference) -> _Repository:
+        return self._repositories.get(repository_of(name)) or _Repository()

@@ -1,0 +1,259 @@
+"""Applies the decision table to a runtime's requests, and follows the images that result from them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+
+from spegel_gossip.bounded import BoundedTable
+from spegel_gossip.content import (
+    BlobAdded,
+    BlobRemoved,
+    ContentEvent,
+    ContentStore,
+    ImageChanged,
+    ImageRemoved,
+    TagChanged,
+    TagRemoved,
+)
+from spegel_gossip.directory.facts import Fact, FactKey
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.registry import metrics
+from spegel_gossip.registry.answers import (
+    DeferredToRegistryError,
+    ForeignManifestError,
+    NotAManifestError,
+    RegistryDownError,
+)
+from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
+from spegel_gossip.registry.resolve.catalog import Candidate, Catalog, PullSources
+from spegel_gossip.registry.resolve.decision import Action, Origin, RegistryState, decide, effective_policy
+from spegel_gossip.registry.resolve.probe import ProbeResult
+from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker
+from spegel_gossip.registry.resolve.scope import ManifestScope
+from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
+from spegel_gossip.registry.rules import RegistryConfig
+from spegel_gossip.routing import Facts, Router, RoutingError
+
+log = structlog.get_logger(__name__)
+
+MAX_TRACKED_BLOBS: Final = 4_096
+
+_REASONS: Final = {
+    Action.SERVE_IMPORT: "imported on a node, and the registry is not known to have it",
+    Action.SERVE_OUTAGE: "the registry is down",
+    Action.SERVE_RATE_LIMIT: "the registry is rate limiting a public repository",
+}
+_STRICT: Final = "--resolve-policy requires the registry's consent"
+_REGISTRY_DECIDES: Final = "the registry resolves names and checks credentials while it is up"
+
+
+class Resolver:
+    """Handles names whose policy is `fallback` or `registry`. A name has either a tag or a digest."""
+
+    def __init__(
+        self,
+        *,
+        store: ContentStore,
+        router: Router,
+        facts: Facts,
+        probe: Callable[[Reference], Awaitable[ProbeResult]],
+        pull_sources: PullSources | None,
+        is_legacy: Callable[[str], bool],
+        platform: Platform,
+        filters: ContentFilter,
+        config: RegistryConfig,
+        wall_clock: Callable[[], float],
+    ) -> None:
+        self._router = router
+        self._facts = facts
+        self._filters = filters
+        self._config = config
+        self._unix_ms: Callable[[], int] = lambda: int(wall_clock() * 1000)
+        self.upstreams = Upstreams(probe, facts, self._unix_ms)
+        self.scope = ManifestScope(facts, router, is_legacy)
+        self.catalog = Catalog(
+            store=store,
+            router=router,
+            facts=facts,
+            scope=self.scope,
+            is_legacy=is_legacy,
+            platform=platform,
+            started_at_ms=self._unix_ms(),
+            pull_sources=pull_sources,
+        )
+        self._pulls = PullTracker()
+        self._confirmed_blobs: BoundedTable[Digest, bool] = BoundedTable(MAX_TRACKED_BLOBS)
+        self._images: dict[Reference, ImageChanged] = {}
+        self._published: dict[Reference, dict[FactKey, Fact]] = {}
+        self._backlog: dict[Reference, ImageChanged] = {}
+        self._has_backlog = trio.Event()
+
+    # -- requests -------------------------------------------------------------------------------
+
+    def handles(self, name: Reference) -> bool:
+        return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
+
+    async def resolve(self, name: Reference, manifests: Manifests) -> tuple[VerifiedManifest, str]:
+        """Return the manifest with which the cluster responds in place of the registry, and the reason.
+
+        Raises:
+            DeferredToRegistryError: the registry decides.
+            RegistryDownError: the registry is down and no node has the image.
+        """
+        if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
+            self._defer(name, Assessment(RegistryState.UNDISCLOSED, "not probed"))
+            raise DeferredToRegistryError(_STRICT)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.upstreams.refresh, name.registry)
+            candidate = await self.catalog.find(name)
+        origin = _origin_of(candidate)
+        registry = await self.upstreams.assess(name, is_exact=origin in {Origin.IMPORTED, Origin.RETAGGED})
+        action = decide(registry.state, origin)
+        if candidate is not None and action in _REASONS:
+            with suppress(RoutingError, NotAManifestError):
+                if name.tag is not None or await self.scope.allows(name, candidate.digest):
+                    manifest = await manifests.get(candidate.digest, may_lease=False)
+                    self._adopt(name, candidate)
+                    self.resolved_by_cluster(name, candidate.digest, action.value, registry.detail)
+                    return manifest, _REASONS[action]
+            action = decide(registry.state, Origin.ABSENT)
+        self._defer(name, registry)
+        if action is Action.REPORT_OUTAGE:
+            raise RegistryDownError(name.registry, registry.detail)
+        raise DeferredToRegistryError(_REGISTRY_DECIDES, None if candidate is None else candidate.digest)
+
+    async def preview(self, name: Reference) -> tuple[Candidate | None, bool, str]:
+        """Return the cluster's image, whether `resolve` would use it, and why. Sends no probe."""
+        candidate = await self.catalog.find(name)
+        if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
+            return candidate, False, _STRICT
+        action = decide(self.upstreams.last_assessment(name.registry).state, _origin_of(candidate))
+        return candidate, action in _REASONS, _REASONS.get(action, _REGISTRY_DECIDES)
+
+    def resolved_by_cluster(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
+        """Log and count a response that was given in place of the registry."""
+        self._pulls.resolved_by_cluster(name)
+        metrics.FALLBACKS.labels(reason).inc()
+        log.info(
+            "resolved without the registry", image=str(name), digest=str(digest), reason=reason, detail=detail
+        )
+
+    async def fetch_manifest(self, name: Reference, digest: Digest, manifests: Manifests) -> VerifiedManifest:
+        """Return a manifest that the runtime requests after it has resolved a name.
+
+        Raises:
+            ForeignManifestError: no node holds it for this repository.
+            RoutingError: no node holds it.
+        """
+        self._pulls.manifest_requested(name, digest)
+        self.scope.requested(name, digest)
+        manifest = await manifests.get(digest, may_lease=True)
+        if self.handles(name) and not await self.scope.allows_soon(name, digest):
+            raise ForeignManifestError(name)
+        return manifest
+
+    async def admit_blob(self, name: Reference, digest: Digest, *, is_head: bool) -> None:
+        """Keep `/blobs/` from becoming a second path to a manifest.
+
+        Raises:
+            DeferredToRegistryError: the request resolves a digest after `/manifests/` has failed.
+            ForeignManifestError: the blob is a manifest of another repository.
+        """
+        if is_head:
+            raise DeferredToRegistryError(_REGISTRY_DECIDES)
+        if not await self.scope.allows_as_blob(name, digest):
+            raise ForeignManifestError(name)
+        self._confirmed_blobs[digest] = self._pulls.is_deferred(name)
+
+    def is_confirmed(self, digest: Digest) -> bool:
+        """Whether the registry resolved the pull that last requested this blob, and so can send it."""
+        return self._confirmed_blobs.get(digest, False)
+
+    def _defer(self, name: Reference, registry: Assessment) -> None:
+        is_down = registry.state is RegistryState.DOWN
+        self._pulls.deferred(DeferredPull(name, self._unix_ms(), is_down, registry.blocked_since_ms))
+        if name.tag_name is not None:
+            self._router.tag_answered(name.tag_name, None)
+
+    def _adopt(self, name: Reference, candidate: Candidate) -> None:
+        self.catalog.adopt(name, candidate)
+        if name.tag_name is not None:
+            self._router.tag_answered(name.tag_name, candidate.confirmed_at_ms / 1000)
+
+    # -- the store's images ---------------------------------------------------------------------
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.upstreams.run)
+            while True:
+                await self._has_backlog.wait()
+                self._has_backlog = trio.Event()
+                while self._backlog:
+                    await self._publish(self._backlog.popitem()[1])
+                    await trio.lowlevel.checkpoint()
+
+    async def on_content(self, event: ContentEvent) -> None:
+        match event:
+            case BlobAdded(digest):
+                self.scope.blob_added(digest)
+            case BlobRemoved(digest):
+                self.scope.blob_removed(digest)
+            case ImageChanged(name) if self._filters.allows(name.registry, name.repository, name.tag):
+                self._images[name] = event
+                await self._update(name)
+            case ImageRemoved(name):
+                self._images.pop(name, None)
+                self._replace_facts(name, {})
+            case TagChanged(tag) | TagRemoved(tag):
+                # The image became complete or incomplete.
+                await self._update(Reference(tag.registry, tag.repository, tag.tag, None))
+            case _:
+                pass
+
+    async def _update(self, name: Reference) -> None:
+        """Publish a new image at once. Those found at startup must not delay the store's other events."""
+        if (image := self._images.get(name)) is None:
+            return
+        if image.updated_at * 1000 >= self.catalog.started_at_ms:
+            await self._publish(image)
+        else:
+            self._backlog[name] = image
+            self._has_backlog.set()
+
+    async def _publish(self, image: ImageChanged) -> None:
+        origin = await self.catalog.origin_in_store(image)
+        if origin is Origin.PULLED:
+            self._finish_pull(image)
+        facts = await self.catalog.describe(image, origin)
+        if self._images.get(image.name) == image:
+            self._replace_facts(image.name, facts)
+
+    def _finish_pull(self, image: ImageChanged) -> None:
+        pull = self._pulls.finish(image.name, image.digest, int(image.updated_at * 1000))
+        if pull is None:
+            return
+        self.catalog.confirm(image.name, image.digest, pull.resolved_at_ms)
+        if pull.is_registry_down or pull.probes_blocked_since_ms:
+            since_ms = pull.probes_blocked_since_ms or pull.resolved_at_ms
+            self.upstreams.pull_succeeded(image.name, failing_since_ms=since_ms)
+
+    def _replace_facts(self, name: Reference, facts: dict[FactKey, Fact]) -> None:
+        for key in self._published.pop(name, {}).keys() - facts.keys():
+            self._facts.withdraw(key)
+        for key, fact in facts.items():
+            self._facts.publish(key, fact)
+        if facts:
+            self._published[name] = facts
+
+
+def _origin_of(candidate: Candidate | None) -> Origin:
+    return Origin.ABSENT if candidate is None else candidate.origin

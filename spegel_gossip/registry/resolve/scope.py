@@ -1,0 +1,121 @@
+"""Serves a manifest only under a repository for which some node holds it.
+
+A registry's consent covers its own repository. Without this check, a pod could name a private digest under a
+registry that it controls, or under one that does not exist and is therefore always down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from spegel_gossip.bounded import BoundedTable
+from spegel_gossip.directory.facts import Fact, FactKey, FactKind
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve.pulls import pinned
+from spegel_gossip.routing import Facts, Purpose, Router, RoutingError
+
+MAX_REQUESTED: Final = 4_096
+
+COMMIT_TIMEOUT: Final = 60.0
+"""Seconds within which a newly stored manifest is attributed to the last request for it."""
+
+RETRY_DELAYS: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
+"""Seconds between lookups for a manifest that a peer has only just fetched from the registry."""
+
+SETTLED_DELAY: Final = 0.1
+"""Longest of these delays once some node is known to have published the manifest."""
+
+BLOB_LOOKUP_TIMEOUT: Final = 0.25
+"""Seconds that a blob request waits for the lookup that tells whether it is a manifest."""
+
+BLOB_CACHE_INTERVAL: Final = 1.0
+
+
+@dataclass(slots=True)
+class _BlobLookup:
+    lock: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
+    is_blob_until: float = 0.0
+
+
+class ManifestScope:
+    def __init__(self, facts: Facts, router: Router, is_legacy: Callable[[str], bool]) -> None:
+        """`is_legacy` tells whether a member runs a release that publishes no facts."""
+        self._facts = facts
+        self._router = router
+        self._is_legacy = is_legacy
+        self._published: dict[Digest, set[FactKey]] = {}
+        self._blob_lookups: BoundedTable[Digest, _BlobLookup] = BoundedTable(MAX_REQUESTED)
+        self._requested: BoundedTable[Digest, tuple[Reference, float]] = BoundedTable(MAX_REQUESTED)
+
+    def add(self, name: Reference, digest: Digest) -> None:
+        """Publish that this node holds a manifest for the repository of `name`."""
+        for key in (_key(pinned(name, digest)), _key(digest)):
+            self._published.setdefault(digest, set()).add(key)
+            self._facts.publish(key, Fact(0))
+
+    def requested(self, name: Reference, digest: Digest) -> None:
+        self._requested[digest] = name, trio.current_time()
+
+    def blob_added(self, digest: Digest) -> None:
+        """Publish a manifest as soon as it is stored: concurrent pulls need it before the image exists.
+
+        containerd locks a digest while it fetches it, so the last request is the one that succeeded.
+        """
+        if (request := self._requested.pop(digest, None)) is not None:
+            name, requested_at = request
+            if trio.current_time() - requested_at < COMMIT_TIMEOUT:
+                self.add(name, digest)
+
+    def blob_removed(self, digest: Digest) -> None:
+        for key in self._published.pop(digest, ()):
+            self._facts.withdraw(key)
+            self._facts.withdraw(FactKey(FactKind.LOCAL, key.subject))
+
+    async def allows(self, name: Reference, digest: Digest) -> bool:
+        if await self._is_published(pinned(name, digest)):
+            return True
+        return not await self._is_published(digest) and await self._has_legacy_holder(digest)
+
+    async def allows_soon(self, name: Reference, digest: Digest) -> bool:
+        """Like `allows`, for a manifest whose bytes may have arrived ahead of its holder's facts."""
+        for delay in RETRY_DELAYS:
+            if await self.allows(name, digest):
+                return True
+            if delay > SETTLED_DELAY and await self._is_published(digest):
+                break
+            await trio.sleep(delay)
+        return await self._is_published(pinned(name, digest))
+
+    async def allows_as_blob(self, name: Reference, digest: Digest) -> bool:
+        """Layers and configs are shared across repositories; a manifest requested as a blob is not."""
+        is_manifest = self._facts.own(_key(digest)) is not None
+        # Parallel ranges and resumed downloads share one lookup, which keeps them in their order.
+        if (lookup := self._blob_lookups.get(digest)) is None:
+            lookup = self._blob_lookups[digest] = _BlobLookup()
+        async with lookup.lock:
+            if not is_manifest and trio.current_time() >= lookup.is_blob_until:
+                with trio.move_on_after(BLOB_LOOKUP_TIMEOUT):
+                    is_manifest = await self._is_published(digest)
+                if not is_manifest:
+                    lookup.is_blob_until = trio.current_time() + BLOB_CACHE_INTERVAL
+        return not is_manifest or await self._is_published(pinned(name, digest))
+
+    async def _is_published(self, subject: Reference | Digest) -> bool:
+        key = _key(subject)
+        return (self._facts.own(key) or await self._facts.lookup(key)) is not None
+
+    async def _has_legacy_holder(self, digest: Digest) -> bool:
+        try:
+            found = await self._router.lookup(digest, Purpose.READ)
+        except RoutingError:
+            return False
+        return any(self._is_legacy(peer.name) for peer in found.holders)
+
+
+def _key(subject: Reference | Digest) -> FactKey:
+    return FactKey(FactKind.MANIFEST, str(subject))

@@ -1,0 +1,231 @@
+"""Determines the state of a registry from probes, and from evidence that the probes mislead.
+
+Probes run only for a pull. Successful results are not cached, so the first pull of an outage detects it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import structlog
+import trio
+
+from spegel_gossip.bounded import BoundedTable
+from spegel_gossip.directory.facts import Fact, FactKey, FactKind
+from spegel_gossip.findings import Check, Finding, some_of
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry import metrics
+from spegel_gossip.registry.resolve.decision import RegistryState
+from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.registry.resolve.pulls import repository_of
+from spegel_gossip.routing import Facts
+
+log = structlog.get_logger(__name__)
+
+UNREACHABLE_INTERVAL: Final = 5.0
+"""Seconds for which a connect timeout is reused for all images of a registry."""
+
+REPORT_INTERVAL: Final = 600.0
+"""Seconds for which `doctor` reports a failed probe. The kubelet retries a pull every five minutes."""
+
+MAX_PROBES: Final = 256
+"""Concurrent probes. Further requests are deferred to the registry."""
+
+MAX_REGISTRIES: Final = 256
+
+_STATES: Final = {Outcome.FOUND: RegistryState.HAS_IMAGE, Outcome.NOT_FOUND: RegistryState.LACKS_IMAGE}
+
+
+@dataclass(frozen=True, slots=True)
+class Assessment:
+    state: RegistryState
+    detail: str
+
+    blocked_since_ms: int = 0
+    """Since when probes are known to fail although containerd reaches the registry; 0 if they are not."""
+
+
+@dataclass(slots=True)
+class _Probe:
+    name: Reference
+    done: trio.Event = field(default_factory=trio.Event)
+    result: ProbeResult = ProbeResult(Outcome.INCONCLUSIVE, "too many concurrent probes")  # noqa: RUF009
+
+
+@dataclass(slots=True)
+class _Failure:
+    """The latest probe of a registry, if it failed."""
+
+    result: ProbeResult
+    failed_at: float
+    is_air_gapped: bool = False
+
+
+class Upstreams:
+    def __init__(
+        self, probe: Callable[[Reference], Awaitable[ProbeResult]], facts: Facts, unix_ms: Callable[[], int]
+    ) -> None:
+        self._probe = probe
+        self._facts = facts
+        self._unix_ms = unix_ms
+        self._running: dict[Reference, _Probe] = {}
+        self._requests, self._requested = trio.open_memory_channel[_Probe](math.inf)  # see MAX_PROBES
+        self._failures: BoundedTable[str, _Failure] = BoundedTable(MAX_REGISTRIES)
+        self._blocked: BoundedTable[str, int] = BoundedTable(MAX_REGISTRIES)
+
+    async def run(self) -> None:
+        """Run probes in their own tasks, so that a probe outlives the request that started it."""
+        async with trio.open_nursery() as nursery:
+            async for probe in self._requested:
+                nursery.start_soon(self._run_probe, probe)
+
+    async def refresh(self, registry: str) -> None:
+        """Ask the cluster whether probes of a registry are blocked. Call this before `assess`."""
+        blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
+        if blocked is None:
+            self._blocked.pop(registry, None)
+        else:
+            self._blocked[registry] = blocked.version
+
+    async def assess(self, name: Reference, *, is_exact: bool) -> Assessment:
+        """Return the registry's state, waiting for at most one probe.
+
+        Args:
+            name: the image that is being pulled
+            is_exact: whether it matters if the registry has this name. Otherwise any running probe of the
+                repository is shared, and a probe that is known to be blocked is not awaited.
+        """
+        result = self._recent_timeout(name.registry)
+        if result is None:
+            probe = self._start(name, is_exact=is_exact)
+            if is_exact or not self._blocked_since(name.registry):
+                await probe.done.wait()
+            result = probe.result
+        if since := self._blocked_since(name.registry):
+            return Assessment(RegistryState.UNDISCLOSED, "the mirror's probes are blocked", since)
+        if result.outcome.is_failure:
+            return Assessment(RegistryState.DOWN, result.detail)
+        if result.outcome is Outcome.THROTTLED and await self.is_public(name):
+            return Assessment(RegistryState.RATE_LIMITED, result.detail)
+        return Assessment(_STATES.get(result.outcome, RegistryState.UNDISCLOSED), result.detail)
+
+    def last_assessment(self, registry: str) -> Assessment:
+        """Return the registry's state as far as it is known without a probe."""
+        failure = self._recent_failures().get(registry)
+        if failure is None or self._blocked_since(registry):
+            return Assessment(RegistryState.UNDISCLOSED, "not known to be down")
+        return Assessment(RegistryState.DOWN, failure.result.detail)
+
+    async def is_public(self, name: Reference) -> bool:
+        """Whether the latest anonymous request for the repository, from any node, was granted."""
+        public = await self._facts.lookup(FactKey(FactKind.PUBLIC, repository_of(name)))
+        private = await self._facts.lookup(FactKey(FactKind.PRIVATE, repository_of(name)))
+        return public is not None and (private is None or private.version < public.version)
+
+    def pull_succeeded(self, name: Reference, *, failing_since_ms: int) -> None:
+        """Record that containerd reached a registry for a pull whose probe did not."""
+        if self._reached_at(name.registry) > failing_since_ms:
+            return
+        self._facts.publish(FactKey(FactKind.PROBES_BLOCKED, name.registry), Fact(failing_since_ms))
+        self._blocked[name.registry] = failing_since_ms
+        # The registry may have recovered between the probe and the pull. A response withdraws the fact.
+        self._start(name, is_exact=True)
+
+    def findings(self) -> Iterator[Finding]:
+        for registry in filter(self._blocked_since, self._blocked):
+            yield Check.REGISTRY.warn(
+                f"containerd reaches {registry} but the mirror's probes do not, so outages go undetected",
+                "allow the mirror's egress to the registry, or give it containerd's HTTPS_PROXY",
+            )
+        air_gapped = []
+        for registry, failure in self._recent_failures().items():
+            if self._blocked_since(registry):
+                continue
+            if failure.is_air_gapped:
+                air_gapped.append(registry)
+                continue
+            age = trio.current_time() - failure.failed_at
+            yield Check.REGISTRY.warn(
+                f"{registry} is considered down ({failure.result.detail}, {age:.0f} s ago); "
+                "the cluster serves the images that it holds",
+                "check the registry and the network path to it; the next pull probes it again",
+            )
+        yield Check.REGISTRY.ok(
+            f"never reached, so considered down or air-gapped: {some_of(air_gapped)}"
+            if air_gapped
+            else "no registry is considered down"
+        )
+
+    def _recent_failures(self) -> dict[str, _Failure]:
+        since = trio.current_time() - REPORT_INTERVAL
+        return {registry: one for registry, one in self._failures.items() if one.failed_at > since}
+
+    def _recent_timeout(self, registry: str) -> ProbeResult | None:
+        failure = self._failures.get(registry)
+        if failure is None or failure.result.outcome is not Outcome.UNREACHABLE:
+            return None
+        return failure.result if trio.current_time() - failure.failed_at < UNREACHABLE_INTERVAL else None
+
+    def _blocked_since(self, registry: str) -> int:
+        """A block on any node applies here too, unless a probe from this node has succeeded since."""
+        since = self._blocked.get(registry, 0)
+        return since if since >= self._reached_at(registry) else 0
+
+    def _reached_at(self, registry: str) -> int:
+        reached = self._facts.own(FactKey(FactKind.REACHED, registry))
+        return 0 if reached is None else reached.version
+
+    def _start(self, name: Reference, *, is_exact: bool) -> _Probe:
+        for other, probe in self._running.items():
+            if other == name or (not is_exact and repository_of(other) == repository_of(name)):
+                return probe
+        probe = _Probe(name)
+        if len(self._running) < MAX_PROBES:
+            self._running[name] = probe
+            self._requests.send_nowait(probe)
+        else:
+            probe.done.set()
+        return probe
+
+    async def _run_probe(self, probe: _Probe) -> None:
+        registry = probe.name.registry
+        probe.result = result = await self._without_cache_miss(registry, await self._probe(probe.name))
+        metrics.PROBES.labels(result.outcome.name.lower()).inc()
+        del self._running[probe.name]
+        probe.done.set()
+        if result.outcome.is_failure:
+            await self._record_failure(registry, result)
+        else:
+            self._record_response(probe.name, result)
+
+    async def _without_cache_miss(self, registry: str, result: ProbeResult) -> ProbeResult:
+        """Ignore a cache's 404 while the registry behind it is down.
+
+        Where no node has ever reached the registry itself, the cache is the authority and its 404 stands.
+        """
+        server = result.server
+        if result.outcome is not Outcome.NOT_FOUND or server is None or not server.outcome.is_failure:
+            return result
+        was_reached = await self._facts.lookup(FactKey(FactKind.SERVER_REACHED, registry)) is not None
+        return replace(server, outcome=Outcome.FAILED) if was_reached else result
+
+    async def _record_failure(self, registry: str, result: ProbeResult) -> None:
+        if registry not in self._failures:
+            log.warning("registry probe failed", registry=registry, reason=result.detail)
+        failure = self._failures[registry] = _Failure(result, trio.current_time())
+        failure.is_air_gapped = await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is None
+
+    def _record_response(self, name: Reference, result: ProbeResult) -> None:
+        if self._failures.pop(name.registry, None) is not None:
+            log.info("registry responds again", registry=name.registry)
+        now = Fact(self._unix_ms())
+        self._facts.withdraw(FactKey(FactKind.PROBES_BLOCKED, name.registry))
+        self._facts.publish(FactKey(FactKind.REACHED, name.registry), now)
+        if result.server is not None and not result.server.outcome.is_failure:
+            self._facts.publish(FactKey(FactKind.SERVER_REACHED, name.registry), Fact(0))
+        if result.outcome in {Outcome.FOUND, Outcome.DENIED}:
+            kind = FactKind.PUBLIC if result.outcome is Outcome.FOUND else FactKind.PRIVATE
+            self._facts.publish(FactKey(kind, repository_of(name)), now)

@@ -1,0 +1,238 @@
+"""Pulls through CRI end as they do on a node without a mirror, and succeed when the registry is down."""
+
+import gzip
+import io
+import itertools
+import json
+import random
+import shutil
+import tarfile
+from contextlib import closing, contextmanager
+
+import pytest
+
+from lab import images
+from lab.containerd import BOTH
+from lab.kubelet import PullOutcome, enable_cri, pull
+from lab.node import MIRROR_PORT
+from lab.process import wait_until
+from lab.registry import HOST, REGISTRY_PORT
+from lab.tokens import LOGIN, TokenService
+
+CONTAINERD_VERSIONS = BOTH
+REFUSED = PullOutcome(None)
+SEEDS = itertools.count(3000)
+
+
+def result(image):
+    return PullOutcome(image.blobs[0].digest)
+
+
+class Scene:
+    """`holder` and `puller` run the mirror; `control` does not."""
+
+    def __init__(self, lab, tokens):
+        self.lab, self.registry, self.tokens = lab, lab.registry, tokens
+        self.holder, self.puller, self.control = lab.nodes
+        self.repository = f"team/app{next(SEEDS)}"
+
+    def name(self, tag):
+        return f"{HOST}/{self.repository}{'@' if ':' in tag else ':'}{tag}"
+
+    def push(self, tag, image=None):
+        image = image or images.image(next(SEEDS))
+        self.registry.push(image, self.repository, tag)
+        return image
+
+    def hold(self, tag, image=None):
+        image = self.push(tag, image)
+        assert pull(self.holder, self.name(tag), LOGIN) == result(image)
+        self.wait_known(self.name(tag), image)
+        return image
+
+    def wait_known(self, name, image):
+        wait_until(
+            lambda: self.puller.admin("/explain", image=name)["tag"]["digest"] == image.root.digest,
+            what=f"the puller to learn of {name}",
+            logs=[self.holder.log, self.puller.log],
+        )
+
+    def import_image(self, tag, image):
+        entry = image.root.descriptor(annotations={"io.containerd.image.name": self.name(tag)})
+        files = {f"blobs/sha256/{one.digest[7:]}": one.head for one in (*image.manifests, *image.blobs)}
+        files["index.json"] = json.dumps({"schemaVersion": 2, "manifests": [entry]}).encode()
+        files["oci-layout"] = b'{"imageLayoutVersion": "1.0.0"}'
+        path = self.lab.directory / "import.tar"
+        with tarfile.open(path, "w") as archive:
+            for name, content in files.items():
+                member = tarfile.TarInfo(name)
+                member.size = len(content)
+                archive.addfile(member, io.BytesIO(content))
+        self.holder.containerd.ctr("images", "import", *self.lab.build.locally, "--all-platforms", str(path))
+        self.puller.wait_holders(self.name(tag), "a")
+
+    def compare(self, tag, login=LOGIN):
+        """Pull with and without the mirror, and return the common outcome."""
+        outcome = pull(self.puller, self.name(tag), login)
+        assert outcome == pull(self.control, self.name(tag), login)
+        return outcome
+
+    def findings(self, node):
+        return " ".join(one["summary"] for one in node.admin("/findings")["findings"])
+
+    def restart_mirrors(self, *arguments):
+        self.lab.end_nodes()
+        self.lab.start_nodes(*arguments, nodes=[self.holder, self.puller])
+        self.puller.wait_settled()
+
+
+@pytest.fixture(scope="module")
+def tokens(shared_lab):
+    url = shared_lab.registry.url
+    (shared_lab.nodes[2].hosts / HOST / "hosts.toml").write_text(f'server = "{url}"\n[host."{url}"]\n')
+    enable_cri(shared_lab.nodes)
+    with closing(TokenService(shared_lab.registry.namespace, shared_lab.directory)) as service:
+        Scene(shared_lab, service).restart_mirrors()
+        yield service
+
+
+@pytest.fixture
+def scene(shared_lab, tokens, request):
+    auth = getattr(request, "param", "bearer")
+    tokens.failure = None
+    shared_lab.registry.start(is_private=auth == "basic", tokens=tokens if auth == "bearer" else None)
+    return Scene(shared_lab, tokens)
+
+
+any_auth = pytest.mark.parametrize("scene", ["none", "basic", "bearer"], indirect=True)
+with_auth = pytest.mark.parametrize("scene", ["basic", "bearer"], indirect=True)
+
+
+@any_auth
+def test_moved_and_deleted_tags_follow_the_registry(scene):
+    for tag in ("1.27", "latest"):
+        scene.hold(tag)
+        new = scene.push(tag)
+        assert scene.compare(tag) == result(new)
+
+    scene.registry.delete_tag(scene.repository, "1.27")
+    assert scene.compare("1.27") == REFUSED
+
+
+@any_auth
+def test_a_local_tag_or_an_import_for_another_platform_does_not_replace_the_registrys_image(scene):
+    other = Scene(scene.lab, scene.tokens)
+    other.hold("v1")
+    real = scene.push("2.0")
+    scene.holder.containerd.ctr("images", "tag", other.name("v1"), scene.name("2.0"))
+    seed = next(SEEDS)
+    both = scene.push("multi", images.index(seed))
+    scene.import_image("multi", images.image(seed, [0, 0], architecture="arm64"))
+    scene.puller.wait_holders(scene.name("2.0"), "a")
+
+    assert scene.compare("2.0") == result(real)
+    assert scene.compare("multi") == result(both)
+
+
+@with_auth
+def test_a_private_image_needs_credentials_and_its_bytes_come_from_the_peer(scene):
+    image = scene.hold("v1", images.index(next(SEEDS)))
+    scene.registry.forget()
+
+    for tag, login in itertools.product(("v1", image.root.digest), (None, ("lab", "wrong"))):
+        assert scene.compare(tag, login) == REFUSED
+    assert scene.compare("v1") == result(image)
+
+    assert {one.method for one in scene.registry.requests(client=scene.puller.address)} == {"HEAD"}
+
+
+@any_auth
+def test_an_import_is_shared_until_the_registry_confirms_the_tag(scene):
+    imported = images.image(next(SEEDS))
+    assert pull(scene.holder, scene.name("v1"), LOGIN) == REFUSED
+    scene.import_image("v1", imported)
+
+    assert pull(scene.puller, scene.name("v1")) == result(imported)
+    assert pull(scene.puller, scene.name(imported.root.digest)) == result(imported)
+
+    real = scene.hold("v2")
+    scene.import_image("v2", images.image(next(SEEDS)))
+    assert scene.compare("v2") == result(real)
+
+
+def test_a_private_digest_is_not_served_under_a_made_up_registry(scene):
+    image = scene.hold("v1")
+    folder = scene.puller.hosts / "made-up.lab"
+    folder.mkdir()
+    (folder / "hosts.toml").write_text(
+        f'server = "http://127.0.0.1:1"\n[host."http://127.0.0.1:{MIRROR_PORT}"]\n'
+    )
+
+    assert pull(scene.puller, f"made-up.lab/{scene.repository}@{image.root.digest}") == REFUSED
+
+
+@contextmanager
+def outage(scene, kind):
+    if kind == "refused":
+        scene.registry.stop()
+    elif kind == "dropped":
+        scene.registry.namespace.close_port(REGISTRY_PORT, "tcp")
+    else:
+        scene.tokens.failure = 503
+    try:
+        yield
+    finally:
+        scene.tokens.failure = None
+        scene.registry.namespace.heal()
+        scene.registry.start(tokens=scene.tokens)
+
+
+@pytest.mark.parametrize(
+    "kind", ["refused", "token service", pytest.param("dropped", marks=pytest.mark.matrix)]
+)
+def test_in_an_outage_the_cluster_serves_what_the_registry_confirmed_last(scene, kind):
+    old = scene.hold("latest")
+    assert pull(scene.puller, scene.name("latest"), LOGIN) == result(old)
+    new, pinned = scene.hold("latest"), scene.hold("v1")
+    before = scene.puller.metrics()["spegel_gossip_registry_fallbacks_total"]
+
+    with outage(scene, kind):
+        assert pull(scene.puller, scene.name("latest")) == result(new)
+        assert pull(scene.puller, scene.name(pinned.root.digest)) == result(pinned)
+        assert f"{HOST} is considered down" in scene.findings(scene.puller)
+        assert scene.puller.metrics()["spegel_gossip_registry_fallbacks_total"] == before + 2
+
+    wait_until(
+        lambda: pull(scene.puller, scene.name("v1")) == REFUSED, what="the registry to decide", logs=[]
+    )
+
+
+def test_the_error_names_the_outage_when_no_node_has_the_image(scene):
+    with outage(scene, "refused"):
+        assert f"Registry outage: {HOST} is unreachable" in pull(scene.puller, scene.name("v1")).error
+
+
+def test_an_image_whose_layer_containerd_skipped_pulls_in_an_outage(scene):
+    layer, diff_id = images.layer(random.Random(next(SEEDS)), 5_000, compressed=True)
+    again = images.Blob.of(layer.media_type, gzip.compress(gzip.decompress(layer.head), mtime=1))
+    base = scene.hold("base", images.image_of([(layer, diff_id)], "base", "amd64"))
+    app = scene.hold("app", images.image_of([(again, diff_id)], "app", "amd64"))
+    assert again.digest not in scene.holder.containerd.digests()
+
+    with outage(scene, "refused"):
+        assert pull(scene.holder, scene.name("app")) == result(app)
+        assert pull(scene.puller, scene.name("base")) == result(base)
+        assert pull(scene.puller, scene.name("app")) == result(app)
+
+
+def test_blocked_probes_are_no_outage_once_containerd_has_reached_the_registry(scene, tmp_path, request):
+    # The mirrors see another hosts.toml than containerd, with a server that refuses connections.
+    shutil.copytree(scene.holder.hosts, tmp_path / "hosts")
+    (tmp_path / "hosts" / HOST / "hosts.toml").write_text('server = "http://127.0.0.1:1"\n')
+    request.addfinalizer(scene.restart_mirrors)
+    scene.restart_mirrors(f"--hosts-dir={tmp_path / 'hosts'}")
+    image = scene.hold("v1")
+
+    assert scene.compare("v1", None) == REFUSED
+    assert scene.compare("v1") == result(image)
+    assert f"containerd reaches {HOST} but the mirror's probes do not" in scene.findings(scene.holder)

@@ -1,0 +1,57 @@
+"""Image pulls through CRI, with the credentials that a kubelet takes from a pull secret."""
+
+from dataclasses import dataclass, field
+
+import grpc
+from google.protobuf.wrappers_pb2 import BytesValue
+
+from lab.process import PATIENCE, wait_until
+from spegel_gossip.stores.containerd.api import cri_pb2
+
+
+@dataclass(frozen=True)
+class PullOutcome:
+    image_id: str | None
+    """The digest of the image's config; None if the pull failed."""
+
+    error: str = field(default="", compare=False)
+
+
+def _field(number, data):
+    # The product's own messages have no credentials, so these fields are encoded here.
+    return bytes([number << 3 | 2]) + BytesValue(value=data).SerializeToString()[1:]
+
+
+def _call(containerd, method, request):
+    options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1)]
+    with grpc.insecure_channel(f"unix:{containerd.socket}", options=options) as channel:
+        return channel.unary_unary(f"/runtime.v1.ImageService/{method}")(request, timeout=4 * PATIENCE)
+
+
+def enable_cri(nodes):
+    """Restart the nodes' containerds with the CRI plugin, and wait until it serves."""
+    for node in nodes:
+        node.containerd.kill()
+        node.containerd.has_cri = True
+        node.containerd.begin_start()
+    for node in nodes:
+        wait_until(lambda one=node: _is_serving(one.containerd), what="CRI", logs=[node.containerd.log])
+
+
+def _is_serving(containerd):
+    try:
+        _call(containerd, "ListImages", b"")
+    except grpc.RpcError:
+        return False
+    return True
+
+
+def pull(node, reference, login=None):
+    request = _field(1, _field(1, reference.encode()))
+    if login is not None:
+        request += _field(2, _field(1, login[0].encode()) + _field(2, login[1].encode()))
+    try:
+        response = _call(node.containerd, "PullImage", request)
+    except grpc.RpcError as error:
+        return PullOutcome(None, error.details())
+    return PullOutcome(cri_pb2.PullImageResponse.FromString(response).image_ref)

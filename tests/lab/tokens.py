@@ -1,0 +1,84 @@
+"""A token service for docker-registry. Repositories under `public/` allow anonymous pulls."""
+
+import base64
+import datetime
+import json
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs, urlsplit
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import padding, rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+
+TOKEN_PORT = 5001
+LOGIN = ("lab", "lab")
+BASIC = "Basic " + base64.b64encode(":".join(LOGIN).encode()).decode()
+
+
+def _encode(data):
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+class TokenService:
+    def __init__(self, namespace, directory):
+        self.failure = None
+        """The status of every response while it is set."""
+
+        self._key = rsa.generate_private_key(65537, 2048)
+        name = x509.Name.from_rfc4514_string("CN=lab")
+        now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
+        builder = x509.CertificateBuilder(name, name, self._key.public_key(), 1, now - day, now + day)
+        self._certificate = builder.sign(self._key, SHA256())
+        bundle = directory / "tokens.pem"
+        bundle.write_bytes(self._certificate.public_bytes(Encoding.PEM))
+        realm = f"http://{namespace.address}:{TOKEN_PORT}/token"
+        settings = {"realm": realm, "service": "lab", "issuer": "lab", "rootcertbundle": str(bundle)}
+        self.registry_config = f"auth: {json.dumps({'token': settings})}\n"
+        self._server = ThreadingHTTPServer(("", 0), _Handler, bind_and_activate=False)
+        self._server.socket.close()
+        self._server.socket = namespace.listen(TOKEN_PORT)
+        self._server.tokens = self
+        threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()
+
+    def close(self):
+        self._server.shutdown()
+        self._server.server_close()
+
+    def push_authorization(self, repository):
+        return f"Bearer {self.token([repository], ['pull', 'push'])}"
+
+    def token(self, repositories, actions):
+        chain = [base64.b64encode(self._certificate.public_bytes(Encoding.DER)).decode()]
+        access = [{"type": "repository", "name": name, "actions": actions} for name in repositories]
+        now = int(time.time())
+        claims = {"iss": "lab", "aud": "lab", "nbf": now - 60, "exp": now + 600, "access": access}
+        signed = ".".join(
+            _encode(json.dumps(one).encode()) for one in ({"alg": "RS256", "x5c": chain}, claims)
+        )
+        return f"{signed}.{_encode(self._key.sign(signed.encode(), padding.PKCS1v15(), SHA256()))}"
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        login = self.headers["Authorization"]
+        wanted = [scope.split(":")[1] for scope in parse_qs(urlsplit(self.path).query).get("scope", [])]
+        granted = [name for name in wanted if login == BASIC or name.startswith("public/")]
+        self._respond(200 if login in {None, BASIC} else 401, self.server.tokens.token(granted, ["pull"]))
+
+    def do_POST(self):
+        # containerd tries OAuth first, and falls back to GET.
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self._respond(404, "")
+
+    def _respond(self, status, token):
+        body = json.dumps({"token": token}).encode()
+        self.send_response(self.server.tokens.failure or status)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
