@@ -30,13 +30,13 @@ from benchmarks.programs import HOST, Nginx, Node, cpu_seconds, free_port, make_
 from lab import images
 from lab.containerd import containerd_versions
 from lab.process import Process, wait_until
-from spegel_gossip.routing import Peer
+from spegel_gossip.net.wire.client import Question, Signer
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.keyring import load_keyring
+from spegel_gossip.net.wire.signing import BodySealer
+from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.holder import BLOBS_PATH
-from spegel_gossip.wire.client import Question, Signer
-from spegel_gossip.wire.credentials import Credentials
-from spegel_gossip.wire.keyring import load_keyring
-from spegel_gossip.wire.signing import BodySealer
 
 CONNECTIONS = 16
 SMALL_BYTES = 10_000

@@ -16,7 +16,7 @@ from benchmarks.client import Connection, drain_all
 from benchmarks.harness import Bench, median, quantile, run
 from benchmarks.programs import HOST, Node, make_blob, write_key
 from lab import images
-from shell.wire.certificates import Authority
+from shell.net.wire.certificates import Authority
 
 GIGABYTE = 1e9
 

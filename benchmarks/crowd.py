@@ -15,8 +15,13 @@ from pathlib import Path
 
 import trio
 
-from spegel_gossip.directory import codec as directory_codec
-from spegel_gossip.directory.messages import Advertise, Receipt, ReceiptStatus
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams, Sender
+from spegel_gossip.net.wire.keyring import Keyring, load_keyring
+from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
+from spegel_gossip.net.wire.sockets import open_peer_sockets
+from spegel_gossip.routing.directory import codec as directory_codec
+from spegel_gossip.routing.directory.messages import Advertise, Receipt, ReceiptStatus
 from spegel_gossip.swim import codec
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import Claim
@@ -25,11 +30,6 @@ from spegel_gossip.swim.engine import Swim
 from spegel_gossip.swim.exchange_codec import encode_push_pull
 from spegel_gossip.swim.member import MemberRecord, MemberState
 from spegel_gossip.swim.messages import Ack, BucketClaims, Ping
-from spegel_gossip.wire.credentials import Credentials
-from spegel_gossip.wire.datagrams import DatagramKind, Datagrams, Sender
-from spegel_gossip.wire.keyring import Keyring, load_keyring
-from spegel_gossip.wire.server import PeerExchange, PeerRequest, PeerServer
-from spegel_gossip.wire.sockets import open_peer_sockets
 
 HOST = "127.0.0.1"
 BOOT_AGE_MS = 60_000

@@ -16,13 +16,15 @@ from benchmarks.directory_processes import measure_processes
 from benchmarks.harness import Bench, median, quantile, run
 from fakes.directories import SimDirectories
 from fakes.settled import start_settled
-from spegel_gossip.directory.advertisement import Advertisement
-from spegel_gossip.directory.codec import encode
-from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.hedged_lookup import LookupOutcome, view_of
-from spegel_gossip.directory.keys import PackedKey, pack_key
-from spegel_gossip.directory.membership import RingChange
-from spegel_gossip.directory.messages import (
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.ring.ring import OWNERS, Ring
+from spegel_gossip.routing.directory.advertisement import Advertisement
+from spegel_gossip.routing.directory.codec import encode
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.hedged_lookup import LookupOutcome, view_of
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key
+from spegel_gossip.routing.directory.membership import RingChange
+from spegel_gossip.routing.directory.messages import (
     Advertise,
     AskedFor,
     OwnerQuestion,
@@ -31,8 +33,6 @@ from spegel_gossip.directory.messages import (
     Record,
     RecordKind,
 )
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.ring.ring import OWNERS, Ring
 
 MAX_DATAGRAM = 1_100
 

@@ -28,7 +28,7 @@ from benchmarks.simulated import (
     healing,
     without_collector,
 )
-from spegel_gossip.gossip.driver import LongLived
+from spegel_gossip.membership.gossip.driver import LongLived
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import Claim
 from spegel_gossip.swim.config import SwimConfig

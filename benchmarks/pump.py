@@ -23,9 +23,9 @@ import trio
 from benchmarks.harness import ROOT, Bench, median, quantile, run
 from benchmarks.programs import HOST, checkouts, cpu_seconds, free_port, running
 from fakes.blob_sources import FileReader
-from spegel_gossip.fetching import Segment
+from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.splice.pump import Pump
+from spegel_gossip.transfer.interface import Segment
 
 SIZE = 1 << 30
 SAMPLE_INTERVAL = 0.005

@@ -18,13 +18,13 @@ from typing import NoReturn
 
 import click
 
-from spegel_gossip.admin.client import has_listener
 from spegel_gossip.cli.cleanup_wait import cleanup_wait
 from spegel_gossip.cli.hosts import HOSTS_SETTINGS, hosts_config, remove_and_report
 from spegel_gossip.cli.output import say
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
 from spegel_gossip.config.values import parse_listen_address
+from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.stores.containerd.config import ContainerdConfig

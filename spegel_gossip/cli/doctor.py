@@ -10,15 +10,15 @@ from typing import Any
 
 import click
 
-from spegel_gossip.admin.client import AdminError, NodeAwayError, ask_node
-from spegel_gossip.admin.shapes import ExplainShape, FindingShape, FindingsShape, finding_shape
 from spegel_gossip.cli.inspect import key_argument
 from spegel_gossip.cli.output import print_finding, print_json, say
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import SETTINGS, admin_socket_path
+from spegel_gossip.diagnostics.admin.client import AdminError, NodeAwayError, ask_node
+from spegel_gossip.diagnostics.admin.shapes import ExplainShape, FindingShape, FindingsShape, finding_shape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.findings import Check, Finding, Level, in_order
 from spegel_gossip.oci.reference import without_transport
+from spegel_gossip.util.findings import Check, Finding, Level, in_order
 
 _FOUND_BY = ("config", "admin_socket", "state_dir")
 """The flags that tell which node is asked."""
@@ -84,14 +84,14 @@ def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> Findi
 
 def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Finding]:
     # Only here: most who call this command want to know of the node.
-    from spegel_gossip.doctor.image import MB, image_findings, missing_bytes
-    from spegel_gossip.doctor.machine import full_disk
+    from spegel_gossip.diagnostics.doctor.image import MB, image_findings, missing_bytes
+    from spegel_gossip.diagnostics.doctor.machine import full_disk
 
     explained: ExplainShape = ask_node(socket, "/explain", {"image": without_transport(image)})
     settings = ask_node(socket, "/settings")
 
     def ask() -> tuple[str, str]:
-        from spegel_gossip.doctor.upstream import ask_registry
+        from spegel_gossip.diagnostics.doctor.upstream import ask_registry
 
         return ask_registry(explained, settings)
 
@@ -112,7 +112,7 @@ def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Findin
 
 
 def _from_outside(why: NodeAwayError, flags: Mapping[str, Any]) -> list[Finding]:
-    from spegel_gossip.doctor.machine import examine
+    from spegel_gossip.diagnostics.doctor.machine import examine
 
     findings = [
         Check.NODE.fail(
@@ -127,7 +127,7 @@ def _from_outside(why: NodeAwayError, flags: Mapping[str, Any]) -> list[Finding]
 
 
 def _complaint(check: Check, error: SpegelGossipError) -> Finding:
-    from spegel_gossip.doctor.machine import complaint
+    from spegel_gossip.diagnostics.doctor.machine import complaint
 
     return complaint(check, str(error))
 
@@ -145,7 +145,7 @@ def _print(findings: Sequence[FindingShape]) -> None:
 
 
 def _pack(path: Path, socket: Path, answer: FindingsShape, flags: Mapping[str, Any]) -> None:
-    from spegel_gossip.doctor.bundle import files_of_machine, write_bundle
+    from spegel_gossip.diagnostics.doctor.bundle import files_of_machine, write_bundle
     from spegel_gossip.version import __version__
 
     files = {"version.txt": __version__, "findings.json": json.dumps(answer, indent=2)}

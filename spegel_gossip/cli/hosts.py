@@ -12,12 +12,12 @@ import click
 from spegel_gossip.cli.output import print_json, print_table, say
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.findings import Level
 from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, show_hosts, write_hosts
 from spegel_gossip.hosts.link import LinkError, create_link, remove_links
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.config_toml import node_root
+from spegel_gossip.util.findings import Level
 
 HOSTS_SETTINGS = ("hosts_dir", "registry_listen", "mirror_address", "mirror_registries")
 
@@ -126,7 +126,7 @@ def _print_unread(address: Path, config: HostsConfig) -> None:
         if not address.exists():
             return
     # Imported here because grpc is slow to import.
-    from spegel_gossip.doctor.machine import containerd
+    from spegel_gossip.diagnostics.doctor.machine import containerd
 
     for finding in containerd(ContainerdConfig(address=address), config.hosts_dir.directories):
         # Warnings about the content store are not relevant to this command.

@@ -10,8 +10,20 @@ from typing import Any, TypeVar
 
 import click
 
-from spegel_gossip.admin.client import ask_node, tell_node
-from spegel_gossip.admin.shapes import (
+from spegel_gossip.cli.output import (
+    Cell,
+    human_bytes,
+    human_seconds,
+    print_facts,
+    print_finding,
+    print_json,
+    print_table,
+    say,
+)
+from spegel_gossip.cli.settings import load_settings, setting_options
+from spegel_gossip.config import admin_socket_path
+from spegel_gossip.diagnostics.admin.client import ask_node, tell_node
+from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedHolderShape,
     ExplainedOwnerShape,
     ExplainedPartShape,
@@ -26,21 +38,9 @@ from spegel_gossip.admin.shapes import (
     StatusShape,
     StoreShape,
 )
-from spegel_gossip.cli.output import (
-    Cell,
-    human_bytes,
-    human_seconds,
-    print_facts,
-    print_finding,
-    print_json,
-    print_table,
-    say,
-)
-from spegel_gossip.cli.settings import load_settings, setting_options
-from spegel_gossip.config import admin_socket_path
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import without_transport
-from spegel_gossip.routing import parse_key
+from spegel_gossip.routing.interface import parse_key
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 

@@ -7,13 +7,13 @@ from typing import BinaryIO
 
 import click
 
-from spegel_gossip.admin.shapes import KeyringShape
 from spegel_gossip.cli.inspect import ask, inspecting, tell
 from spegel_gossip.cli.output import print_json, print_table, say
-from spegel_gossip.durable import write_new_file
+from spegel_gossip.diagnostics.admin.shapes import KeyringShape
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.textfiles import TextFileError, decode_text
-from spegel_gossip.wire.keyring import new_key
+from spegel_gossip.net.wire.keyring import new_key
+from spegel_gossip.util.durable import write_new_file
+from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 _MAX_KEY_TEXT = 4096
 

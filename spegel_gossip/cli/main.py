@@ -131,7 +131,10 @@ COMMANDS: Final = {
         "untaint --node-name node-1 --timeout 60s",
     ),
     "demo": Command(
-        "demo", "Run a whole cluster on this machine, and see what it does.", "demo", "demo --nodes 8 --keep"
+        "demo.command",
+        "Run a whole cluster on this machine, and see what it does.",
+        "demo",
+        "demo --nodes 8 --keep",
     ),
     "keyring": Command("keyring", "Make cluster keys.", "keyring new --output key", "keyring list"),
     "version": Command("main", "Print the version.", "version"),

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Protocol
 
 import click
 
-from spegel_gossip.findings import Check
 from spegel_gossip.oci.tag_policy import parse_duration
+from spegel_gossip.util.findings import Check
 
 if TYPE_CHECKING:
     import rich.progress
 
-    from spegel_gossip.admin.shapes import FindingShape
+    from spegel_gossip.diagnostics.admin.shapes import FindingShape
 
 _WIDE = 10_000
 """Columns of an output that is not a terminal: a program must not get cells cut short."""

@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import click
 
-from spegel_gossip.admin.shapes import PrefetchNodeShape, PrefetchShape
 from spegel_gossip.cli.inspect import ask, inspecting, tell
 from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, say, view
 from spegel_gossip.cli.pull_push import reference_argument
+from spegel_gossip.diagnostics.admin.shapes import PrefetchNodeShape, PrefetchShape
 
 LOOK_INTERVAL: Final = 0.5
 """Seconds between two looks at how the nodes stand."""

@@ -21,7 +21,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, without_transport
-from spegel_gossip.textfiles import TextFileError, decode_text
+from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 if TYPE_CHECKING:
     from spegel_gossip.client.credentials import CredentialSource

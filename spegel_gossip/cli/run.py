@@ -22,12 +22,12 @@ finally:
     if _rich is not None:
         sys.modules["rich"] = _rich
 
-from spegel_gossip.admin.server import keep_line
 from spegel_gossip.cli.output import printable, say
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import SETTINGS, NodeConfig
 from spegel_gossip.config.surroundings import check_surroundings
 from spegel_gossip.config.values import LogFormat, LogLevel
+from spegel_gossip.diagnostics.admin.server import keep_line
 from spegel_gossip.errors import one_failure
 
 _Result = TypeVar("_Result")

@@ -20,7 +20,7 @@ from spegel_gossip.config import SETTINGS, default_of
 from spegel_gossip.config.setting import Setting
 from spegel_gossip.config.values import named
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.textfiles import TextFileError, decode_text, parse_toml
+from spegel_gossip.util.textfiles import TextFileError, decode_text, parse_toml
 
 CONFIG_ENVVAR = "SPEGEL_GOSSIP_CONFIG"
 

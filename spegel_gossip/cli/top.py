@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from spegel_gossip.admin.client import AdminError
-from spegel_gossip.admin.shapes import ActivityShape, MovingShape, StatusShape
 from spegel_gossip.cli.inspect import ask
 from spegel_gossip.cli.output import human_bytes, human_seconds, printable
 from spegel_gossip.cli.settings import setting_options
+from spegel_gossip.diagnostics.admin.client import AdminError
+from spegel_gossip.diagnostics.admin.shapes import ActivityShape, MovingShape, StatusShape
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from spegel_gossip.backoff import backoff
 from spegel_gossip.cli.output import Duration, say
 from spegel_gossip.cli.settings import load_settings, setting_options
-from spegel_gossip.findings import Check, Level
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.backoff import backoff
+from spegel_gossip.util.findings import Check, Level
 
 if TYPE_CHECKING:
-    from spegel_gossip.discovery.taints import NodeTaints
+    from spegel_gossip.membership.discovery.taints import NodeTaints
 
 DEFAULT_TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip"
 """The Cluster Autoscaler treats a node with this taint prefix as still starting."""
@@ -54,7 +54,7 @@ def untaint(taint: str, timeout: float, keep_running: bool, **flags: object) -> 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     settings = load_settings(flags)
     # The Kubernetes client takes a second to import, which `--help` should not wait for.
-    from spegel_gossip.discovery.taints import NodeTaints
+    from spegel_gossip.membership.discovery.taints import NodeTaints
 
     node = settings["node_name"]
     taints = NodeTaints(node)
@@ -77,7 +77,7 @@ def wait_for_mirror(status: Address, deadline: float) -> bool:
 
 def remove_with_retries(taints: NodeTaints, key: str, rng: random.Random) -> bool:
     """Retry without limit, because giving up would leave the node unschedulable."""
-    from spegel_gossip.discovery.taints import TaintError
+    from spegel_gossip.membership.discovery.taints import TaintError
 
     failures = 0
     while True:

@@ -19,7 +19,7 @@ import trio
 
 from spegel_gossip.client.errors import CredentialsError
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
-from spegel_gossip.textfiles import TextFileError, decode_text
+from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 
 import trio
 
-from spegel_gossip.backoff import backoff
 from spegel_gossip.client.config import ClientConfig
 from spegel_gossip.client.endpoint import Endpoint, endpoint_of_url
 from spegel_gossip.client.errors import ClientError, NotThereError, TransientError, WrongBytesError
 from spegel_gossip.client.progress import ProgressListener
 from spegel_gossip.errors import one_failure
+from spegel_gossip.util.backoff import backoff
 
 _Result = TypeVar("_Result")
 

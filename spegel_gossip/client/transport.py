@@ -17,8 +17,8 @@ from spegel_gossip.client.endpoint import is_loopback
 from spegel_gossip.client.errors import ClientError, RegistryProtocolError, TransientError
 from spegel_gossip.client.trust import checked_tls_context, folders_of, unchecked_tls_context
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.net.proxies import Proxies
 from spegel_gossip.oci.reference import MAX_PORT
-from spegel_gossip.proxies import Proxies
 from spegel_gossip.version import __version__
 
 MAX_CAUSES = 10

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.textfiles import byte_order_mark
+from spegel_gossip.util.textfiles import byte_order_mark
 
 AUTHORITIES_ENVVAR = "SSL_CERT_FILE"
 

@@ -32,7 +32,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.config import TransferConfig
 
 if TYPE_CHECKING:
-    from spegel_gossip.wire.tls import TlsFiles
+    from spegel_gossip.net.wire.tls import TlsFiles
 
 # Read from instances: with slots a class attribute is a descriptor, not the default.
 _CONTAINERD: Final = ContainerdConfig()
@@ -438,7 +438,7 @@ class NodeConfig:
                 "--peer-tls-cert, --peer-tls-key and --peer-tls-ca belong together: give all three, or none"
             )
         # Only here: it brings trio and the log along, which take longer to import than all the rest.
-        from spegel_gossip.wire.tls import TlsFiles
+        from spegel_gossip.net.wire.tls import TlsFiles
 
         return TlsFiles(certificate, key, authority)
 

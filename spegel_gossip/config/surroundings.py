@@ -8,7 +8,7 @@ from pathlib import Path
 from spegel_gossip.config import NodeConfig, default_of
 from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.wire.keyring import load_keyring
+from spegel_gossip.net.wire.keyring import load_keyring
 
 _STATE_DIR_MODE = 0o700
 

@@ -24,7 +24,7 @@ from typing import Any, Final
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
-from spegel_gossip.textfiles import TextFileError, byte_order_mark, parse_toml
+from spegel_gossip.util.textfiles import TextFileError, byte_order_mark, parse_toml
 
 _DIAL_TIMEOUT: Final = "200ms"
 """The mirror is local, so it either accepts immediately or is not running."""

@@ -12,10 +12,10 @@ from urllib.parse import urlsplit
 from spegel_gossip.hosts.disk import HOSTS_FILE
 from spegel_gossip.hosts.plan import deciding_folder
 from spegel_gossip.hosts.values import RegistryUrl
+from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.proxies import is_loopback
 from spegel_gossip.swim.address import Address
-from spegel_gossip.textfiles import decode_text, parse_toml
+from spegel_gossip.util.textfiles import decode_text, parse_toml
 
 MAX_HOSTS_BYTES = 4 * 1024 * 1024
 

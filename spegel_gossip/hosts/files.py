@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.findings import Check, Finding, some_of
 from spegel_gossip.hosts.disk import HOSTS_FILE, ChangedUnderneathError, apply, observe, recover
 from spegel_gossip.hosts.document import (
     LeftAloneError,
@@ -36,6 +35,7 @@ from spegel_gossip.hosts.plan import (
 )
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Check, Finding, some_of
 
 FIRST_PAUSE = 0.05
 """Seconds to wait before repairing a file, because other programs rewrite several files in a row."""

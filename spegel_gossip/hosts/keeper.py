@@ -13,10 +13,10 @@ import trio
 from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.findings import Check, Finding
 from spegel_gossip.hosts.files import Change, HostsConfig, write_hosts
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
-from spegel_gossip.inotify import Inotify, Mask
+from spegel_gossip.util.findings import Check, Finding
+from spegel_gossip.util.inotify import Inotify, Mask
 
 CHANGES = Counter(
     "spegel_gossip_hosts_changes",

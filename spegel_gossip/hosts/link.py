@@ -12,9 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.findings import some_of
 from spegel_gossip.hosts.disk import observe
 from spegel_gossip.hosts.plan import DEFAULT_FOLDER, is_preexisting, is_registry_folder
+from spegel_gossip.util.findings import some_of
 
 
 class LinkError(SpegelGossipError):

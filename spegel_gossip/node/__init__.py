@@ -4,9 +4,6 @@ lifecycle    one life: start, signal, leave, drain, end
 assembly     builds the parts, the chosen content store among them
 listeners    the sockets for clients of this machine
 advertising  the addresses and the zone that others are told
-checks       whether this node is ready, and what is wrong with it
-snapshots    what it shows of itself, what moves, and which images are here
-explaining   what a pull would do, and why
 commands     what it does on an operator's word
 """
 

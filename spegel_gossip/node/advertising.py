@@ -21,11 +21,11 @@ import structlog
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import parse_zone
-from spegel_gossip.discovery.seeds import DiscoveryError, Seeds
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.findings import Check, Finding
-from spegel_gossip.gossip.seeking import SeedFailure
+from spegel_gossip.membership.discovery.seeds import DiscoveryError, Seeds
+from spegel_gossip.membership.gossip.seeking import SeedFailure
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Check, Finding
 
 log = structlog.get_logger(__name__)
 
@@ -272,7 +272,7 @@ async def with_zone(config: NodeConfig) -> NodeConfig:
     if config.zone or not config.zone_from_node:
         return config
     # The client takes more memory than everything else here: only for those who chose it.
-    from spegel_gossip.discovery.kubernetes import read_node_zone
+    from spegel_gossip.membership.discovery.kubernetes import read_node_zone
 
     try:
         return dataclasses.replace(config, zone=parse_zone(await read_node_zone(config.node_name)))

@@ -13,38 +13,44 @@ from functools import partial
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
-from spegel_gossip.content import (
+from spegel_gossip.diagnostics.checks import Readiness, plaintext_remedy
+from spegel_gossip.diagnostics.inspected import InspectedParts
+from spegel_gossip.errors import ConfigError
+from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSource
+from spegel_gossip.membership.discovery.srv import SrvSeeds
+from spegel_gossip.membership.gossip.driver import Gossip
+from spegel_gossip.membership.gossip.seeking import MemberMemory
+from spegel_gossip.net.splice.pump import Pump, PumpConfig
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.datagrams import Datagrams
+from spegel_gossip.net.wire.keyring import load_keyring
+from spegel_gossip.net.wire.server import PeerServer
+from spegel_gossip.net.wire.sockets import open_peer_sockets
+from spegel_gossip.net.wire.tls import PeerTls
+from spegel_gossip.node.advertising import Advertising
+from spegel_gossip.node.listeners import listen, listen_for_status
+from spegel_gossip.node.resolution import make_resolver
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reach import Reach
+from spegel_gossip.registry.metrics import answers
+from spegel_gossip.registry.rules import RegistryConfig
+from spegel_gossip.registry.server import RegistryServer
+from spegel_gossip.routing.lookup.reaching import Reacher
+from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
+from spegel_gossip.stores.containerd.hosts_check import ConfigurationFollower
+from spegel_gossip.stores.containerd.store import ContainerdStore
+from spegel_gossip.stores.content import (
     ContentNotFoundError,
     ContentStore,
     ContentStoreUnavailableError,
     local_manifest,
 )
-from spegel_gossip.discovery.seeds import NamedSeeds, Seeds, SeedSource
-from spegel_gossip.discovery.srv import SrvSeeds
-from spegel_gossip.errors import ConfigError
-from spegel_gossip.findings import Diagnosis
-from spegel_gossip.gossip.driver import Gossip
-from spegel_gossip.gossip.seeking import MemberMemory
-from spegel_gossip.lookup.reaching import Reacher
-from spegel_gossip.lookup.router import Lookup, LookupConfig
-from spegel_gossip.node.advertising import Advertising
-from spegel_gossip.node.checks import Readiness, plaintext_remedy
-from spegel_gossip.node.inspected import InspectedParts
-from spegel_gossip.node.listeners import listen, listen_for_status
-from spegel_gossip.node.resolution import make_resolver
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reach import Reach
-from spegel_gossip.pulling import ImagePuller
-from spegel_gossip.registry.metrics import answers
-from spegel_gossip.registry.rules import RegistryConfig
-from spegel_gossip.registry.server import RegistryServer
-from spegel_gossip.splice.pump import Pump, PumpConfig
-from spegel_gossip.stores.containerd.hosts_check import ConfigurationFollower
-from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller
 from spegel_gossip.stores.layout.store import LayoutStore
 from spegel_gossip.stores.layout.writer import LayoutWriter
+from spegel_gossip.stores.pulling import ImagePuller
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.member import MemberRecord
@@ -53,14 +59,8 @@ from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.server import TransferServer
 from spegel_gossip.transfer.sources import SwarmLookups
+from spegel_gossip.util.findings import Diagnosis
 from spegel_gossip.version import __version__
-from spegel_gossip.wire.client import PeerClient
-from spegel_gossip.wire.credentials import Credentials
-from spegel_gossip.wire.datagrams import Datagrams
-from spegel_gossip.wire.keyring import load_keyring
-from spegel_gossip.wire.server import PeerServer
-from spegel_gossip.wire.sockets import open_peer_sockets
-from spegel_gossip.wire.tls import PeerTls
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -242,7 +242,7 @@ def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> lis
         sources.append(NamedSeeds("--seed-dns", config.seed_dns, peer_port))
     if config.kubernetes_service is not None:
         # The client takes more memory than everything else here: only for those who chose it.
-        from spegel_gossip.discovery.kubernetes import KubernetesSeeds
+        from spegel_gossip.membership.discovery.kubernetes import KubernetesSeeds
 
         sources.append(KubernetesSeeds(config.kubernetes_service, port=peer_port, rng=rng))
     return sources

@@ -13,20 +13,20 @@ from pathlib import Path
 import structlog
 import trio
 
-from spegel_gossip.admin.server import ArgumentError, Command
-from spegel_gossip.admin.shapes import KeyringShape, PrefetchNodeShape, PrefetchShape, PurgeShape
-from spegel_gossip.content import local_manifest
-from spegel_gossip.lookup.router import Lookup
+from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
+from spegel_gossip.diagnostics.admin.shapes import KeyringShape, PrefetchNodeShape, PrefetchShape, PurgeShape
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.keyring import Keyring, KeyringChangeError, KeyringFile, fingerprint
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.prefetch.campaign import MAX_AT_ONCE, Campaign, Campaigns, choose
-from spegel_gossip.prefetch.jobs import Jobs
-from spegel_gossip.prefetch.messages import PULL_PATH, PullStatus
-from spegel_gossip.routing import Peer, parse_key
+from spegel_gossip.replication.prefetch.campaign import MAX_AT_ONCE, Campaign, Campaigns, choose
+from spegel_gossip.replication.prefetch.jobs import Jobs
+from spegel_gossip.replication.prefetch.messages import PULL_PATH, PullStatus
+from spegel_gossip.routing.interface import Peer, parse_key
+from spegel_gossip.routing.lookup.router import Lookup
+from spegel_gossip.stores.content import local_manifest
 from spegel_gossip.swim.member import MemberState
-from spegel_gossip.wire.credentials import Credentials
-from spegel_gossip.wire.keyring import Keyring, KeyringChangeError, KeyringFile, fingerprint
 
 log = structlog.get_logger(__name__)
 

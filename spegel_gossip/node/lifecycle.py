@@ -12,29 +12,29 @@ from functools import partial
 import structlog
 import trio
 
-from spegel_gossip.admin.client import has_listener
-from spegel_gossip.admin.server import AdminServer, show_log
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.content import ContentEvent, Emit
-from spegel_gossip.doctor.machine import bind_error
+from spegel_gossip.diagnostics.admin.client import has_listener
+from spegel_gossip.diagnostics.admin.server import AdminServer, show_log
+from spegel_gossip.diagnostics.checks import MirrorUse, NodeChecks, unanswered
+from spegel_gossip.diagnostics.doctor.machine import bind_error
+from spegel_gossip.diagnostics.explaining import Explainer
+from spegel_gossip.diagnostics.snapshots import Snapshots
+from spegel_gossip.diagnostics.status.app import create_status_app, export_findings
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.hosts.keeper import HostsKeeper
-from spegel_gossip.http.quart import QuartHandler
-from spegel_gossip.http.server import HttpServer
+from spegel_gossip.net.http.quart import QuartHandler
+from spegel_gossip.net.http.server import HttpServer
+from spegel_gossip.net.splice.lateness import run_lateness_probe
+from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
 from spegel_gossip.node.assembly import Parts, build, follow_configuration
-from spegel_gossip.node.checks import MirrorUse, NodeChecks, unanswered
 from spegel_gossip.node.commands import KeyringControl, Prefetching, purge
-from spegel_gossip.node.explaining import Explainer
 from spegel_gossip.node.listeners import allow_many_connections
-from spegel_gossip.node.snapshots import Snapshots
 from spegel_gossip.node.storage import make_retention
-from spegel_gossip.splice.lateness import run_lateness_probe
-from spegel_gossip.status.app import create_status_app, export_findings
 from spegel_gossip.stores.containerd.store import ContainerdStore
+from spegel_gossip.stores.content import ContentEvent, Emit
 from spegel_gossip.version import __version__
-from spegel_gossip.wire.credentials import run_keyring_reload
 
 log = structlog.get_logger(__name__)
 

@@ -8,19 +8,19 @@ from functools import partial
 from typing import Final
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.content import ContentStore
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.gossip.driver import Gossip
 from spegel_gossip.hosts.endpoints import registry_endpoints
-from spegel_gossip.lookup.router import Lookup
+from spegel_gossip.membership.gossip.driver import Gossip
+from spegel_gossip.net.proxies import Proxies
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.platforms import platform_of_machine
-from spegel_gossip.proxies import Proxies
 from spegel_gossip.registry.resolve.probe import Prober
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
+from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.config_toml import environment_of
 from spegel_gossip.stores.containerd.store import ContainerdStore
+from spegel_gossip.stores.content import ContentStore
 
 _RELEASES_WITHOUT_FACTS: Final = ("0.1.", "0.2.")
 

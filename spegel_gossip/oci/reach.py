@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from spegel_gossip.bounded import BoundedTable
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.util.bounded import BoundedTable
 
 MAX_DIGESTS: Final = 200_000
 """Digests remembered: twice what a node advertises; the one not reached for longest goes first."""

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from spegel_gossip.fetching import BlobStream
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.registry.answers import NotHereError
-from spegel_gossip.routing import Holders, Purpose, TagHolders
+from spegel_gossip.routing.interface import Holders, Purpose, TagHolders
+from spegel_gossip.transfer.interface import BlobStream
 
 
 class Nobody:
-    """A `routing.Router` that knows nobody, and a `fetching.BlobFetcher` that finds nothing."""
+    """A `Router` that knows nobody, and a `BlobFetcher` that finds nothing."""
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:  # noqa: ARG002 - the port's signature
         """Say that nobody has it."""

@@ -15,9 +15,7 @@ from enum import Enum
 from typing import Self
 from urllib.parse import quote
 
-from spegel_gossip.content import BlobReader
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.fetching import BlobStream
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import (
     InvalidDigestError,
@@ -28,7 +26,9 @@ from spegel_gossip.oci.errors import (
 from spegel_gossip.oci.range import ByteRange, unsatisfied_content_range
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.registry.rules import FilteredError, OutOfScopeError
-from spegel_gossip.routing import AllHoldersFailedError, NoHolderError, OwnersUnreachableError
+from spegel_gossip.routing.interface import AllHoldersFailedError, NoHolderError, OwnersUnreachableError
+from spegel_gossip.stores.content import BlobReader
+from spegel_gossip.transfer.interface import BlobStream
 
 SOURCE_HEADER = "Spegel-Gossip-Source"
 """Who content came from: `LOCAL`, a member's name, or `PEER` where the name is not known."""

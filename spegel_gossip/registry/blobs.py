@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from spegel_gossip.content import BlobReader, ContentStore, ContentStoreError
-from spegel_gossip.fetching import BlobFetcher, BlobStream, SlotYieldedError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.oci.media_type import OCTET_STREAM
@@ -18,6 +16,8 @@ from spegel_gossip.registry.answers import (
     RegistryAnswer,
     content_headers,
 )
+from spegel_gossip.stores.content import BlobReader, ContentStore, ContentStoreError
+from spegel_gossip.transfer.interface import BlobFetcher, BlobStream, SlotYieldedError
 
 
 class Blobs:

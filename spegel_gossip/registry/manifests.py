@@ -16,8 +16,6 @@ from dataclasses import dataclass, replace
 
 import structlog
 
-from spegel_gossip.content import ContentStore, ContentStoreError, read_whole
-from spegel_gossip.fetching import BlobFetcher
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
@@ -31,7 +29,9 @@ from spegel_gossip.registry.answers import (
     NotAManifestError,
     TagLeftToUpstreamError,
 )
-from spegel_gossip.routing import Router, RoutingError
+from spegel_gossip.routing.interface import Router, RoutingError
+from spegel_gossip.stores.content import ContentStore, ContentStoreError, read_whole
+from spegel_gossip.transfer.interface import BlobFetcher
 
 log = structlog.get_logger(__name__)
 

@@ -12,10 +12,7 @@ from itertools import islice
 
 import trio
 
-from spegel_gossip.bounded import BoundedTable
-from spegel_gossip.content import ContentStore
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.fetching import BlobFetcher
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import parse_range_header
@@ -35,7 +32,10 @@ from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.manifests import Manifests, Tags, VerifiedManifest
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig, check_name
-from spegel_gossip.routing import Router, RoutingError
+from spegel_gossip.routing.interface import Router, RoutingError
+from spegel_gossip.stores.content import ContentStore
+from spegel_gossip.transfer.interface import BlobFetcher
+from spegel_gossip.util.bounded import BoundedTable
 
 MAX_LACKING = 256
 """Children of one manifest that count as lacking; an image has at most 127 layers and a config."""

@@ -10,13 +10,12 @@ import structlog
 import trio
 from quart_trio import QuartTrio
 
-from spegel_gossip.content import ContentStore
-from spegel_gossip.fetching import BlobFetcher
-from spegel_gossip.health import HealthCheck
-from spegel_gossip.http.connection import Exchange
-from spegel_gossip.http.head import Request
-from spegel_gossip.http.quart import QuartHandler, add_probes
-from spegel_gossip.http.server import HttpServer
+from spegel_gossip.net.http.connection import Exchange
+from spegel_gossip.net.http.head import Request
+from spegel_gossip.net.http.quart import QuartHandler, add_probes
+from spegel_gossip.net.http.server import HttpServer
+from spegel_gossip.net.splice.delivery import Ending
+from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, ManifestRequest, parse_request_untrusted
@@ -34,9 +33,10 @@ from spegel_gossip.registry.resolve.decision import is_runtime
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.tag_lists import TagsOf, answer_tag_list
-from spegel_gossip.routing import Router
-from spegel_gossip.splice.delivery import Ending
-from spegel_gossip.splice.pump import Pump
+from spegel_gossip.routing.interface import Router
+from spegel_gossip.stores.content import ContentStore
+from spegel_gossip.transfer.interface import BlobFetcher
+from spegel_gossip.util.health import HealthCheck
 
 log = structlog.get_logger(__name__)
 

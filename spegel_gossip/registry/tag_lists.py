@@ -7,7 +7,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable
 from urllib.parse import urlencode
 
-from spegel_gossip.http.head import Request
+from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.reference import check_repository, normalize_registry
 from spegel_gossip.registry.answers import (
     AnswerOutcome,

@@ -10,7 +10,6 @@ from pathlib import Path
 import structlog
 import trio
 
-from spegel_gossip.inotify import FileEvent, Inotify, Mask
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.content_root import (
@@ -20,6 +19,7 @@ from spegel_gossip.stores.content_root import (
     ContentRoot,
 )
 from spegel_gossip.stores.ingests import Ingests
+from spegel_gossip.util.inotify import FileEvent, Inotify, Mask
 
 log = structlog.get_logger(__name__)
 

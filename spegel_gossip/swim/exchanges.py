@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TypeVar
 
-from spegel_gossip.backoff import backoff
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.buckets import bucket_count, bucket_hashes
@@ -27,6 +26,7 @@ from spegel_gossip.swim.members import Entry
 from spegel_gossip.swim.messages import BucketHashes
 from spegel_gossip.swim.outbox import Outbox, PushPull
 from spegel_gossip.swim.view import View
+from spegel_gossip.util.backoff import backoff
 
 T = TypeVar("T")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
-from spegel_gossip.backoff import Timers
 from spegel_gossip.swim.config import SwimConfig
+from spegel_gossip.util.backoff import Timers
 
 MIN_ENDS_TO_TIDY = 64
 """Of 0.1, where programs of others may have it from; nothing here needs it."""

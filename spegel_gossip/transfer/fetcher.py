@@ -1,4 +1,4 @@
-"""Gets blobs and manifests from the nodes that have them (`fetching.BlobFetcher`)."""
+"""Gets blobs and manifests from the nodes that have them (`BlobFetcher`)."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from functools import partial
 import structlog
 import trio
 
-from spegel_gossip.fetching import SlotYieldedError
-from spegel_gossip.findings import Check, Finding, Level, some_of
+from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing import AllHoldersFailedError, Purpose, Router
+from spegel_gossip.routing.interface import AllHoldersFailedError, Purpose, Router
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import BAN_TIMEOUT, TransferHistory
 from spegel_gossip.transfer.holder import BLOBS_PATH, Wanted, ask
+from spegel_gossip.transfer.interface import SlotYieldedError
 from spegel_gossip.transfer.manifests import SingleFlight, manifest_from
 from spegel_gossip.transfer.ranges import OpenBlob
 from spegel_gossip.transfer.sources import Candidate, Sources, SwarmLookup, SwarmLookups
 from spegel_gossip.transfer.stream import PeerBlobStream
-from spegel_gossip.wire.client import PeerClient
+from spegel_gossip.util.findings import Check, Finding, Level, some_of
 
 log = structlog.get_logger(__name__)
 

@@ -10,13 +10,13 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.bounded import BoundedTable
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.slots import EmptyAnswers
+from spegel_gossip.routing.swarm.slots import EmptyAnswers
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Arrivals, Origin
 from spegel_gossip.transfer.ranges import OpenBlobs
 from spegel_gossip.transfer.sources import Candidate
+from spegel_gossip.util.bounded import BoundedTable
 
 BAN_TIMEOUT: Final = 600.0
 """Seconds for which a holder is not asked for a digest of which it may have sent wrong bytes."""

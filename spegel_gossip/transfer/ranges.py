@@ -17,7 +17,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing import Holders
+from spegel_gossip.routing.interface import Holders
 
 HOLDERS_KEPT: Final = 10.0
 """Seconds for which a range that begins later goes by the lookup of the one before."""

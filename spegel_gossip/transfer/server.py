@@ -13,7 +13,16 @@ from functools import partial
 
 import structlog
 
-from spegel_gossip.content import (
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.net.http.head import NO_HEADERS
+from spegel_gossip.net.splice.delivery import Ending, Throttle
+from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidDigestError, InvalidRangeError
+from spegel_gossip.oci.media_type import OCTET_STREAM
+from spegel_gossip.oci.range import ByteRange, parse_range, unsatisfied_content_range
+from spegel_gossip.stores.content import (
     BlobReader,
     ContentNotFoundError,
     ContentStore,
@@ -22,14 +31,6 @@ from spegel_gossip.content import (
     PartialStatus,
     is_committed,
 )
-from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.http.head import NO_HEADERS
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidDigestError, InvalidRangeError
-from spegel_gossip.oci.media_type import OCTET_STREAM
-from spegel_gossip.oci.range import ByteRange, parse_range, unsatisfied_content_range
-from spegel_gossip.splice.delivery import Ending, Throttle
-from spegel_gossip.splice.pump import Pump
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import (
@@ -43,7 +44,6 @@ from spegel_gossip.transfer.holder import (
     is_ahead,
     parse_tail_untrusted,
 )
-from spegel_gossip.wire.server import PeerExchange, PeerRequest, PeerServer
 
 log = structlog.get_logger(__name__)
 

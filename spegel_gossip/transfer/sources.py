@@ -16,11 +16,9 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from spegel_gossip.content import ContentNotFoundError, ContentStore, ContentStoreError, PartialStatus
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.fetching import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing import (
+from spegel_gossip.routing.interface import (
     AllHoldersFailedError,
     FetchRouter,
     Holders,
@@ -30,12 +28,14 @@ from spegel_gossip.routing import (
     Router,
     RoutingError,
 )
-from spegel_gossip.swarm.owner import SILENCE_TIMEOUT
-from spegel_gossip.swarm.request import Drip, Fault, Source, SwarmRequest
+from spegel_gossip.routing.swarm.owner import SILENCE_TIMEOUT
+from spegel_gossip.routing.swarm.request import Drip, Fault, Source, SwarmRequest
+from spegel_gossip.stores.content import ContentNotFoundError, ContentStore, ContentStoreError, PartialStatus
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import TROUBLES, HolderFailedError, Reason, TailRequest, fault_of
+from spegel_gossip.transfer.interface import SlotYieldedError
 from spegel_gossip.transfer.ranges import OpenBlob
 
 log = structlog.get_logger(__name__)

@@ -18,25 +18,25 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.fetching import SlotYieldedError
+from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.routing import AllHoldersFailedError
-from spegel_gossip.swarm.request import Drip
+from spegel_gossip.routing.interface import AllHoldersFailedError
+from spegel_gossip.routing.swarm.request import Drip
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import Rates, TransferHistory
 from spegel_gossip.transfer.holder import HolderFailedError, Opened, Reason, Wanted, open_blob
+from spegel_gossip.transfer.interface import SlotYieldedError
 from spegel_gossip.transfer.ranges import Sibling
 from spegel_gossip.transfer.sources import Candidate, Sources
-from spegel_gossip.wire.client import PeerClient
 
 CLOSE_GRACE: Final = 0.5
 """Seconds that a client has to close a range where the next one begins, before more of it is fetched."""
 
 
 class PeerBlobStream:
-    """The bytes of one blob, from whichever holder works (`fetching.BlobStream`).
+    """The bytes of one blob, from whichever holder works (`BlobStream`).
 
     Belongs to the one task that serves the request; begins with `fetch_first_byte`, and whoever
     began it closes it.
@@ -241,7 +241,7 @@ class Judgement(Enum):
 
 @dataclass(slots=True)
 class PeerSegment:
-    """One holder's answer (`fetching.Segment`)."""
+    """One holder's answer (`Segment`)."""
 
     holder: Candidate
     opened: Opened

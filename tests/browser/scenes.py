@@ -10,13 +10,13 @@ from typing import Any
 
 import trio
 
-from spegel_gossip.admin.shapes import MovingShape
-from spegel_gossip.health import Health
-from spegel_gossip.http.quart import QuartHandler
-from spegel_gossip.http.server import HttpServer
+from spegel_gossip.diagnostics.admin.shapes import MovingShape
+from spegel_gossip.diagnostics.status.app import create_status_app
+from spegel_gossip.net.http.quart import QuartHandler
+from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.listeners import listen
-from spegel_gossip.status.app import create_status_app
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.health import Health
 
 MB = 1_000_000
 SLY_NAME = "<img src=x onerror=alert(1)>"

@@ -17,7 +17,7 @@ from browser.webdriver import Browser
 from lab.absent import not_run
 from lab.ports import free_port
 from lab.process import wait_until
-from spegel_gossip.status.app import MAX_VIEWERS
+from spegel_gossip.diagnostics.status.app import MAX_VIEWERS
 
 TESTS = Path(__file__).parents[1]
 PATIENCE = 60.0

@@ -11,10 +11,10 @@ import yaml
 from prometheus_client.registry import CollectorRegistry
 
 import spegel_gossip
-from spegel_gossip.findings import Check
-from spegel_gossip.gossip.metrics import GossipCollector, GossipStatus
-from spegel_gossip.status.app import FindingsCollector
+from spegel_gossip.diagnostics.status.app import FindingsCollector
+from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
 from spegel_gossip.swim.introspection import SwimCounters
+from spegel_gossip.util.findings import Check
 
 CHART = Path(__file__).resolve().parents[2] / "deploy" / "chart"
 ALERTS = CHART / "alerts" / "spegel-gossip.yaml"

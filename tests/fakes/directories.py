@@ -12,17 +12,18 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from spegel_gossip.directory.codec import decode_untrusted, encode
-from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.hedged_lookup import (
+from spegel_gossip.ring.ring import Ring
+from spegel_gossip.routing.directory.codec import decode_untrusted, encode
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.hedged_lookup import (
     LOOKUP_TIMEOUT,
     HedgedLookup,
     LookupOutcome,
     reading_order,
     view_of,
 )
-from spegel_gossip.directory.keys import PackedKey
-from spegel_gossip.directory.messages import (
+from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.routing.directory.messages import (
     Advertise,
     AskedFor,
     KeyAnswer,
@@ -32,7 +33,6 @@ from spegel_gossip.directory.messages import (
     OwnerQuestion,
     QuestionKey,
 )
-from spegel_gossip.ring.ring import Ring
 from spegel_gossip.swim.names import name_hash
 
 MAX_DATAGRAM: Final = 1_100

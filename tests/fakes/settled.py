@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from fakes.directories import UNIX_MS, SimDirectories, SimMember
-from spegel_gossip.directory.advertisement import COALESCE_INTERVAL, SPREAD_INTERVAL
-from spegel_gossip.directory.keys import PackedKey
 from spegel_gossip.ring.ring import Ring
+from spegel_gossip.routing.directory.advertisement import COALESCE_INTERVAL, SPREAD_INTERVAL
+from spegel_gossip.routing.directory.keys import PackedKey
 
 
 def start_settled(

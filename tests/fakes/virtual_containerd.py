@@ -7,8 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from fakes.virtual_node import REGISTRY, Fetch, VirtualNode
-from spegel_gossip.swarm.lease_request import RESEND_INTERVAL
-from spegel_gossip.swarm.request import SwarmRequest
+from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL
+from spegel_gossip.routing.swarm.request import SwarmRequest
 from spegel_gossip.transfer.config import TransferConfig
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from spegel_gossip.directory.keys import PackedKey
-from spegel_gossip.directory.messages import MAX_HOLDERS_ANSWERED, KeyAnswer
+from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED, KeyAnswer
 from spegel_gossip.swim.names import name_hash
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from spegel_gossip.swarm.downloads import Downloads
-from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.request import SwarmRequest
+from spegel_gossip.routing.swarm.downloads import Downloads
+from spegel_gossip.routing.swarm.node import SwarmNode
+from spegel_gossip.routing.swarm.request import SwarmRequest
 
 SLOTS: Final = 3
 """Requests at once, as containerd has it."""

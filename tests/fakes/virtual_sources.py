@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from fakes.virtual_node import REGISTRY, Fetch, VirtualNode
-from spegel_gossip.swarm.owner import SILENCE_TIMEOUT
+from spegel_gossip.routing.swarm.owner import SILENCE_TIMEOUT
 
 if TYPE_CHECKING:
     from fakes.virtual_swarm import VirtualSwarm

@@ -9,15 +9,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from spegel_gossip.directory.codec import (
+from spegel_gossip.errors import DecodeError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.routing.directory.codec import (
     ADVERTISE_OVERHEAD,
     decode_untrusted,
     encode,
     encode_answer_within,
     record_bytes,
 )
-from spegel_gossip.directory.keys import PackedKey, pack_key, token_of, unpack_key_untrusted
-from spegel_gossip.directory.messages import (
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of, unpack_key_untrusted
+from spegel_gossip.routing.directory.messages import (
     MAX_ARRIVALS_TOLD,
     MAX_HOLDERS_ANSWERED,
     MAX_NAMING_HOLDERS,
@@ -47,9 +50,6 @@ from spegel_gossip.directory.messages import (
     Summary,
     encode_note,
 )
-from spegel_gossip.errors import DecodeError
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
 
 u64 = st.integers(0, MAX_U64)
 u32 = st.integers(0, 0xFFFFFFFF)

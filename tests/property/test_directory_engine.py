@@ -7,10 +7,13 @@ from collections.abc import Callable
 
 import pytest
 
-from spegel_gossip.directory.codec import MAX_MESSAGE_BYTES, encode
-from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.keys import PackedKey, pack_key
-from spegel_gossip.directory.messages import (
+from spegel_gossip.errors import DecodeError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.routing.directory.codec import MAX_MESSAGE_BYTES, encode
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key
+from spegel_gossip.routing.directory.messages import (
     Advertise,
     AskedFor,
     Closing,
@@ -29,9 +32,6 @@ from spegel_gossip.directory.messages import (
     Resync,
     Summary,
 )
-from spegel_gossip.errors import DecodeError
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
 from spegel_gossip.swim.names import name_hash
 
 MAX_DATAGRAM = 1_000

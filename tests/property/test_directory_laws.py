@@ -8,12 +8,12 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spegel_gossip.directory.keys import PackedKey, pack_key
-from spegel_gossip.directory.membership import RingChange
-from spegel_gossip.directory.messages import Advertise, Record, RecordKind, Summary, record_hash
-from spegel_gossip.directory.shard import Shard
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key
+from spegel_gossip.routing.directory.membership import RingChange
+from spegel_gossip.routing.directory.messages import Advertise, Record, RecordKind, Summary, record_hash
+from spegel_gossip.routing.directory.shard import Shard
 
 KEYS = [pack_key(Digest.of(bytes([number]))) for number in range(3)]
 

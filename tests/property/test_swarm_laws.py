@@ -5,10 +5,10 @@ from dataclasses import dataclass, field
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from spegel_gossip.directory.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.swarm.downloads import FINAL_REPORTS, IDLE_TIMEOUT, Downloads
-from spegel_gossip.swarm.messages import (
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key
+from spegel_gossip.routing.swarm.downloads import FINAL_REPORTS, IDLE_TIMEOUT, Downloads
+from spegel_gossip.routing.swarm.messages import (
     FetchNeed,
     FetchRequest,
     FetchResponse,
@@ -17,9 +17,9 @@ from spegel_gossip.swarm.messages import (
     ProgressState,
     Verdict,
 )
-from spegel_gossip.swarm.owner import BlobRecord, Owner
-from spegel_gossip.swarm.request import stall_patience
-from spegel_gossip.swarm.slots import EMPTY_ANSWERS_MEMORY, MAX_EMPTY_ANSWERS, Slots
+from spegel_gossip.routing.swarm.owner import BlobRecord, Owner
+from spegel_gossip.routing.swarm.request import stall_patience
+from spegel_gossip.routing.swarm.slots import EMPTY_ANSWERS_MEMORY, MAX_EMPTY_ANSWERS, Slots
 from spegel_gossip.swim.names import name_hash
 
 MIB = 1 << 20

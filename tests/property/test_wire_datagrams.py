@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.wire.credentials import Credentials
-from spegel_gossip.wire.datagrams import MAX_DATAGRAM, DatagramKind, Envelope, EnvelopeError
-from spegel_gossip.wire.keyring import Keyring
-from spegel_gossip.wire.signing import BodySealer
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.datagrams import MAX_DATAGRAM, DatagramKind, Envelope, EnvelopeError
+from spegel_gossip.net.wire.keyring import Keyring
+from spegel_gossip.net.wire.signing import BodySealer
 
 KEYRINGS = st.sampled_from([None, Keyring((bytes(range(32)),))])
 NAMES = st.text(min_size=1, max_size=60).filter(lambda name: _is_encodable(name))

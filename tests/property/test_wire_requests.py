@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spegel_gossip.wire import signing
-from spegel_gossip.wire.credentials import Credentials
-from spegel_gossip.wire.keyring import Keyring
-from spegel_gossip.wire.signing import RequestRefusedError, RequestVerifier
+from spegel_gossip.net.wire import signing
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.keyring import Keyring
+from spegel_gossip.net.wire.signing import RequestRefusedError, RequestVerifier
 
 KEYRING = Keyring((bytes(range(32)),))
 NOW = 1_800_000_000.0

@@ -6,8 +6,8 @@ from functools import partial
 from fakes.virtual_mirror import CONFIG
 from fakes.virtual_node import REGISTRY
 from fakes.virtual_swarm import VirtualSwarm
-from spegel_gossip.swarm.lease_request import RESEND_INTERVAL
-from spegel_gossip.swarm.slots import MAX_EMPTY_ANSWERS
+from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL
+from spegel_gossip.routing.swarm.slots import MAX_EMPTY_ANSWERS
 
 MIB = 1 << 20
 GBIT = 125_000_000.0

@@ -7,10 +7,10 @@ import random
 import pytest
 
 from fakes.directories import UNIX_MS, SimDirectories
-from spegel_gossip.directory.engine import Directory
-from spegel_gossip.directory.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 
 TAG = pack_key(TagName("docker.io", "library/nginx", "latest"))
 OLD, NEW = pack_key(Digest.of(b"old")), pack_key(Digest.of(b"new"))

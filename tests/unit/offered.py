@@ -62,7 +62,7 @@ def metrics() -> dict[str, list[str]]:
 
 def json_keys() -> dict[str, list[str]]:
     """The keys of each document that `--json` prints and `/api` answers with."""
-    shapes = importlib.import_module("spegel_gossip.admin.shapes")
+    shapes = importlib.import_module("spegel_gossip.diagnostics.admin.shapes")
     return {
         name: sorted(one.__annotations__)
         for name, one in vars(shapes).items()

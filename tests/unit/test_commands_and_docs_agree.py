@@ -6,11 +6,11 @@ from pathlib import Path
 import click
 import pytest
 
-from spegel_gossip.admin import shapes
 from spegel_gossip.cli.main import cli
 from spegel_gossip.cli.pull_push import PASSWORD_ENVVAR
 from spegel_gossip.client.config import MIB, ClientConfig
 from spegel_gossip.config import SETTINGS
+from spegel_gossip.diagnostics.admin import shapes
 
 DOCS = (Path(__file__).parents[2] / "docs" / "cli.md").read_text()
 

@@ -8,8 +8,8 @@ import pytest
 import spegel_gossip
 
 ROOT = Path(spegel_gossip.__file__).parent
-CORE = ["oci", "swim", "ring", "directory", "swarm", "health.py", "findings.py"]
-PORTS = ["content.py", "routing.py", "fetching.py"]
+CORE = ["oci", "swim", "ring", "routing/directory", "routing/swarm", "util/health.py", "util/findings.py"]
+PORTS = ["stores/content.py", "routing/interface.py", "transfer/interface.py"]
 IMPURE = {
     *("asyncio", "datetime", "logging", "os", "secrets", "select", "selectors"),
     *("signal", "socket", "ssl", "subprocess", "threading", "time", "uuid"),

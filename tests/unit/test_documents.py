@@ -1,7 +1,6 @@
 """No link leads nowhere: between documents, to their headings, and from the code."""
 
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -55,14 +54,10 @@ def test_each_document_that_a_file_names_is_there():
     assert len(named) > 10
 
 
-def test_architecture_has_each_room_and_the_files_that_it_names():
-    """The rooms are those of the import contract; its test finds a part that is in no layer."""
+def test_architecture_names_every_package_and_only_existing_files():
     page = (ROOT / "docs" / "architecture.md").read_text()
-    table = page.partition("## The rooms")[2].partition("**State has one owner.**")[0]
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    layers = next(one["layers"] for one in contracts if "architecture.md" in one["name"])
-    rooms = {name for layer in layers for name in layer.split(" | ")}
-    assert rooms - set(re.findall(r"`([a-z]+)`", table)) == set()
-    files = re.findall(r"`([a-z_]+/[a-z_]+\.py)`", page)
+    packages = [one.parent.name for one in (ROOT / "spegel_gossip").glob("*/__init__.py")]
+    assert [name for name in packages if f"`{name}/`" not in page] == []
+    files = re.findall(r"`(?!tests/)((?:[a-z_]+/)+[a-z_]+\.py)`", page)
     assert [name for name in files if not (ROOT / "spegel_gossip" / name).exists()] == []
     assert len(files) > 5

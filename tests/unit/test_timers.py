@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from spegel_gossip.backoff import Timers
+from spegel_gossip.util.backoff import Timers
 
 
 def test_deadlines_come_due_earliest_first_and_once() -> None:

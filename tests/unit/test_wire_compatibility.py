@@ -2,10 +2,10 @@
 
 import pytest
 
-from spegel_gossip.directory.codec import decode_untrusted
-from spegel_gossip.directory.messages import Arrival, AskedFor, ReceiptStatus, RecordKind, Spreading
-from spegel_gossip.prefetch.messages import PullState
-from spegel_gossip.pulling import PullProblem
+from spegel_gossip.replication.prefetch.messages import PullState
+from spegel_gossip.routing.directory.codec import decode_untrusted
+from spegel_gossip.routing.directory.messages import Arrival, AskedFor, ReceiptStatus, RecordKind, Spreading
+from spegel_gossip.stores.pulling import PullProblem
 from spegel_gossip.transfer import holder
 
 

@@ -20,10 +20,10 @@ import certifi
 import httpcore
 import trio
 
+from spegel_gossip.net.proxies import Proxies, is_loopback
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.proxies import Proxies, is_loopback
 from spegel_gossip.version import __version__
 
 PROBE_TIMEOUT: Final = 2.9

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from spegel_gossip.bounded import BoundedTable
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.util.bounded import BoundedTable
 
 MAX_PULL_MS: Final = 2 * 3_600_000
 """Longest time from a resolve request to the stored image."""

@@ -9,18 +9,6 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.bounded import BoundedTable
-from spegel_gossip.content import (
-    BlobAdded,
-    BlobRemoved,
-    ContentEvent,
-    ContentStore,
-    ImageChanged,
-    ImageRemoved,
-    TagChanged,
-    TagRemoved,
-)
-from spegel_gossip.directory.facts import Fact, FactKey
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform
@@ -41,7 +29,19 @@ from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
 from spegel_gossip.registry.rules import RegistryConfig
-from spegel_gossip.routing import Facts, Router, RoutingError
+from spegel_gossip.routing.directory.facts import Fact, FactKey
+from spegel_gossip.routing.interface import Facts, Router, RoutingError
+from spegel_gossip.stores.content import (
+    BlobAdded,
+    BlobRemoved,
+    ContentEvent,
+    ContentStore,
+    ImageChanged,
+    ImageRemoved,
+    TagChanged,
+    TagRemoved,
+)
+from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 

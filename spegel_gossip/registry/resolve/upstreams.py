@@ -13,15 +13,15 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.bounded import BoundedTable
-from spegel_gossip.directory.facts import Fact, FactKey, FactKind
-from spegel_gossip.findings import Check, Finding, some_of
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
 from spegel_gossip.registry.resolve.pulls import repository_of
-from spegel_gossip.routing import Facts
+from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
+from spegel_gossip.routing.interface import Facts
+from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.findings import Check, Finding, some_of
 
 log = structlog.get_logger(__name__)
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from spegel_gossip.textfiles import TextFileError, parse_toml
+from spegel_gossip.util.textfiles import TextFileError, parse_toml
 
 _HEADER: Final = re.compile(r"\s*\[([^\[\]]+)\]\s*(?:#.*)?\s*")
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from spegel_gossip.textfiles import decode_text, parse_toml
+from spegel_gossip.util.textfiles import decode_text, parse_toml
 
 DEFAULT_FILE: Final = Path("/etc/containerd/config.toml")
 

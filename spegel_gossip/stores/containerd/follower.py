@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 import structlog
 import trio
 
-from spegel_gossip.content import Availability, ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
@@ -28,6 +27,7 @@ from spegel_gossip.stores.containerd.service import (
 )
 from spegel_gossip.stores.containerd.survey import Readable, Survey, survey
 from spegel_gossip.stores.containerd.wrong_blobs import Inspector
+from spegel_gossip.stores.content import Availability, ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.disk_watch import DiskNews, DiskWatch
 from spegel_gossip.stores.images import Images, ManifestCache

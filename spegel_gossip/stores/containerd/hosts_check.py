@@ -13,16 +13,21 @@ from typing import Final, NoReturn
 import structlog
 import trio
 
-from spegel_gossip.bounded import BoundedTable
-from spegel_gossip.content import ContentEvent, ContentStoreUnavailableError, PartialChanged, TagChanged
-from spegel_gossip.findings import Check, Finding, Level, some_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd import config_toml
 from spegel_gossip.stores.containerd.config_patch import Edit, render_diff, restart_advice
 from spegel_gossip.stores.containerd.config_toml import PluginTable, Registries, Release
 from spegel_gossip.stores.containerd.service import ContainerdService, Link
-from spegel_gossip.textfiles import TextFileError
+from spegel_gossip.stores.content import (
+    ContentEvent,
+    ContentStoreUnavailableError,
+    PartialChanged,
+    TagChanged,
+)
+from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.util.findings import Check, Finding, Level, some_of
+from spegel_gossip.util.textfiles import TextFileError
 
 log = structlog.get_logger(__name__)
 

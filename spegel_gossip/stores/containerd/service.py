@@ -23,7 +23,6 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
-from spegel_gossip.content import ContentStoreUnavailableError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
@@ -45,6 +44,7 @@ from spegel_gossip.stores.containerd.api import (
     version_pb2_grpc,
 )
 from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
 
 log = structlog.get_logger(__name__)

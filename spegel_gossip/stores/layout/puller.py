@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
+from spegel_gossip.stores.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
 
 _PROGRAM: Final = "from spegel_gossip.cli.main import main; main()"
 # Our own program's words; a test notices when it finds others.

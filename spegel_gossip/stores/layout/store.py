@@ -7,7 +7,10 @@ from pathlib import Path
 
 import trio
 
-from spegel_gossip.content import (
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.stores import metrics
+from spegel_gossip.stores.content import (
     BlobReader,
     ContentNotFoundError,
     ContentStoreUnavailableError,
@@ -15,9 +18,6 @@ from spegel_gossip.content import (
     PartialBlob,
     TagChanged,
 )
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores import metrics
 from spegel_gossip.stores.content_root import BlobVanishedError, FileReader
 from spegel_gossip.stores.inventory import InventoriedStore
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory, in_thread

@@ -22,11 +22,10 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from spegel_gossip.content import ContentMismatchError, ContentNotFoundError
-from spegel_gossip.durable import sync_directory
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
+from spegel_gossip.stores.content import ContentMismatchError, ContentNotFoundError
 from spegel_gossip.stores.inventory import digest_of_ref
 from spegel_gossip.stores.layout.collection import DEFAULT_GRACE, Collected, collect
 from spegel_gossip.stores.layout.directory import (
@@ -41,6 +40,7 @@ from spegel_gossip.stores.layout.directory import (
     remove_ingest,
 )
 from spegel_gossip.stores.layout.index import ImageIndex
+from spegel_gossip.util.durable import sync_directory
 
 _GROWING = 0o644
 _SEALED = 0o444

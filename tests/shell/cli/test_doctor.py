@@ -14,13 +14,13 @@ import pytest
 import trio
 
 from lab.ports import free_port
-from spegel_gossip.admin.server import AdminServer
-from spegel_gossip.admin.shapes import FindingsShape, LogShape
 from spegel_gossip.cli.main import run_cli
-from spegel_gossip.doctor import machine
-from spegel_gossip.findings import Level
+from spegel_gossip.diagnostics.admin.server import AdminServer
+from spegel_gossip.diagnostics.admin.shapes import FindingsShape, LogShape
+from spegel_gossip.diagnostics.doctor import machine
 from spegel_gossip.oci.media_type import OCI_MANIFEST
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN
+from spegel_gossip.util.findings import Level
 
 FINDINGS: FindingsShape = {
     "node": "node-a",

@@ -18,7 +18,7 @@ PROGRAM = [sys.executable, "-c", "from spegel_gossip.cli.main import main; main(
 ENDLESS_DEMO = """
 import trio
 from spegel_gossip.cli.main import main
-from spegel_gossip.demo import run
+from spegel_gossip.cli.demo import run
 
 async def tell(console):
     while True:
@@ -235,7 +235,14 @@ def test_output_into_a_full_disk_is_a_sentence(arguments: list[str]) -> None:
         ),
         (
             "import spegel_gossip.cli.inspect",
-            {"trio", "structlog", "rich", "msgpack", "spegel_gossip.directory.engine", "spegel_gossip.swarm"},
+            {
+                "trio",
+                "structlog",
+                "rich",
+                "msgpack",
+                "spegel_gossip.routing.directory.engine",
+                "spegel_gossip.routing.swarm",
+            },
         ),
     ],
     ids=["version", "asks the node"],

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from spegel_gossip.admin.server import AdminServer
-from spegel_gossip.admin.shapes import (
+from spegel_gossip.cli.main import run_cli
+from spegel_gossip.diagnostics.admin.server import AdminServer
+from spegel_gossip.diagnostics.admin.shapes import (
     DecisionShape,
     ExplainedOwnerShape,
     ExplainedPartShape,
     ExplainShape,
     PurgeShape,
 )
-from spegel_gossip.cli.main import run_cli
 
 OLD, NEW = "sha256:" + "aa" * 32, "sha256:" + "bb" * 32
 

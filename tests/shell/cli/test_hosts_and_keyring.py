@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.cli.main import run_cli
-from spegel_gossip.wire.keyring import KEY_BYTES, load_keyring
+from spegel_gossip.net.wire.keyring import KEY_BYTES, load_keyring
 
 
 def test_hosts_are_written_shown_and_removed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

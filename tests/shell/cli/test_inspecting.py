@@ -5,9 +5,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from spegel_gossip.admin.server import AdminServer, Snapshot
-from spegel_gossip.admin.shapes import HoldersShape, LeasesShape, MembersShape, RingShape, StatusShape
 from spegel_gossip.cli.main import run_cli
+from spegel_gossip.diagnostics.admin.server import AdminServer, Snapshot
+from spegel_gossip.diagnostics.admin.shapes import (
+    HoldersShape,
+    LeasesShape,
+    MembersShape,
+    RingShape,
+    StatusShape,
+)
 
 DIGEST = "sha256:" + "ab" * 32
 

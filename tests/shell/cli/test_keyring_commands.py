@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from spegel_gossip.admin.server import AdminServer
 from spegel_gossip.cli.main import run_cli
+from spegel_gossip.diagnostics.admin.server import AdminServer
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.keyring import Keyring, fingerprint, load_keyring, new_key
 from spegel_gossip.node.commands import KeyringControl
-from spegel_gossip.wire.credentials import Credentials
-from spegel_gossip.wire.keyring import Keyring, fingerprint, load_keyring, new_key
 
 Run = Callable[..., Awaitable[tuple[int, str, str]]]
 

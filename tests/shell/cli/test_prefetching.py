@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from spegel_gossip.admin.server import AdminServer
-from spegel_gossip.admin.shapes import PrefetchNodeShape, PrefetchShape
 from spegel_gossip.cli.main import run_cli
+from spegel_gossip.diagnostics.admin.server import AdminServer
+from spegel_gossip.diagnostics.admin.shapes import PrefetchNodeShape, PrefetchShape
 
 Run = Callable[..., Awaitable[tuple[int, str, str]]]
 IMAGE = "docker.io/library/app:v1"

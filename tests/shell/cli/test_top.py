@@ -16,10 +16,10 @@ from typing import cast
 import trio
 from rich.console import Console
 
-from spegel_gossip.admin.server import AdminServer
-from spegel_gossip.admin.shapes import ActivityShape, StatusShape
 from spegel_gossip.cli import top
 from spegel_gossip.cli.main import INTERRUPTED
+from spegel_gossip.diagnostics.admin.server import AdminServer
+from spegel_gossip.diagnostics.admin.shapes import ActivityShape, StatusShape
 
 MIB = 1 << 20
 STATUS = cast(

@@ -9,11 +9,11 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.discovery.seeds import DiscoveryError, NamedSeeds, Seeds
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.findings import Check
+from spegel_gossip.membership.discovery.seeds import DiscoveryError, NamedSeeds, Seeds
 from spegel_gossip.node.advertising import FIRST_LOOK, Advertising
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Check
 
 PORT = 29501
 SEED = Address("10.0.0.1", PORT)

@@ -10,7 +10,6 @@ from trio.testing import MockClock
 
 from fakes.memory_store import MemoryStore
 from lab import images
-from spegel_gossip.content import PartialChanged, PartialStatus, TagChanged
 from spegel_gossip.node.assembly import is_part
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -18,6 +17,7 @@ from spegel_gossip.oci.media_type import OCI_MANIFEST
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.config_toml import Registries, unseen_place
 from spegel_gossip.stores.containerd.hosts_check import SETTLING_TIME, Configuration, ConfigurationFollower
+from spegel_gossip.stores.content import PartialChanged, PartialStatus, TagChanged
 
 CERTS = Path("/etc/containerd/certs.d")
 IMAGE = images.image(7)

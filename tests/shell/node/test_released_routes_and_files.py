@@ -14,10 +14,10 @@ from lab import images
 from lab.node import PROGRAM
 from lab.ports import free_ports
 from lab.process import Process, run, wait_until
-from spegel_gossip.routing import Peer
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
-from spegel_gossip.wire.client import PeerClient
-from spegel_gossip.wire.credentials import Credentials
 
 TESTS = Path(__file__).parents[2]
 RELEASED = json.loads((TESTS / "golden" / "released-0.1.0.json").read_text())

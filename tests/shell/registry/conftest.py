@@ -8,15 +8,15 @@ import trio
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryStore
-from spegel_gossip.health import Health
+from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.registry.tag_lists import TagsOf
-from spegel_gossip.splice.pump import Pump
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.health import Health
 
 NOW = 1_700_000_000.0
 

@@ -20,7 +20,7 @@ from spegel_gossip.registry.answers import TagLeftToUpstreamError
 from spegel_gossip.registry.manifests import Observation, Tags
 from spegel_gossip.registry.mirror import ANSWER_TIME, MAX_LACKING, UNANSWERED_IS_NEWS, LastPulls
 from spegel_gossip.registry.rules import RegistryConfig
-from spegel_gossip.routing import NoHolderError
+from spegel_gossip.routing.interface import NoHolderError
 
 INDEX = json.dumps({"schemaVersion": 2, "manifests": []}).encode()
 PULLED = Observation(Digest.of(INDEX), 1000.0)

@@ -12,7 +12,9 @@ import pytest
 import trio
 
 from lab import images
-from spegel_gossip.content import (
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.stores.content import (
     Availability,
     AvailabilityChanged,
     BlobAdded,
@@ -28,8 +30,6 @@ from spegel_gossip.content import (
     TagChanged,
     TagRemoved,
 )
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
 
 MIB = 1024 * 1024
 PATIENCE = 15.0

@@ -10,16 +10,16 @@ import trio
 from fakes.holders import TableRouter
 from fakes.memory_store import MemoryPartial, MemoryStore
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding, is_paced
-from spegel_gossip.content import ContentNotFoundError
+from spegel_gossip.net.splice.delivery import Delivery, Ending
+from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing import Peer
-from spegel_gossip.splice.delivery import Delivery, Ending
-from spegel_gossip.splice.pump import Pump
-from spegel_gossip.swarm.messages import FetchNeed
+from spegel_gossip.routing.interface import Peer
+from spegel_gossip.routing.swarm.messages import FetchNeed
+from spegel_gossip.stores.content import ContentNotFoundError
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.sources import SwarmLookups
-from spegel_gossip.wire.client import PeerClient
 from unit.transfer.stand_ins import ScriptedOwner
 
 SIZE = 300_000

@@ -6,19 +6,19 @@ from fakes.blob_sources import Then
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding
-from spegel_gossip.content import Availability
-from spegel_gossip.fetching import BlobFetcher
+from spegel_gossip.net.splice.delivery import Delivery, Ending
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.routing import (
+from spegel_gossip.routing.interface import (
     AllHoldersFailedError,
     NoHolderError,
     OwnersUnreachableError,
     Peer,
     Purpose,
 )
-from spegel_gossip.splice.delivery import Delivery, Ending
+from spegel_gossip.stores.content import Availability
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.interface import BlobFetcher
 
 MIB = 1 << 20
 SIZE = 2 * MIB + 5

@@ -7,14 +7,14 @@ import trio.testing
 
 from fakes.holders import TableRouter
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, answer, holding, is_paced
-from spegel_gossip.fetching import BlobStream
-from spegel_gossip.lookup.choice import HolderChoice
+from spegel_gossip.net.splice.delivery import Ending
+from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing import AllHoldersFailedError, Holders, Purpose
-from spegel_gossip.splice.delivery import Ending
+from spegel_gossip.routing.interface import AllHoldersFailedError, Holders, Purpose
+from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.wire.client import PeerClient
+from spegel_gossip.transfer.interface import BlobStream
 
 SIZE = (1 << 20) + 5
 

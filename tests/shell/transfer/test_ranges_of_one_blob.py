@@ -5,10 +5,10 @@ import trio
 
 from fakes.blob_sources import Then
 from fakes.holders import RawAnswer, ScriptedHolder, TableRouter
-from spegel_gossip.fetching import BlobStream
+from spegel_gossip.net.splice.delivery import Delivery
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.splice.delivery import Delivery
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.interface import BlobStream
 from spegel_gossip.transfer.ranges import FIRST_PIECE
 
 MIB = 1 << 20

@@ -6,15 +6,15 @@ import trio
 from fakes.blob_sources import MemoryReader
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, ServeStore
-from spegel_gossip.content import (
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.interface import Peer
+from spegel_gossip.stores.content import (
     Availability,
     ContentNotFoundError,
     ContentStoreUnavailableError,
 )
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing import Peer
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.wire.client import PeerClient
 
 SIZE = 1_000_003
 

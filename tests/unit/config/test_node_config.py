@@ -22,8 +22,8 @@ from spegel_gossip.config.values import (
 )
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
+from spegel_gossip.net.wire.keyring import new_key
 from spegel_gossip.swim.address import Address
-from spegel_gossip.wire.keyring import new_key
 
 ANY_V4 = "0.0.0.0"  # noqa: S104 - not bound
 

@@ -18,7 +18,7 @@ from spegel_gossip.hosts.document import (
 )
 from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
-from spegel_gossip.textfiles import parse_toml
+from spegel_gossip.util.textfiles import parse_toml
 
 MIRROR = "http://127.0.0.1:29500"
 OUR_TABLE = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms"}

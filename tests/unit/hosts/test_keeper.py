@@ -2,11 +2,11 @@ from pathlib import Path
 
 import trio
 
-from spegel_gossip.findings import Check, Level
 from spegel_gossip.hosts.files import HostsConfig
 from spegel_gossip.hosts.keeper import MANY_ANSWERS, HostsKeeper
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Check, Level
 
 EVERY_MILLISECOND = 0.001
 MIRROR = Address("127.0.0.1", 29500)

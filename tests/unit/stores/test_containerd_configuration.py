@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.findings import Check, Level
 from spegel_gossip.stores.containerd.config_toml import (
     NEW_PLUGIN,
     OLD_PLUGIN,
@@ -20,6 +19,7 @@ from spegel_gossip.stores.containerd.config_toml import (
     unseen_place,
 )
 from spegel_gossip.stores.containerd.hosts_check import Configuration, judge
+from spegel_gossip.util.findings import Check, Level
 
 FILE = Path("/etc/containerd/config.toml")
 CERTS = Path("/etc/containerd/certs.d")

@@ -1,4 +1,4 @@
-"""This node's way into the swarm (`routing.FetchRouter`), with a test in the place of the owners."""
+"""This node's way into the swarm (`FetchRouter`), with a test in the place of the owners."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from dataclasses import replace
 
 import trio
 
-from spegel_gossip.directory.keys import PackedKey
-from spegel_gossip.directory.messages import KeyAnswer
-from spegel_gossip.fetching import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing import FetchLeasedError, Holders, NoHolderError, Peer
-from spegel_gossip.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
-from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.request import NextAction, SwarmRequest
+from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.routing.directory.messages import KeyAnswer
+from spegel_gossip.routing.interface import FetchLeasedError, Holders, NoHolderError, Peer
+from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
+from spegel_gossip.routing.swarm.node import SwarmNode
+from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
 from spegel_gossip.swim.names import name_hash
+from spegel_gossip.transfer.interface import SlotYieldedError
 
 OWNER = "owner"
 IN_LINE = Digest.of(b"a blob whose lease waits for a slot")

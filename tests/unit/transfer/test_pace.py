@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from spegel_gossip.swarm.request import Drip
+from spegel_gossip.routing.swarm.request import Drip
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import MIN_SAMPLE_BYTES, MIN_SAMPLES, Rates
 from spegel_gossip.transfer.stream import Judgement, Pace

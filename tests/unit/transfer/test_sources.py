@@ -7,15 +7,15 @@ import trio.testing
 from fakes.holders import TableRouter
 from fakes.memory_store import MemoryStore
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing import (
+from spegel_gossip.routing.interface import (
     AllHoldersFailedError,
     NoHolderError,
     OwnersUnreachableError,
     Peer,
     Purpose,
 )
-from spegel_gossip.swarm.messages import FetchNeed
-from spegel_gossip.swarm.request import SwarmRequest
+from spegel_gossip.routing.swarm.messages import FetchNeed
+from spegel_gossip.routing.swarm.request import SwarmRequest
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import HolderFailedError, Reason

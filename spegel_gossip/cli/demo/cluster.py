@@ -1,0 +1,232 @@
+"""The processes of a demo, and the addresses that they have to themselves.
+
+Each is a node as anybody starts one. The registry is one too, in a cluster of its own. None outlives
+the demo.
+"""
+
+from __future__ import annotations
+
+import errno
+import http.client
+import os
+import random
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+from prometheus_client.parser import text_string_to_metric_families
+
+from spegel_gossip.client.config import ClientConfig
+from spegel_gossip.client.credentials import Anonymous
+from spegel_gossip.client.endpoint import endpoints_of
+from spegel_gossip.client.progress import Progress
+from spegel_gossip.client.pull import Puller
+from spegel_gossip.client.session import Session
+from spegel_gossip.diagnostics.admin.client import AdminError, ask_node
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.net.wire.keyring import new_key
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.stores.layout.follower import LayoutConfig
+from spegel_gossip.stores.layout.store import LayoutStore
+from spegel_gossip.stores.layout.writer import LayoutWriter
+from spegel_gossip.swim.address import Address
+
+REGISTRY: Final = "registry"
+"""What the upstream registry is called wherever a source is named."""
+
+_PORTS: Final = (29500, 29501, 29502)
+"""The usual ones: for containerd, for other nodes, for people."""
+
+MAX_NETWORKS_TRIED: Final = 32
+"""Networks of 127.0.0.0/8 that are tried; each is taken only by another demo."""
+
+_NETWORKS: Final = 250
+
+ASK_TIMEOUT: Final = 5.0
+"""Seconds for one answer on this machine; it takes milliseconds."""
+
+END_TIMEOUT: Final = 20.0
+"""Seconds for a process to end; a busy machine takes more than five."""
+
+MAX_SOCKET_PATH: Final = 100
+"""Bytes in the path of a Unix socket: the kernel takes 107."""
+
+# PR_SET_PDEATHSIG is 1: whoever kills the demo with SIGKILL leaves nothing behind that runs.
+_BOOT: Final = """\
+import ctypes, signal
+ctypes.CDLL(None).prctl(1, int(signal.SIGKILL))
+from spegel_gossip.cli.main import main
+main()
+"""
+
+
+class DemoError(SpegelGossipError):
+    """The demo cannot be given on this machine; the message says what to change."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeAddresses:
+    """The three addresses of one node."""
+
+    registry: Address
+    peers: Address
+    status: Address
+
+
+@dataclass(slots=True)
+class DemoNode:
+    """One node with its folder, and its process once it was started."""
+
+    name: str
+    addresses: NodeAddresses
+    folder: Path
+    process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def layout(self) -> Path:
+        """Its image layout."""
+        return self.folder / "layout"
+
+    async def ask(self, route: str, **query: str) -> Any:  # noqa: ANN401 - JSON
+        """Return what it answers to a command of the CLI; None if it does not run, or not yet."""
+        ask = partial(ask_node, self.folder / "admin.sock", route, query, timeout=ASK_TIMEOUT)
+        try:
+            return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
+        except AdminError:
+            return None
+
+    async def counts(self) -> Counter[tuple[str, str]]:
+        """Return its metrics by name and kind."""
+        return await trio.to_thread.run_sync(_read_metrics, self.addresses.status, abandon_on_cancel=True)
+
+    async def pull(self, image: Reference, progress: Progress) -> None:
+        """Pull an image into its layout through its mirror, as `spegel-gossip pull --mirror` does."""
+        writer = LayoutWriter(self.layout, time.time)
+        await writer.create()
+        store = LayoutStore(LayoutConfig(root=self.layout))
+        config = ClientConfig()
+        endpoints = endpoints_of(image.registry, mirrors=[f"http://{self.addresses.registry}"])
+        async with Session(config, Anonymous()) as session:
+            await Puller(session, store, writer, config, progress, random.Random()).pull(
+                image, endpoints, None
+            )
+
+
+class Cluster:
+    """Starts and ends every process."""
+
+    def __init__(self, folder: Path, nodes: int) -> None:
+        """Take where files go, and how many nodes there will be besides the registry."""
+        self.folder = folder
+        names = [REGISTRY, *(f"node-{number}" for number in range(1, nodes + 1))]
+        if len(str(folder / names[-1] / "admin.sock")) > MAX_SOCKET_PATH:
+            raise DemoError(f"the path of {folder} is too long for sockets: set TMPDIR to a shorter one")
+        self.nodes = {
+            name: DemoNode(name, addresses, folder / name)
+            for name, addresses in zip(names, find_addresses(len(names)), strict=True)
+        }
+        self.registry = self.nodes.pop(REGISTRY)
+        self._key = folder / "key"
+        self._key.touch(mode=0o600)
+        self._key.write_text(f"{new_key()}\n")
+
+    def living(self) -> list[DemoNode]:
+        """Return the nodes that run."""
+        return [one for one in self.nodes.values() if one.process is not None and one.process.poll() is None]
+
+    def start(self, node: DemoNode, seeds: Sequence[DemoNode] = ()) -> None:
+        """Start a node that joins through others; to be called in the main thread, with whose end it ends."""
+        addresses = node.addresses
+        node.folder.mkdir(exist_ok=True)
+        arguments = ["run", "--node-name", node.name, "--store", "layout", "--state-dir", str(node.folder)]
+        arguments += ["--cluster-name", REGISTRY if node is self.registry else "demo"]
+        arguments += ["--cluster-key-file", str(self._key), "--default-registry", str(addresses.registry)]
+        arguments += ["--advertise-address", addresses.peers.host, "--peer-listen", str(addresses.peers)]
+        arguments += ["--registry-listen", str(addresses.registry), "--status-listen", str(addresses.status)]
+        for seed in seeds:
+            arguments += ["--seed", str(seed.addresses.peers)]
+        with node.folder.with_suffix(".log").open("ab") as log:
+            # Its own session: Ctrl-C at the terminal is ours, and we end it in order.
+            node.process = subprocess.Popen(  # noqa: S603 - our own program
+                [sys.executable, "-c", _BOOT, *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                # A setting for this machine's real node must not reach ours.
+                env={
+                    name: text for name, text in os.environ.items() if not name.startswith("SPEGEL_GOSSIP_")
+                },
+            )
+
+    async def stop(self, node: DemoNode, number: signal.Signals) -> int:
+        """End a node by a signal, and return its exit status."""
+        if node.process is None:
+            raise ValueError(f"{node.name} was never started")
+        node.process.send_signal(number)
+        try:
+            return await trio.to_thread.run_sync(node.process.wait, END_TIMEOUT, abandon_on_cancel=True)
+        except subprocess.TimeoutExpired as exc:
+            raise DemoError(f"{node.name} does not end") from exc
+
+    def end(self) -> None:
+        """End all, blocking for a moment: by SIGKILL, since leaving a cluster that ends takes seconds."""
+        running = [node.process for node in (self.registry, *self.nodes.values()) if node.process]
+        for process in running:
+            process.kill()
+        for process in running:
+            process.wait(END_TIMEOUT)
+
+
+def _read_metrics(address: Address) -> Counter[tuple[str, str]]:
+    connection = http.client.HTTPConnection(address.host, address.port, timeout=ASK_TIMEOUT)
+    try:
+        connection.request("GET", "/metrics")
+        text = connection.getresponse().read().decode()
+    except (OSError, http.client.HTTPException) as exc:
+        raise DemoError(f"{address} does not say what it counted: {exc}") from exc
+    finally:
+        connection.close()
+    counts: Counter[tuple[str, str]] = Counter()
+    for family in text_string_to_metric_families(text):
+        for sample in family.samples:
+            counts[sample.name, sample.labels.get("kind", "")] += int(sample.value)
+    return counts
+
+
+def find_addresses(count: int) -> Sequence[NodeAddresses]:
+    """Return addresses on which nobody listens now.
+
+    All of 127.0.0.0/8 is this machine, so that every node has the same ports and an address
+    of its own, as on real machines.
+    """
+    for attempt in range(MAX_NETWORKS_TRIED):
+        # Two demos that start at once begin their search at different places.
+        network = (os.getpid() + attempt) % _NETWORKS + 1
+        nodes = [
+            NodeAddresses(*(Address(f"127.29.{network}.{number}", port) for port in _PORTS))
+            for number in range(1, count + 1)
+        ]
+        try:
+            with ExitStack() as stack:
+                for node in nodes:
+                    for address in (node.registry, node.peers, node.status):
+                        stack.enter_context(socket.create_server((address.host, address.port)))
+                    datagrams = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+                    datagrams.bind((node.peers.host, node.peers.port))
+        except OSError as exc:
+            if exc.errno != errno.EADDRINUSE:
+                raise DemoError(f"no address of 127.0.0.0/8 can be had ({exc}): is the loopback up?") from exc
+        else:
+            return nodes
+    raise DemoError(f"{MAX_NETWORKS_TRIED} networks of 127.29.0.0/16 are in use: end the other demos")

@@ -1,0 +1,238 @@
+"""What a person sees of the demo: a live picture on a terminal, plain lines elsewhere.
+
+The picture has the story, the nodes with what they hold and from whom, and who sent how
+much. Colours are sources: every node has its own, the registry too, and each block of a
+layer has that of whoever sent most of it. A row of one node's colour elsewhere is its
+image, spread.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+import trio
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.panel import Panel
+from rich.table import Table
+from rich.text import Text
+
+from spegel_gossip.cli.demo.cluster import REGISTRY
+from spegel_gossip.cli.demo.picture import BlobPicture, NodePicture, Picture, Step, StepState, by_number
+from spegel_gossip.oci.descriptor import Descriptor
+
+COLOURS = ("cyan", "green", "magenta", "blue", "bright_red", "bright_cyan", "bright_green", "bright_magenta")
+REGISTRY_COLOUR = "yellow"
+TOTAL_WIDTH = 46
+
+MAX_CLAIMS = 3
+"""Claims of the step being told that are shown at a time."""
+
+VIEW_WIDTH = 98
+"""Columns of the view where the terminal has them; 80 do."""
+
+_EIGHTHS = " ▏▎▍▌▋▊▉█"
+_SPINNER = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
+
+_MARKS = {
+    StepState.AHEAD: ("·", "dim"),
+    StepState.HELD: ("✔", "bold green"),
+    StepState.FAILED: ("✘", "bold red"),
+}
+
+_STATES = {"alive": "green", "suspect": "yellow", "dead": "red", "serves": "green", "stopped": "red"}
+
+FRAME_INTERVAL = 0.1
+"""Seconds between two drawings; one takes some milliseconds."""
+
+_FONTS = re.compile(r"@font-face {.*?}\s*", re.DOTALL)
+
+
+def draw(picture: Picture, now: float, width: int) -> RenderableType:
+    """Return the whole view as it is now, in `width` columns at most."""
+    return Panel(
+        Group(
+            draw_story(picture.steps, now),
+            Text(),
+            _draw_nodes(picture, now, is_wide=width >= VIEW_WIDTH),
+            Text(),
+            _draw_totals(picture),
+        ),
+        title="[bold]spegel-gossip demo[/]",
+        subtitle=f"[dim]{picture.seconds(now):.1f} s[/]",
+        border_style="dim",
+        padding=(0, 1),
+        width=min(width, VIEW_WIDTH),
+    )
+
+
+def draw_story(steps: Sequence[Step], now: float, *, with_all_claims: bool = False) -> RenderableType:
+    """Return the steps; of the one being told, or of all, with what was found true."""
+    table = Table.grid(padding=(0, 1), expand=True)
+    table.add_column(width=1)
+    table.add_column(ratio=1, no_wrap=not with_all_claims, overflow="ellipsis")
+    table.add_column(justify="right", width=6)
+    for step in steps:
+        is_told = step.state is StepState.TOLD
+        mark, style = _MARKS.get(step.state, (_SPINNER[int(now * 10) % len(_SPINNER)], "bold"))
+        seconds = now - step.begun_at if is_told else step.seconds
+        table.add_row(
+            Text(mark, style),
+            Text(step.title, "bold" if is_told else "dim" if step.state is StepState.AHEAD else ""),
+            Text("" if step.state is StepState.AHEAD else f"{seconds:.1f} s", "dim"),
+        )
+        shown = step.claims if with_all_claims else step.claims[-MAX_CLAIMS:] if is_told else []
+        for claim in shown:
+            table.add_row("", Text.assemble(("  ✓ ", "green"), (claim, "dim")), "")
+    return table
+
+
+def _draw_nodes(picture: Picture, now: float, *, is_wide: bool) -> RenderableType:
+    # Columns for a share of the ring, and for all layers of one node, shared out by their sizes.
+    ring, layers = (10, 24) if is_wide else (6, 16)
+    table = Table.grid(padding=(0, 1))
+    for _ in range(5):
+        table.add_column(no_wrap=True, overflow="ellipsis")
+    table.add_row(
+        *(Text(name, "dim") for name in ("node", "seen as", "of the ring", "layers by sender", "receives"))
+    )
+    for node in picture.nodes.values():
+        table.add_row(
+            Text(node.name, f"bold {_colour(node.name)}"),
+            _state(node, picture.living),
+            _ring(node, ring),
+            _layers(node, picture, layers),
+            _receives(node, now),
+        )
+    is_up = picture.registry_state == "serves"
+    table.add_row(
+        Text(REGISTRY, f"bold {REGISTRY_COLOUR}"),
+        Text(picture.registry_state, _STATES.get(picture.registry_state, "dim")),
+        "",
+        _bar_of_layers([(1.0, REGISTRY_COLOUR) for _ in _layers_of(picture)], picture, layers)
+        if is_up
+        else "",
+        "",
+    )
+    return table
+
+
+def _state(node: NodePicture, living: int) -> Text:
+    if node.is_killed and node.state in {"alive", "starting"}:
+        # The process is gone, and nobody has found out yet.
+        return Text("killed…", "bold red")
+    by = f" {node.seen_by}/{living}" if node.seen_by else ""
+    return Text.assemble((node.state, _STATES.get(node.state, "dim")), (by, "dim"))
+
+
+def _ring(node: NodePicture, width: int) -> Text:
+    # A full bar is half of the ring: with several nodes nobody has more.
+    return Text.assemble(
+        (_bar(min(1.0, 2 * node.share), width), _colour(node.name)),
+        (f" {node.share:3.0%}" if node.share else "    ", "dim"),
+    )
+
+
+def _layers(node: NodePicture, picture: Picture, width: int) -> Text:
+    parts = []
+    for layer in _layers_of(picture):
+        blob = node.blobs.get(str(layer.digest), BlobPicture())
+        colour = _colour(blob.main_source)
+        # Dim until the directory says that it is here: only then can others find it.
+        is_known = str(layer.digest) in node.advertised
+        fraction = 1.0 if blob.is_whole else blob.here / layer.size
+        parts.append(
+            (fraction, "bright_black" if node.is_killed else colour if is_known else f"dim {colour}")
+        )
+    return _bar_of_layers(parts, picture, width)
+
+
+def _bar_of_layers(parts: Sequence[tuple[float, str]], picture: Picture, columns: int) -> Text:
+    text = Text()
+    layers = _layers_of(picture)
+    whole = sum(layer.size for layer in layers)
+    for (fraction, style), layer in zip(parts, layers, strict=True):
+        width = max(1, round(columns * layer.size / whole))
+        text.append(_bar(fraction, width), style).append(" ")
+    return text
+
+
+def _receives(node: NodePicture, now: float) -> Text:
+    if not node.is_pulling:
+        return Text()
+    arriving = [blob for blob in node.blobs.values() if not blob.is_whole and blob.here]
+    sources = by_number({blob.main_source for blob in arriving})
+    if not sources:
+        return Text("   asks…", "dim")
+    here = sum(blob.here for blob in node.blobs.values())
+    rate = here / max(now - node.pull_begun_at, FRAME_INTERVAL)
+    text = Text.assemble(f"{rate / 1e6:4.0f} MB/s ", ("← ", "dim"))
+    for source in sources:
+        text.append(f"{source} ", _colour(source))
+    return text
+
+
+def _draw_totals(picture: Picture) -> RenderableType:
+    table = Table.grid(padding=(0, 2))
+    registry, peers = picture.moved()
+    most = max(registry, peers, 1)
+    for label, count, colour in (
+        ("from the registry", registry, REGISTRY_COLOUR),
+        ("from other nodes", peers, "green"),
+    ):
+        table.add_row(label, Text(_bar(count / most, TOTAL_WIDTH), colour), f"{count / 1e6:6.0f} MB")
+    return table
+
+
+def _layers_of(picture: Picture) -> Sequence[Descriptor]:
+    return () if picture.image is None else picture.image.layers
+
+
+def _colour(name: str) -> str:
+    if name == REGISTRY:
+        return REGISTRY_COLOUR
+    number = name.rpartition("-")[2]
+    return COLOURS[(int(number) - 1) % len(COLOURS)] if number.isdigit() else "default"
+
+
+def _bar(fraction: float, width: int) -> str:
+    eighths = round(max(0.0, min(1.0, fraction)) * width * 8)
+    full, part = divmod(eighths, 8)
+    return ("█" * full + (_EIGHTHS[part] if part else "")).ljust(width, "·" if not eighths else " ")
+
+
+async def run_screen(picture: Picture, console: Console) -> None:
+    """Draw the picture until cancelled, and take the view away: the summary follows."""
+    with Live(console=console, auto_refresh=False, transient=True) as live:
+        while True:
+            live.update(draw(picture, trio.current_time(), console.width), refresh=True)
+            await trio.sleep(FRAME_INTERVAL)
+
+
+async def run_photographer(picture: Picture, path: Path) -> None:
+    """Keep the view as an SVG, of the moment when most nodes received from most others, until cancelled."""
+    best = 0
+    while True:
+        view = draw(picture, trio.current_time(), VIEW_WIDTH)
+        colours = _sources_arriving(picture)
+        # The last of the best: at the beginning of a pull there is little to see.
+        if len(colours) >= max(best, 1):
+            best = len(colours)
+            console = Console(record=True, width=VIEW_WIDTH, file=io.StringIO(), force_terminal=True)
+            console.print(view)
+            svg = console.export_svg(title="scripts/demo", unique_id="demo")
+            # Without fonts from somebody's server: who looks at a picture should ask nobody.
+            await trio.Path(path).write_text(_FONTS.sub("", svg))
+        await trio.sleep(FRAME_INTERVAL)
+
+
+def _sources_arriving(picture: Picture) -> set[tuple[str, str]]:
+    return {
+        (node.name, blob.main_source)
+        for node in picture.nodes.values()
+        for blob in node.blobs.values()
+        if node.is_pulling and blob.here and not blob.is_whole
+    }

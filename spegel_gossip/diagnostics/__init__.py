@@ -1,0 +1,10 @@
+"""Shows operators the state of a node and what is wrong with it.
+
+inspected   the components that diagnostics read
+checks      readiness, and checks that span components
+snapshots   the node's state as JSON
+explaining  what a pull of an image would do, and why
+doctor      checks of the host, an image and its registry
+status      the status page, its JSON API and /metrics
+admin       the Unix socket that CLI commands connect to
+"""

@@ -1,0 +1,106 @@
+"""What goes into a bug report: everything that tells of the fault, and no secret."""
+
+from __future__ import annotations
+
+import io
+import re
+import shutil
+import subprocess
+import tarfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.stores.containerd.config_toml import NODE_ROOT
+from spegel_gossip.util.durable import write_new_file
+
+MAX_FILES: Final = 100
+MAX_FILE_BYTES: Final = 1 << 20
+"""Of a longer file, such as a log, the end is taken."""
+
+LEFT_OUT: Final = "(left out)"
+
+_KEY = r"[\w.\-]*(?:auth|pass|secret|token|credential|cookie|api[_-]?key|private|signature)[\w.\-]*"
+_SECRETS = (
+    # Authorization: Bearer abc
+    re.compile(r"(?i)(\b(?:basic|bearer)\s+)()([\w.~+/=\-]{8,})"),
+    re.compile(r"(-----BEGIN [A-Z ]*PRIVATE KEY-----)()(.*?)(?=-----END|\Z)", re.DOTALL),
+    # key = "value", key: value, "key": "value", and a list that follows; ?key=value in an address
+    re.compile(
+        rf"(?im)(^|[\s{{,?&])([\"']?{_KEY}[\"']?\s*[=:]\s*)(\[[^\]]*\]|\"[^\"\n]*\"|'[^'\n]*'|[^\s,}}]+)"
+    ),
+    # https://user:password@host
+    re.compile(r"(?i)(://)()([^/\s@\"']+)(?=@)"),
+)
+
+
+class BundleError(SpegelGossipError):
+    """The file cannot be written."""
+
+
+def write_bundle(path: Path, files: Mapping[str, str]) -> None:
+    """Write texts by name into a new archive that only its owner can read, without secrets.
+
+    Raises:
+        BundleError: there is such a file, or it cannot be made.
+    """
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+        for name, text in files.items():
+            content = without_secrets(text).encode(errors="backslashreplace")
+            entry = tarfile.TarInfo(f"spegel-gossip/{name}")
+            entry.size, entry.mode = len(content), 0o600
+            archive.addfile(entry, io.BytesIO(content))
+    try:
+        write_new_file(path, packed.getvalue())
+    except FileExistsError as exc:
+        raise BundleError(f"--bundle: {path} exists: give the name of a new file") from exc
+    except OSError as exc:
+        raise BundleError(
+            f"--bundle: cannot write {path} ({exc.strerror}): "
+            "give a file in a directory that can be written, in a pod the state directory"
+        ) from exc
+
+
+def without_secrets(text: str) -> str:
+    """Return a text with passwords, tokens and the like left out, whatever its format."""
+    for secret in _SECRETS:
+        text = secret.sub(rf"\1\2{LEFT_OUT}", text)
+    return text
+
+
+def files_of_machine(
+    hosts_dirs: Sequence[Path], *, roots: Sequence[Path] = (Path("/"), NODE_ROOT)
+) -> Iterator[tuple[str, str]]:
+    """Yield what lies on this machine, by name: containerd's configuration and old logs of ours.
+
+    Args:
+        hosts_dirs: where the hosts.toml files stand
+        roots: the machine's own root, wherever a pod may see it
+    """
+    configuration = (
+        *(f"{directory.parent}/*.toml".lstrip("/") for directory in hosts_dirs),
+        "etc/containerd/*.toml",
+        "etc/containerd/conf.d/*.toml",
+        "var/lib/rancher/*/agent/etc/containerd/config.toml",
+    )
+    # Old logs last: of many restarts there are more than there is room for.
+    places = [
+        *(path for root in roots for pattern in configuration for path in sorted(root.glob(pattern))),
+        *(path for directory in hosts_dirs for path in sorted(directory.glob("*/hosts.toml"))),
+        *(path for root in roots for path in sorted(root.glob("var/log/pods/*spegel-gossip*/*/*.log"))),
+    ]
+    for path in list(dict.fromkeys(places))[:MAX_FILES]:
+        try:
+            with path.open("rb") as file:
+                file.seek(max(0, path.stat().st_size - MAX_FILE_BYTES))
+                yield f"files{path}", file.read().decode(errors="replace")
+        except OSError as exc:
+            yield f"files{path}", f"cannot be read: {exc.strerror}"
+    journal = shutil.which("journalctl")
+    if journal is not None:
+        command = [journal, "--no-pager", "--quiet", "--lines=1000", "--unit=spegel-gossip*"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False, errors="replace")  # noqa: S603
+        if done.stdout:
+            yield "journal.txt", done.stdout

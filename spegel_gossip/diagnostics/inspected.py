@@ -1,0 +1,37 @@
+"""The components of a node whose state diagnostics read."""
+
+from dataclasses import dataclass
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.checks import Readiness
+from spegel_gossip.membership.gossip.driver import Gossip
+from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.oci.reach import Reach
+from spegel_gossip.registry.resolve.resolver import Resolver
+from spegel_gossip.registry.server import RegistryServer
+from spegel_gossip.routing.lookup.router import Lookup
+from spegel_gossip.stores.content import ContentStore
+from spegel_gossip.transfer.arrivals import Reports
+from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.transfer.server import TransferServer
+from spegel_gossip.util.findings import Diagnosis
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InspectedParts:
+    """The input of `Snapshots` and `Explainer`, supplied by the node."""
+
+    config: NodeConfig
+    store: ContentStore
+    gossip: Gossip
+    lookup: Lookup
+    pump: Pump
+    registry: RegistryServer
+    resolver: Resolver
+    readiness: Readiness
+    fetcher: PeerBlobFetcher
+    reports: Reports
+    transfer_server: TransferServer
+    reach: Reach
+    diagnosis: Diagnosis
+    """Collects the findings of every component that checks itself."""

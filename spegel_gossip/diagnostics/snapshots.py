@@ -1,0 +1,393 @@
+"""What the node shows of itself, as JSON: for the CLI through the admin socket, for the page by HTTP."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import Final, TypeVar
+
+import trio
+
+from spegel_gossip.diagnostics.admin.server import Snapshot
+from spegel_gossip.diagnostics.admin.shapes import (
+    ActivityShape,
+    ArrivedShape,
+    FindingShape,
+    FindingsShape,
+    HoldersShape,
+    ImageShape,
+    ImagesShape,
+    KeyOwnersShape,
+    LeasesShape,
+    MemberShape,
+    MembersShape,
+    MovingShape,
+    RingShape,
+    StatusShape,
+    StoreShape,
+    finding_shape,
+)
+from spegel_gossip.diagnostics.inspected import InspectedParts
+from spegel_gossip.errors import DecodeError
+from spegel_gossip.membership.gossip.tcp_watch import TcpTrouble
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.manifest import ManifestKind
+from spegel_gossip.registry.metrics import answers
+from spegel_gossip.ring.points import virtual_nodes
+from spegel_gossip.routing.directory.keys import PackedKey, unpack_key_untrusted
+from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED
+from spegel_gossip.routing.interface import parse_key
+from spegel_gossip.stores.content import TagChanged, local_manifest
+from spegel_gossip.swim.introspection import MemberDetail
+from spegel_gossip.swim.member import MemberState
+from spegel_gossip.transfer.arrivals import Origin
+from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.version import __version__
+
+MAX_SHOWN: Final = 50
+"""Blobs that move, and images; the rest is counted."""
+
+IMAGES_INTERVAL: Final = 10.0
+"""Seconds for which the owners are not asked again on how many nodes an image is."""
+
+ASKED_AT_ONCE: Final = 16
+"""Keys whose owners are asked at the same time."""
+
+MAX_SIZES: Final = 1_024
+"""Images whose size is remembered: their manifests never change."""
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+class Snapshots:
+    """Makes the shapes of `admin.shapes` from the parts, each time anew."""
+
+    def __init__(self, parts: InspectedParts, *, started_at: float) -> None:
+        """Take the running parts, and when they were started."""
+        self._parts = parts
+        self._started_at = started_at
+        self._sizes: BoundedTable[Digest, int] = BoundedTable(MAX_SIZES)
+        self._images: ImagesShape = {"images": [], "more": 0}
+        self._images_until = 0.0
+        self._looking = trio.Lock()
+
+    def by_name(self) -> dict[str, Snapshot]:
+        """Return the snapshots by the name under which they are asked for."""
+        return {
+            "members": self.members,
+            "ring": self.ring,
+            "holders": self.holders,
+            "leases": self.leases,
+            "status": self.status,
+            "findings": self.findings,
+            "activity": self.activity,
+            "images": self.images,
+        }
+
+    async def members(self, _query: Mapping[str, str]) -> MembersShape:
+        """Return the membership table."""
+        gossip = self._parts.gossip
+        own = gossip.own.name
+        return {
+            "cluster": self._parts.config.cluster_name,
+            "self": own,
+            "local_health": gossip.status().local_health,
+            "conflicts": [{"address": str(one.address), "boot": one.boot} for one in gossip.conflicts],
+            "members": [
+                _member(detail, gossip.tcp_trouble(detail.member.name), is_self=detail.member.name == own)
+                for detail in sorted(gossip.details(), key=lambda detail: detail.member.name)
+            ],
+        }
+
+    async def ring(self, query: Mapping[str, str]) -> RingShape:
+        """Return the shares of the ring, and of one key its owners."""
+        lookup, ring = self._parts.lookup, self._parts.lookup.ring
+        tokens = virtual_nodes(len(ring.zones))
+        shape: RingShape = {
+            "epoch": f"{ring.epoch:016x}",
+            "members": [
+                {"name": name, "share": share, "tokens": tokens}
+                for name, share in sorted(ring.shares().items())
+            ],
+        }
+        if query.get("key"):
+            key = parse_key(query["key"])
+            view = await lookup.survey(key)
+            owners: KeyOwnersShape = {
+                "key": str(key),
+                "owners": [{"name": owner.name, "young": owner.is_young} for owner in view.owners],
+            }
+            shape["key"] = owners
+        return shape
+
+    async def holders(self, query: Mapping[str, str]) -> HoldersShape:
+        """Return who has a key, as its owners answer now."""
+        text = query.get("key", "")
+        if not text:
+            raise InvalidReferenceError(text, "ask with ?key= and a digest or an image's name")
+        key = parse_key(text)
+        view = await self._parts.lookup.survey(key)
+        shape: HoldersShape = {
+            "key": str(key),
+            "owners": [owner.name for owner in view.owners],
+            "holders": [
+                {
+                    "name": holder.name,
+                    "zone": holder.zone,
+                    "kind": "complete" if holder.is_complete else "partial",
+                    "size": view.size,
+                }
+                for holder in view.holders
+            ],
+            "named_by": {owner.name: list(owner.holders) for owner in view.owners if owner.has_answered},
+        }
+        if view.digest:
+            shape["digest"] = view.digest
+        return shape
+
+    async def leases(self, _query: Mapping[str, str]) -> LeasesShape:
+        """Return what is fetched from upstream, as far as this node knows."""
+        fetches = self._parts.lookup.fetches
+        leases = fetches.node.owner
+        return {
+            "granted": [
+                {
+                    "digest": _shown(view.key),
+                    "holder": view.holder,
+                    "offset": view.offset,
+                    "total": view.total,
+                    "age": view.age,
+                    "receivers": view.receivers,
+                }
+                for view in leases.views(trio.current_time())
+            ],
+            "fetching": [str(one.digest) for one in fetches.node.downloads.leases()],
+            "waiting": leases.waiting(),
+            "counts": {
+                "granted": leases.counts["granted"],
+                "stood_in": leases.counts["stood_in"],
+                "attached": leases.counts["attached"],
+                "refused": leases.counts["refused"],
+                "lost": {why: leases.counts[f"lost_{why}"] for why in ("stalled", "silent", "ended")},
+            },
+            "held": {"now": fetches.node.held(), "total": fetches.node.verdicts["wait"]},
+            "yields": fetches.node.slots.yields,
+            "bytes": self._arrived(),
+        }
+
+    def _arrived(self) -> ArrivedShape:
+        arrivals = self._parts.reports.arrivals
+        totals = arrivals.totals
+        return {
+            "upstream": totals[Origin.UPSTREAM],
+            "complete": totals[Origin.COMPLETE],
+            "partial": totals[Origin.PARTIAL],
+            "saved": arrivals.upstream_and_peers()[1],
+        }
+
+    async def status(self, _query: Mapping[str, str]) -> StatusShape:
+        """Return how this node stands."""
+        parts = self._parts
+        health = parts.readiness.check()
+        counts = parts.lookup.counts()
+        states = Counter(member.state for member in parts.gossip.members())
+        return {
+            "node": parts.config.node_name,
+            "cluster": parts.config.cluster_name,
+            "version": __version__,
+            "ready": health.is_ready,
+            "reasons": list(health.reasons),
+            "uptime_s": round(trio.current_time() - self._started_at, 1),
+            "store": self._store(),
+            "members": {state.name.lower(): states[state] for state in MemberState},
+            "records": {**counts.records, "advertised": counts.advertised},
+            "listen": {
+                "registry": str(parts.config.registry_listen),
+                "peers": str(parts.config.peer_listen),
+                "status": str(parts.config.status_listen),
+            },
+            "resident_bytes": _resident_bytes(),
+            "zero_copy": parts.pump.is_zero_copy,
+            "findings": self._findings(),
+        }
+
+    async def settings(self, _query: Mapping[str, str]) -> dict[str, str]:
+        """Return the settings with which this node runs, as texts; of secrets they name only the files."""
+        config = self._parts.config
+        return {field.name: str(getattr(config, field.name)) for field in fields(config)}
+
+    async def findings(self, _query: Mapping[str, str]) -> FindingsShape:
+        """Return what all checks find."""
+        return {"node": self._parts.config.node_name, "findings": self._findings()}
+
+    async def examine(self, query: Mapping[str, str]) -> FindingsShape:
+        """Return the same after a closer look. It sends requests, so only the admin socket has it."""
+        await self._parts.gossip.look()
+        return await self.findings(query)
+
+    def _findings(self) -> list[FindingShape]:
+        return [finding_shape(one) for one in self._parts.diagnosis.findings()]
+
+    def _store(self) -> StoreShape:
+        store = self._parts.store
+        availability = store.availability()
+        return {
+            "kind": str(self._parts.config.store),
+            "connected": availability.is_connected,
+            "readable": availability.is_readable,
+            "reason": availability.reason,
+            "blobs": len(store.blobs()),
+            "tags": len(store.tags()),
+            "partials": len(store.partials()),
+        }
+
+    async def activity(self, _query: Mapping[str, str]) -> ActivityShape:
+        """Return what moves, as far as this node takes part in it or owns its record."""
+        ways = {(one["digest"], one["target"]): one for one in self._moving()}
+        moving = sorted(ways.values(), key=lambda one: one["digest"])
+        upstream, peers = self._parts.reports.arrivals.upstream_and_peers()
+        uptime = round(trio.current_time() - self._started_at, 1)
+        return {
+            "moving": moving[:MAX_SHOWN],
+            "more": max(0, len(moving) - MAX_SHOWN),
+            "saved": {"seconds": uptime, "upstream": upstream, "peers": peers},
+            "answers": answers(),
+        }
+
+    async def images(self, _query: Mapping[str, str]) -> ImagesShape:
+        """Return the images that are whole here, the newest first, and on how many nodes they are."""
+        async with self._looking:
+            if trio.current_time() >= self._images_until:
+                tags = sorted(self._parts.store.tags().values(), key=lambda one: one.updated_at, reverse=True)
+                self._images = {
+                    "images": await self._look(tags[:MAX_SHOWN]),
+                    "more": max(0, len(tags) - MAX_SHOWN),
+                }
+                self._images_until = trio.current_time() + IMAGES_INTERVAL
+            return self._images
+
+    # -- what moves ---------------------------------------------------------------------------
+
+    def _moving(self) -> Iterator[MovingShape]:
+        parts = self._parts
+        own, fetches = parts.config.node_name, parts.lookup.fetches
+        # As an owner, this node hears what others fetch; of itself it knows more.
+        for view in fetches.node.owner.views(trio.current_time()):
+            try:
+                digest = str(unpack_key_untrusted(view.key))
+            except DecodeError:
+                continue
+            yield _moving(digest, "registry", "", view.holder, view.offset, view.total)
+        for text, readers in parts.transfer_server.readers().items():
+            served = Digest.parse(text)
+            growing = parts.store.partials().get(served)
+            total = parts.store.blobs().get(served, 0) if growing is None else growing.total
+            for reader in readers:
+                yield _moving(text, "node", own, reader, None, total)
+        sources = {one.digest: one for one in fetches.node.downloads.arriving()}
+        for blob, status in parts.store.partials().items():
+            known = sources.get(blob)
+            parent = "" if known is None else known.parent
+            origin = "registry" if known is not None and known.is_fetched else "waiting"
+            if parent or parts.reports.arrivals.is_sent(blob):
+                origin = "node"
+            yield _moving(str(blob), origin, parent, own, status.offset, status.total)
+
+    # -- images -------------------------------------------------------------------------------
+
+    async def _look(self, tags: Sequence[TagChanged]) -> list[ImageShape]:
+        async def look(tag: TagChanged) -> ImageShape:
+            view = await self._parts.lookup.survey(tag.name)
+            complete = {holder.name for holder in view.holders if holder.is_complete}
+            return {
+                "name": str(tag.name),
+                "digest": str(tag.target.digest),
+                "size": await self._size(tag.target.digest),
+                # A tag that may not be shown to others is nevertheless here.
+                "nodes": len(complete | {self._parts.config.node_name}),
+                "has_more": any(len(one.holders) >= MAX_HOLDERS_ANSWERED for one in view.owners),
+            }
+
+        return await each(tags, look)
+
+    async def _size(self, root: Digest) -> int:
+        """Return the bytes that an image takes here: of an index, those of its images that are here."""
+        size = self._sizes.get(root)
+        if size is None:
+            size, top = 0, await local_manifest(self._parts.store, root)
+            if top is not None and top.kind is ManifestKind.INDEX:
+                blobs = self._parts.store.blobs()
+                for child in [one.digest for one in top.children if one.digest in blobs]:
+                    size += await self._size(child)
+            elif top is not None:
+                size = sum({one.digest: one.size for one in top.children}.values())
+            self._sizes[root] = size
+        return size
+
+
+def _shown(key: PackedKey) -> str:
+    try:
+        return str(unpack_key_untrusted(key))
+    except DecodeError:
+        # Of a later release, perhaps: members report what they fetch, and owners need not understand it.
+        return key.hex()
+
+
+def _member(detail: MemberDetail, tcp_trouble: TcpTrouble | None, *, is_self: bool) -> MemberShape:
+    member = detail.member
+    trip = detail.round_trip_time
+    return {
+        "name": member.name,
+        "state": member.state.name.lower(),
+        "incarnation": member.incarnation,
+        "boot": member.record.boot,
+        "zone": member.record.zone,
+        "version": member.record.version,
+        "addresses": [str(address) for address in member.record.addresses],
+        "address": str(detail.address),
+        "rtt_ms": None if trip is None else round(trip * 1000, 3),
+        "state_age_s": round(detail.state_age, 1),
+        "last_probe_age_s": _tenths(detail.last_probe_age),
+        "last_ack_age_s": _tenths(detail.last_ack_age),
+        "udp_blocked": detail.is_udp_blocked,
+        "tcp_blocked": "" if tcp_trouble is None else tcp_trouble.fault.value,
+        "suspected_by": list(detail.accusers) if member.state is MemberState.SUSPECT else [],
+        "suspicion_left_s": _tenths(detail.suspicion_left),
+        "clock_offset_s": _tenths(detail.clock_offset),
+        "is_self": is_self,
+    }
+
+
+def _resident_bytes() -> int:
+    return int(Path("/proc/self/statm").read_text().split()[1]) * _PAGE_BYTES
+
+
+def _tenths(seconds: float | None) -> float | None:
+    return None if seconds is None else round(seconds, 1) + 0.0  # 0.0 in place of -0.0
+
+
+def _moving(
+    digest: str, origin: str, source: str, target: str, offset: int | None, total: int
+) -> MovingShape:
+    return MovingShape(digest=digest, origin=origin, source=source, target=target, offset=offset, total=total)
+
+
+async def each(items: Sequence[_Item], work: Callable[[_Item], Awaitable[_Result]]) -> list[_Result]:
+    """Return what `work` makes of each item, in their order; it works on some at a time."""
+    limiter = trio.CapacityLimiter(ASKED_AT_ONCE)
+    results: dict[int, _Result] = {}
+
+    async def do(number: int, item: _Item) -> None:
+        async with limiter:
+            results[number] = await work(item)
+
+    async with trio.open_nursery() as nursery:
+        for number, item in enumerate(items):
+            nursery.start_soon(do, number, item)
+    return [results[number] for number in range(len(items))]

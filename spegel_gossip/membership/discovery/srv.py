@@ -1,0 +1,90 @@
+"""Seeds behind the SRV records of a name: `--seed-dns _peers._udp.NAME`.
+
+SRV records carry ports, so members need not share one. The C library's resolver, which does
+everything else here, cannot be asked for them.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from spegel_gossip.membership.discovery.seeds import DiscoveryError, SeedName, resolve
+from spegel_gossip.swim.address import Address
+
+if TYPE_CHECKING:
+    from dns.asyncresolver import Resolver
+
+MAX_TARGETS: Final = 16
+"""Targets resolved each time, chosen anew: any member will do as a seed."""
+
+SERVER_TIMEOUT: Final = 1.5
+"""Seconds for one name server."""
+
+LIFETIME: Final = 5.0
+"""Seconds for all of them, and for second questions; within the time that a source is given."""
+
+
+class SrvSeeds:
+    """The targets of one name's SRV records."""
+
+    def __init__(self, name: str, *, rng: random.Random, servers: Sequence[Address] = ()) -> None:
+        """Take the name; `servers` are those of /etc/resolv.conf if none, read anew each time."""
+        self._name = name
+        self._rng = rng
+        self._servers = servers
+
+    @property
+    def name(self) -> str:
+        """The flag and its value."""
+        return f"--seed-dns {self._name}"
+
+    async def find(self) -> Sequence[Address]:
+        """Ask for the records, and resolve their targets.
+
+        Raises:
+            DiscoveryError: no server answers, or the name has no SRV records, or no target resolves.
+        """
+        targets = await self._targets()
+        chosen = self._rng.sample(targets, min(len(targets), MAX_TARGETS))
+        found: dict[Address, None] = {}
+        failures: list[str] = []
+
+        async def look_up(target: SeedName) -> None:
+            try:
+                found.update(dict.fromkeys(await resolve(target)))
+            except DiscoveryError as exc:
+                failures.append(str(exc))
+
+        async with trio.open_nursery() as nursery:
+            for target in chosen:
+                nursery.start_soon(look_up, target)
+        if failures and not found:
+            raise DiscoveryError(failures[0])
+        return sorted(found)
+
+    async def _targets(self) -> Sequence[SeedName]:
+        # Only here: most nodes find their seeds without SRV records.
+        from dns.exception import DNSException
+        from dns.resolver import NXDOMAIN, NoAnswer
+
+        try:
+            answer = await self._resolver().resolve(self._name, "SRV", search=False, lifetime=LIFETIME)
+        except (NXDOMAIN, NoAnswer) as exc:
+            raise DiscoveryError(f"{self._name} has no SRV records") from exc
+        except (DNSException, OSError, EOFError) as exc:
+            raise DiscoveryError(f"no name server answers for {self._name} ({exc})") from exc
+        return [SeedName(record.target.to_text(omit_final_dot=True), record.port) for record in answer]
+
+    def _resolver(self) -> Resolver:
+        from dns.asyncresolver import Resolver
+        from dns.nameserver import Do53Nameserver
+
+        resolver = Resolver(configure=not self._servers)
+        if self._servers:
+            resolver.nameservers = [Do53Nameserver(one.host, one.port) for one in self._servers]
+        resolver.timeout = SERVER_TIMEOUT
+        return resolver

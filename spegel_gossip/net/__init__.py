@@ -1,0 +1,7 @@
+"""Networking shared by all components.
+
+http     the HTTP/1.1 server behind every listener
+wire     authenticated datagrams and requests between nodes
+splice   zero-copy transfer of blob bytes
+proxies  proxy selection from the environment
+"""

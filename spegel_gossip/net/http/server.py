@@ -1,0 +1,205 @@
+"""The listener: accepts, keeps to its limits, and has every request answered by one handler."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+
+from spegel_gossip.net.http.connection import (
+    GONE,
+    Connection,
+    Exchange,
+    Handler,
+    close_gently,
+    without_delay,
+)
+from spegel_gossip.net.http.head import BadRequestError, render_error, render_refusal
+from spegel_gossip.net.http.places import Limits, Place, Places, Presence
+
+log = structlog.get_logger(__name__)
+
+ACCEPT_BACKOFF: Final = 0.2
+"""Seconds without accepting when file descriptors have run out."""
+
+MAX_REFUSALS: Final = 64
+"""Connections being refused at once; beyond that they are just closed."""
+
+_FULL = render_refusal(503, "all connections are in use: ask again, or another node")
+"""To containerd this means the next host, where silence would hold it."""
+
+AnswerFailure = Callable[[Exchange, int, str], Awaitable[None]]
+"""Tells a client why there is no answer: the status, and the reason in words."""
+
+Secure = Callable[[trio.socket.SocketType], Awaitable[trio.socket.SocketType]]
+"""Takes an accepted connection, and returns the one on which HTTP is spoken."""
+
+
+class Observer:
+    """Hears what becomes of connections; by itself it does nothing with that."""
+
+    def opened(self) -> None:
+        """Take in that a connection was accepted."""
+
+    def closed(self) -> None:
+        """Take in that one ended."""
+
+    def displaced(self) -> None:
+        """Take in that one that was silent made room for a newcomer."""
+
+    def refused(self, reason: str, facts: str) -> None:
+        """Take in that something was not served; `reason` is one of a fixed few."""
+
+
+class HttpServer:
+    """Serves one listener."""
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        handler: Handler,
+        limits: Limits | None = None,
+        *,
+        observer: Observer | None = None,
+        secure: Secure | None = None,
+        answer_failure: AnswerFailure | None = None,
+    ) -> None:
+        """Take a listening socket, which is closed when the server ends.
+
+        Args:
+            listener: listening
+            handler: answers each request; what it raises ends no more than its connection
+            limits: of connections, and of patience with them
+            observer: counts
+            secure: encrypts each connection; None for none
+            answer_failure: tells of what the handler raised; None: in JSON
+        """
+        self._listener = trio.socket.from_stdlib_socket(listener)
+        self._handler = handler
+        self._places = Places(limits or Limits())
+        self._presence = Presence()
+        self._observer = observer or Observer()
+        self._secure = secure
+        self._answer_failure = answer_failure or _answer_failure
+        self._accepting = trio.CancelScope()
+        self._ended = trio.Event()
+        self._refusing = 0
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until cancelled, or until drained."""
+        try:
+            async with trio.open_nursery() as looking:
+                looking.start_soon(self._places.run)
+                looking.start_soon(self._presence.run)
+                async with trio.open_nursery() as connections:
+                    task_status.started()
+                    with self._accepting:
+                        await self._accept(connections)
+                    self._listener.close()  # or the kernel would go on taking connections for us
+                looking.cancel_scope.cancel()
+        finally:
+            self._listener.close()
+            self._ended.set()
+
+    async def drain(self) -> None:
+        """Take no new request, and return when those under way are answered.
+
+        The caller bounds the wait; what is cut off then ends with FIN.
+        """
+        self._accepting.cancel()
+        self._places.displace_silent()
+        await self._ended.wait()
+
+    async def _accept(self, connections: trio.Nursery) -> None:
+        while True:
+            try:
+                sock, peer = await self._listener.accept()
+            except OSError as exc:
+                # Out of descriptors, or the client was gone before we looked. Never the end of the listener.
+                self._observer.refused("accept", str(exc))
+                if exc.errno in {errno.EMFILE, errno.ENFILE}:
+                    self._places.displace()
+                    await trio.sleep(ACCEPT_BACKOFF)
+                continue
+            if self._has_place():
+                connections.start_soon(self._serve, sock, peer, self._places.take())
+            else:
+                self._observer.refused("connections_full", str(peer))
+                connections.start_soon(self._refuse, sock)
+
+    def _has_place(self) -> bool:
+        if not self._places.is_full:
+            return True
+        if not self._places.displace():
+            return False  # all are being served
+        self._observer.displaced()
+        return True
+
+    async def _refuse(self, sock: trio.socket.SocketType) -> None:
+        if self._refusing >= MAX_REFUSALS:
+            sock.close()
+            return
+        self._refusing += 1
+        try:
+            with suppress(OSError), trio.move_on_after(ACCEPT_BACKOFF):
+                await sock.send(_FULL)
+            await close_gently(sock)
+        finally:
+            self._refusing -= 1
+
+    async def _serve(self, sock: trio.socket.SocketType, peer: object, place: Place) -> None:
+        self._observer.opened()
+        try:
+            with place.scope:
+                if sock.family != socket.AF_UNIX:
+                    without_delay(sock)
+                if self._secure is not None:
+                    place.begin_silence()
+                    sock = await self._secure(sock)
+                await Connection(sock, peer, place, self._presence, self._is_stopping).serve(self._answer)
+        except BadRequestError as exc:
+            self._observer.refused("garbage", f"{peer}: {exc}")
+        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as exc:
+            if not _says_that_client_left(exc):
+                self._observer.refused("socket", f"{peer}: {exc}")
+        finally:
+            self._places.give_back(place)
+            self._observer.closed()
+            if place.is_silent:
+                sock.close()  # nothing was asked, so nothing can be lost
+            else:
+                await close_gently(sock)
+
+    async def _answer(self, exchange: Exchange) -> None:
+        """Have a request answered; one bug in a handler must not end the node."""
+        failure = 500, "a bug in the node: its log says more"
+        try:
+            await self._handler(exchange)
+        except BadRequestError as exc:
+            self._observer.refused("garbage", str(exc))
+            failure = exc.status, str(exc)
+        except Exception as exc:
+            if _says_that_client_left(exc):
+                raise
+            request = exchange.request
+            log.exception("a request failed by a bug", method=request.method, target=request.target)
+        if not exchange.is_answered:
+            await self._answer_failure(exchange, *failure)
+
+    def _is_stopping(self) -> bool:
+        return self._accepting.cancel_called
+
+
+def _says_that_client_left(exc: Exception) -> bool:
+    if isinstance(exc, OSError):
+        return exc.errno in GONE
+    return isinstance(exc, trio.BrokenResourceError | trio.ClosedResourceError)
+
+
+async def _answer_failure(exchange: Exchange, status: int, reason: str) -> None:
+    await exchange.answer(status, {"Content-Type": "application/json"}, render_error(reason))

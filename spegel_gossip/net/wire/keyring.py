@@ -1,0 +1,236 @@
+"""The cluster keys: which encrypts, which decrypt, and the file in which they stand.
+
+A key is replaced in three roll-outs, each a change of the file: the new key is appended (everybody can
+read it), moved to the front (everybody writes it), and the old one removed. So the first encrypts and
+all decrypt. A mounted secret cannot be written: whoever changes the secret changes the file, and the node
+reads it again within seconds.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import contextlib
+import os
+import secrets
+import shlex
+import stat
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+
+from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.util.textfiles import TextFileError, decode_text
+
+KEY_BYTES = 32
+MAX_KEYS = 8
+"""Every key is tried on a datagram that does not open, so their number bounds that work."""
+
+MAX_FILE_BYTES = 64 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Keyring:
+    """The cluster keys, the encrypting one first."""
+
+    keys: tuple[bytes, ...]
+
+    def __post_init__(self) -> None:
+        if not 1 <= len(self.keys) <= MAX_KEYS:
+            raise ValueError(f"a keyring has 1-{MAX_KEYS} keys, not {len(self.keys)}")
+        if any(len(key) != KEY_BYTES for key in self.keys):
+            raise ValueError(f"a cluster key has {KEY_BYTES} bytes")
+
+    def __repr__(self) -> str:
+        # The generated one would write the keys into the first traceback.
+        return f"Keyring(<{len(self.keys)} keys>)"
+
+    @property
+    def primary(self) -> bytes:
+        """The key that encrypts and signs."""
+        return self.keys[0]
+
+
+def new_key() -> str:
+    """Return a fresh key, as it stands in a keyring file."""
+    return base64.b64encode(secrets.token_bytes(KEY_BYTES)).decode()
+
+
+def parse_keyring(text: str, *, source: str) -> Keyring:
+    """Parse a keyring file: a base64 key a line, blank lines and `#` comments aside.
+
+    Args:
+        text: the file's content
+        source: how to call it in an error
+
+    Raises:
+        ConfigError: a line is no key, or there is none, or there are too many.
+    """
+    keys: list[bytes] = []
+    for number, line in enumerate(text.splitlines(), start=1):
+        word = line.partition("#")[0].strip()
+        if not word:
+            continue
+        keys.append(_parse_key(word, where=f"{source} line {number}"))
+    if not keys:
+        raise ConfigError(f"--cluster-key-file: {source} holds no key; `spegel-gossip keyring new` makes one")
+    if len(keys) > MAX_KEYS:
+        raise ConfigError(
+            f"--cluster-key-file: {source} holds {len(keys)} keys; remove old ones until {MAX_KEYS} are left"
+        )
+    return Keyring(tuple(dict.fromkeys(keys)))
+
+
+def load_keyring(path: Path) -> Keyring:
+    """Read a keyring file.
+
+    Raises:
+        ConfigError: the file cannot be read or is no keyring; the message names the remedy.
+    """
+    try:
+        with path.open("rb") as file:
+            raw = file.read(MAX_FILE_BYTES + 1)
+    except FileNotFoundError as exc:
+        raise ConfigError(
+            f"--cluster-key-file: {path} does not exist; make one with "
+            f"`spegel-gossip keyring new > {shlex.quote(str(path))}`"
+        ) from exc
+    except OSError as exc:
+        raise ConfigError(
+            f"--cluster-key-file: cannot read {path} ({exc.strerror}); make it a file that this user may read"
+        ) from exc
+    if len(raw) > MAX_FILE_BYTES:
+        raise ConfigError(
+            f"--cluster-key-file: {path} is larger than {MAX_FILE_BYTES} bytes; is it a keyring?"
+        )
+    try:
+        text = decode_text(raw)
+    except TextFileError as exc:
+        raise ConfigError(f"--cluster-key-file: {path} {exc}") from exc
+    return parse_keyring(text, source=str(path))
+
+
+def _parse_key(word: str, *, where: str) -> bytes:
+    try:
+        key = base64.b64decode(word, validate=True)
+    except (binascii.Error, ValueError) as exc:
+        # The line itself stays out of the message: it may be a key with one letter wrong.
+        raise ConfigError(
+            f"--cluster-key-file: {where} is not base64; `spegel-gossip keyring new` makes a key"
+        ) from exc
+    if len(key) != KEY_BYTES:
+        raise ConfigError(
+            f"--cluster-key-file: {where} is a key of {len(key)} bytes instead of {KEY_BYTES}; "
+            f"`spegel-gossip keyring new` makes one"
+        )
+    return key
+
+
+FINGERPRINT_DIGITS = 16
+"""Hexadecimal digits by which people know a key: 64 bits, and nothing of the key itself."""
+
+
+class KeyringChangeError(SpegelGossipError, ValueError):
+    """What was asked of the keyring cannot be; the message says what can."""
+
+
+def fingerprint(key: bytes) -> str:
+    """Return what people call a key: it may be shown, compared, and typed."""
+    return sha256(b"spegel-gossip key\0" + key).hexdigest()[:FINGERPRINT_DIGITS]
+
+
+@dataclass(frozen=True, slots=True)
+class KeyringFile:
+    """The keyring file of this node. Every method blocks for the disk: call it from a thread.
+
+    Comments stay where they are, and so do the file's mode and owner.
+    """
+
+    path: Path
+
+    def add(self, text: str) -> Keyring:
+        """Append a key, which from now on decrypts; one that is there already stays where it is.
+
+        Raises:
+            KeyringChangeError: the text is not one key, there is no room, or the file cannot be written.
+            ConfigError: the file cannot be read.
+        """
+        try:
+            added = parse_keyring(text, source="the key to add").keys
+        except ConfigError as exc:
+            raise KeyringChangeError(str(exc).removeprefix("--cluster-key-file: ")) from exc
+        if len(added) != 1:
+            raise KeyringChangeError(f"one key is added at a time, not {len(added)}")
+        keyring = load_keyring(self.path)
+        if added[0] in keyring.keys:
+            return keyring
+        if len(keyring.keys) >= MAX_KEYS:
+            raise KeyringChangeError(f"there are {MAX_KEYS} keys already: remove an old one first")
+        return self._write([*self._lines(), next(line for line in text.splitlines() if _key_of(line))])
+
+    def use(self, wanted: str) -> Keyring:
+        """Have the key with this fingerprint encrypt: it comes to the front.
+
+        Raises:
+            KeyringChangeError: there is no such key, or the file cannot be written.
+            ConfigError: the file cannot be read.
+        """
+        self._find(wanted)
+        lines = self._lines()
+        chosen = [line for line in lines if _is(line, wanted)]
+        rest = [line for line in lines if not _is(line, wanted)]
+        first = next((at for at, line in enumerate(rest) if _key_of(line)), len(rest))
+        return self._write([*rest[:first], *chosen, *rest[first:]])
+
+    def remove(self, wanted: str) -> Keyring:
+        """Forget the key with this fingerprint.
+
+        Raises:
+            KeyringChangeError: there is no such key, it encrypts, or the file cannot be written.
+            ConfigError: the file cannot be read.
+        """
+        if self._find(wanted) == 0:
+            raise KeyringChangeError("that key encrypts: use another one before you remove it")
+        return self._write([line for line in self._lines() if not _is(line, wanted)])
+
+    def _find(self, wanted: str) -> int:
+        known = [fingerprint(key) for key in load_keyring(self.path).keys]
+        if wanted not in known:
+            raise KeyringChangeError(
+                f"there is no key {wanted[:FINGERPRINT_DIGITS]!r}: there are {', '.join(known)}"
+            )
+        return known.index(wanted)
+
+    def _lines(self) -> list[str]:
+        return decode_text(self.path.read_bytes()).splitlines()
+
+    def _write(self, lines: list[str]) -> Keyring:
+        """Replace the file whole or not at all; a link to it stays a link."""
+        path = self.path.resolve()
+        temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
+        try:
+            there = path.stat()
+            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, stat.S_IMODE(there.st_mode))
+            with os.fdopen(descriptor, "w") as file:
+                os.fchown(descriptor, there.st_uid, there.st_gid)
+                file.write("".join(f"{line}\n" for line in lines))
+                file.flush()
+                os.fsync(descriptor)
+            temporary.replace(path)
+        except OSError as exc:
+            with contextlib.suppress(OSError):
+                temporary.unlink()
+            raise KeyringChangeError(
+                f"{self.path} cannot be written ({exc.strerror}): if it is a mounted secret, change the "
+                "secret, and every node reads it again"
+            ) from exc
+        return load_keyring(self.path)
+
+
+def _key_of(line: str) -> str:
+    return line.partition("#")[0].strip()
+
+
+def _is(line: str, wanted: str) -> bool:
+    word = _key_of(line)
+    return bool(word) and fingerprint(parse_keyring(word, source="a line").primary) == wanted

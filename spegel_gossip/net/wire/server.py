@@ -1,0 +1,255 @@
+"""The TCP listener: signed requests from other members, handed out by path, and the answers to them.
+
+A request's head is checked before its body is read, so a stranger costs one head.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import sha256
+
+import trio
+
+from spegel_gossip.errors import ConfigError, DecodeError
+from spegel_gossip.net.http.connection import Exchange
+from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, BadRequestError
+from spegel_gossip.net.http.places import Limits
+from spegel_gossip.net.http.server import HttpServer, Observer
+from spegel_gossip.net.wire import metrics, signing
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.datagrams import checked_address
+from spegel_gossip.net.wire.metrics import QuietLog
+from spegel_gossip.net.wire.response import MAX_BODY_BYTES
+from spegel_gossip.net.wire.signing import (
+    BodySealer,
+    RequestRefusedError,
+    RequestVerifier,
+    answer_context,
+    request_context,
+)
+from spegel_gossip.net.wire.tls import PeerTls
+from spegel_gossip.swim.address import Address
+
+
+@dataclass(frozen=True, slots=True)
+class PeerRequest:
+    """A request that may be served: signed for us by a member, its body opened."""
+
+    method: str
+    path: str
+    """Decoded, without the query."""
+
+    query: Mapping[str, str]
+    headers: Mapping[str, str]
+    """By lower-case name."""
+
+    body: bytes
+    sender: str
+    address: Address
+
+
+class PeerExchange:
+    """The answer to one request: either `answer`, or `start`, the bytes, and `finish`."""
+
+    def __init__(self, exchange: Exchange, sealer: BodySealer, *, me: str) -> None:
+        """Answer as the member `me`, sealed where the request asks for that."""
+        headers = exchange.request.headers
+        self._exchange = exchange
+        self._sealer = sealer
+        self._nonce = headers.get(signing.NONCE, "")
+        self._me = me
+        self._wants_sealed = headers.get(signing.SEALED) == "1"
+
+    async def answer(
+        self,
+        status: int,
+        headers: Mapping[str, str] = NO_HEADERS,
+        body: bytes = b"",
+        *,
+        sealed: bool = False,
+    ) -> None:
+        """Send a small answer.
+
+        The answer to `PeerClient.call` is sealed anyway when there is a key.
+
+        Args:
+            status: the HTTP status
+            headers: without Content-Length
+            body: not sent for HEAD, but its length is
+            sealed: never in clear, however the question was asked
+        """
+        fields = {**headers, signing.SENDER: signing.encode_name(self._me)}
+        wants_sealed = self._wants_sealed or (sealed and not self._sealer.accepts_plaintext)
+        if wants_sealed and self._sealer.has_key and status not in BODYLESS:
+            body = self._sealer.seal(body, context=answer_context(self._nonce, status))
+            fields[signing.SEALED] = "1"
+        _count(status)
+        await self._exchange.answer(status, fields, body)
+
+    async def refuse(self, status: int, headers: Mapping[str, str]) -> None:
+        """Send a refusal to somebody who may be nobody: bare, and the last answer on the connection."""
+        self._wants_sealed = False
+        self._exchange.is_last = True
+        await self.answer(status, headers=headers)
+
+    async def start(
+        self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes = b""
+    ) -> trio.socket.SocketType:
+        """Send the head of an answer, and return the socket for the body (`Exchange.start`)."""
+        _count(status)
+        return await self._exchange.start(status, headers, content_length=content_length, first=first)
+
+    def finish(self, *, sent: int) -> None:
+        """Say how many bytes of the body went out; after fewer than promised the connection ends with FIN."""
+        self._exchange.finish(sent=sent)
+
+
+def _count(status: int) -> None:
+    metrics.REQUESTS.labels("received", f"{status // 100}xx").inc()
+
+
+LIMITS = Limits(max_connections=1024, first_timeout=5.0, idle_timeout=60.0)
+"""Idle connections are kept for longer than the client keeps them."""
+
+PeerHandler = Callable[[PeerRequest, PeerExchange], Awaitable[None]]
+
+
+class PeerServer:
+    """The one owner of the TCP listener."""
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        credentials: Credentials,
+        *,
+        clock: Callable[[], float],
+        tls: PeerTls | None = None,
+        limits: Limits = LIMITS,
+    ) -> None:
+        """Take a listening socket; whoever opened it closes it.
+
+        Args:
+            listener: listening
+            credentials: this node's
+            clock: unix seconds
+            tls: encrypts every connection; None for none
+            limits: of connections
+        """
+        self._credentials = credentials
+        self._verifier = RequestVerifier(credentials, clock)
+        self._sealer = BodySealer(credentials)
+        self._routes: dict[str, PeerHandler] = {}
+        self._counting = _Counting()
+        self._server = HttpServer(
+            listener,
+            self._serve,
+            limits,
+            observer=self._counting,
+            secure=None if tls is None else tls.accept,
+            answer_failure=self._answer_failure,
+        )
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until cancelled, or until drained."""
+        await self._server.run(task_status=task_status)
+
+    async def drain(self) -> None:
+        """Take no new request, and return when those under way are answered; the caller bounds the wait."""
+        await self._server.drain()
+
+    def route(self, path_prefix: str, handler: PeerHandler) -> None:
+        """Have requests whose path begins with `path_prefix` served; the longest prefix wins.
+
+        A handler that raises `DecodeError` answers 400.
+        """
+        if path_prefix in self._routes:
+            raise RuntimeError(f"{path_prefix} has a handler already")
+        self._routes[path_prefix] = handler
+
+    async def _serve(self, exchange: Exchange) -> None:
+        request, address = exchange.request, _address_of(exchange.peer)
+        if address is None:
+            raise BadRequestError(400, "a forged address")
+        answer = self._answer_of(exchange)
+        try:
+            sender = self._verifier.check(request.method, request.target, request.headers)
+            body = await self._read_body(exchange, sender)
+        except RequestRefusedError as exc:
+            self._counting.refused(exc.reason, str(address))
+            await answer.refuse(exc.status, exc.headers)
+            return
+        path = request.path
+        handler = self._handler(path)
+        if handler is None:
+            await answer.answer(404)
+            return
+        peer_request = PeerRequest(
+            request.method, path, request.query(), request.headers, body, sender, address
+        )
+        try:
+            await handler(peer_request, answer)
+        except DecodeError as exc:
+            self._counting.refused("body", f"{sender}: {exc}")
+            if not exchange.is_answered:
+                await answer.answer(400)
+
+    async def _answer_failure(self, exchange: Exchange, status: int, _reason: str) -> None:
+        await self._answer_of(exchange).answer(status)
+
+    def _answer_of(self, exchange: Exchange) -> PeerExchange:
+        return PeerExchange(exchange, self._sealer, me=self._credentials.name)
+
+    async def _read_body(self, exchange: Exchange, sender: str) -> bytes:
+        headers = exchange.request.headers
+        try:
+            body = await exchange.read_body(MAX_BODY_BYTES)
+        except BadRequestError as exc:
+            raise RequestRefusedError(exc.status, "too_large" if exc.status == 413 else "garbage") from exc
+        found = sha256(body).hexdigest() if body else signing.EMPTY_BODY_HASH
+        if headers.get(signing.BODY_HASH, signing.EMPTY_BODY_HASH) != found:
+            raise RequestRefusedError(401, "body_hash")
+        if headers.get(signing.SEALED) != "1" or not body:
+            return body
+        try:
+            context = request_context(headers.get(signing.NONCE, ""))
+            return self._sealer.open_untrusted(body, sender=sender, context=context)
+        except DecodeError as exc:
+            raise RequestRefusedError(401, "sealed_body") from exc
+
+    def _handler(self, path: str) -> PeerHandler | None:
+        fitting = [prefix for prefix in self._routes if path.startswith(prefix)]
+        return self._routes[max(fitting, key=len)] if fitting else None
+
+
+def _address_of(name: object) -> Address | None:
+    """Return a socket's peer name as an address; None for a forged port 0."""
+    match name:
+        case (str(host), int(port), *_):
+            with suppress(ConfigError):
+                return checked_address(host, port)
+        case _:
+            pass
+    return None
+
+
+class _Counting(Observer):
+    """Counts what becomes of connections from peers."""
+
+    def __init__(self) -> None:
+        self._log_refused = QuietLog("peer request refused")
+
+    def opened(self) -> None:
+        metrics.CONNECTIONS.inc()
+
+    def closed(self) -> None:
+        metrics.CONNECTIONS.dec()
+
+    def displaced(self) -> None:
+        metrics.DISPLACED.inc()
+
+    def refused(self, reason: str, facts: str) -> None:
+        metrics.REFUSED.labels(reason).inc()
+        self._log_refused(reason=reason, peer=facts)

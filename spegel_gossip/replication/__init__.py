@@ -1,0 +1,1 @@
+"""Copies images to nodes before a pod needs them."""

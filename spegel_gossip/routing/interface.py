@@ -1,0 +1,234 @@
+"""The router port: who has a key, and telling the owners what we have."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING, Protocol
+
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.routing.directory.facts import Fact, FactKey
+from spegel_gossip.routing.directory.keys import Key
+from spegel_gossip.swim.address import Address
+
+if TYPE_CHECKING:  # commands parse keys here, and need no engine
+    from spegel_gossip.routing.swarm.node import SwarmNode
+    from spegel_gossip.routing.swarm.request import SwarmRequest
+
+OPEN_PORTS = "see `spegel-gossip members`, and open the peer port for UDP and TCP to those that do not answer"
+
+_DIGEST_PREFIXES = ("sha256:", "sha512:")
+
+
+def parse_key(text: str) -> Key:
+    """Return the key that `text` means; docker's short names work, and a digest goes before a tag.
+
+    Raises:
+        InvalidDigestError: if it begins like a digest and is none.
+        InvalidReferenceError: if it is neither a digest nor an image reference.
+    """
+    # By the grammar `sha256:ab` is a tag of docker.io/library/sha256; nobody means that.
+    if text.startswith(_DIGEST_PREFIXES):
+        return Digest.parse(text)
+    reference = Reference.parse(text)
+    # An image named by both means the digest: the tag may have moved on.
+    key = reference.digest or reference.tag_name
+    if key is None:
+        raise InvalidReferenceError(text, "it names neither a tag nor a digest")
+    return key
+
+
+class RoutingError(SpegelGossipError):
+    """The router has no holder to give."""
+
+    remedy = ""
+    """What to change if that is not wanted."""
+
+
+class NoHolderError(RoutingError):
+    """The owners answered that nobody has it."""
+
+    def __init__(self, key: Key) -> None:
+        """Keep what was asked for."""
+        self.key = key
+        super().__init__(f"no node of the cluster has {key}")
+
+
+class HoldersSkippedError(NoHolderError):
+    """Nodes have it, and this one does not ask them for some seconds."""
+
+    remedy = OPEN_PORTS
+
+    def __str__(self) -> str:
+        """Say why."""
+        return f"connections to all nodes that have {self.key} failed a moment ago"
+
+
+class FetchLeasedError(NoHolderError):
+    """This node is the one to fetch it from upstream, and the others wait for what it gets."""
+
+
+class OwnersUnreachableError(RoutingError):
+    """None of the owners could be asked."""
+
+    remedy = OPEN_PORTS
+
+    def __init__(self, key: Key) -> None:
+        """Keep what was asked for."""
+        self.key = key
+        super().__init__(f"no owner of {key} answered")
+
+
+class AllHoldersFailedError(RoutingError):
+    """Everybody who was said to have it was tried and failed."""
+
+    def __init__(self, key: Key, attempts: Sequence[str]) -> None:
+        """Keep what was asked for, and for each attempt `name: what happened`."""
+        self.key = key
+        self.attempts = tuple(attempts)
+        count = "1 holder" if len(self.attempts) == 1 else f"{len(self.attempts)} holders"
+        super().__init__(f"{key}: {count} failed: {'; '.join(self.attempts) or 'none tried'}")
+
+
+class Purpose(Enum):
+    """What the asker is going to do, which decides how long an answer is good.
+
+    A GET that may end in a fetch lease asks through `FetchRouter`: there the first live owner decides.
+    """
+
+    READ = "read"
+    """Learn who has it (HEAD, tags, batches): an answer serves all who ask within a second."""
+
+    FETCH = "fetch"
+    """Get the bytes (GET): an answer serves one, as whoever asks again got nothing from those it named."""
+
+    SEARCH = "search"
+    """Get the bytes although those whom one owner named are of no use: every owner is asked."""
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """A live member, as somebody who can be talked to."""
+
+    name: str
+    zone: str
+    addresses: tuple[Address, ...]
+    """Its peer addresses, the one to try first in front."""
+
+
+@dataclass(frozen=True, slots=True)
+class Holders:
+    """Live members who have a key, in the order in which they should be tried."""
+
+    key: Key
+    holders: tuple[Peer, ...]
+    """Complete holders; never empty, never this node."""
+
+    size: int
+    """Bytes of the blob; 0 if no holder said."""
+
+
+@dataclass(frozen=True, slots=True)
+class TagHolders:
+    """What a tag names, by the newest observation, and who has that manifest."""
+
+    name: TagName
+    digest: Digest
+    observed_at: float
+    """When upstream last said so, unix seconds; 0 if nobody knows."""
+
+    holders: tuple[Peer, ...]
+
+
+class Router(Protocol):
+    """Finds holders and keeps the owners informed.
+
+    It is `lookup.router.Lookup`, or `registry.alone.Nobody` where there is no cluster.
+    """
+
+    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
+        """Return the live holders of a blob, best first.
+
+        Raises:
+            NoHolderError: the owners said nobody.
+            OwnersUnreachableError: nobody could be asked.
+        """
+
+    async def lookup_tag(self, name: TagName) -> TagHolders:
+        """Return what a tag names in the cluster.
+
+        Raises:
+            NoHolderError: nobody has a whole image of that tag.
+            OwnersUnreachableError: nobody could be asked.
+        """
+
+    def lacks(self, parts: Mapping[Digest, int]) -> None:
+        """Take in what this node lacks of an image that it is about to pull, with the sizes in bytes."""
+
+    def tag_answered(self, name: TagName, observed_at: float | None) -> None:
+        """Remember what this node's mirror just told its containerd about a tag.
+
+        Args:
+            name: the tag that was asked for
+            observed_at: the observation that was passed on; None for a 404, after
+                which the image event that follows is upstream's own word
+        """
+
+    def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
+        """Return when upstream said that a tag names a digest, as far as this node knows.
+
+        In unix seconds; 0 if nobody knows; None if all that was said then was purged, so
+        that what is here is not to be answered with.
+        """
+
+    def report_miss(self, digest: Digest, holder: str) -> None:
+        """Tell the owners that a holder answered 404 for what its record promised."""
+
+    def report_unreachable(self, holder: str) -> None:
+        """Remember that connecting to a holder failed, so that it is skipped for a while here."""
+
+    def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
+        """Remember how fast a holder was; feeds the choice between two holders."""
+
+
+class Facts(Protocol):
+    """Versioned values shared through the directory. Implemented by `FactTable`."""
+
+    def own(self, key: FactKey) -> Fact | None:
+        """Return the fact that this node publishes."""
+
+    def publish(self, key: FactKey, fact: Fact) -> None:
+        """Replace this node's fact. A fact about a tag is dropped if it predates a purge of that tag."""
+
+    def withdraw(self, key: FactKey) -> None:
+        """Remove this node's fact, if there is one."""
+
+    async def lookup(self, key: FactKey) -> Fact | None:
+        """Return the highest version that a live node publishes; this node's if no owner responds."""
+
+
+class FetchRouter(Protocol):
+    """This node's way into the swarm. It is `lookup.fetch_driver.FetchDriver`."""
+
+    @property
+    def node(self) -> SwarmNode:
+        """What decides."""
+
+    async def find(self, request: SwarmRequest) -> Holders:
+        """Return whom to read a blob from, waiting for as long as somebody else receives it.
+
+        It is `request.source`, with how to reach it.
+
+        Raises:
+            FetchLeasedError: this node is to fetch it from upstream.
+            SlotYieldedError: its slot is wanted here; containerd is to ask again.
+            NoHolderError: nobody has it, and this node is to do as if it were alone.
+            OwnersUnreachableError: no owner answers such a question; `Router.lookup` may be answered.
+        """
+
+    def left(self, digest: Digest) -> None:
+        """Take in that a request which asked whom to read a blob from ended before the blob did."""

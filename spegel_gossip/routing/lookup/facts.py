@@ -1,0 +1,142 @@
+"""Publishes this node's facts, saves the durable ones, and looks up the cluster's."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key
+from spegel_gossip.routing.directory.messages import MAX_U64, KeyAnswer
+from spegel_gossip.routing.lookup.tags import MAX_FILE_BYTES, SAVE_INTERVAL
+from spegel_gossip.routing.lookup.views import digest_of
+from spegel_gossip.util.durable import Memory
+
+FILE_NAME: Final = "facts.json"
+
+MAX_DURABLE_FACTS: Final = 4_096
+"""Limit for each durable kind. The fact that was updated least recently is evicted."""
+
+
+class FactTable:
+    """Implements the `Facts` port on top of the directory."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        state_dir: Path | None,
+        *,
+        query: Callable[[PackedKey], Awaitable[KeyAnswer]],
+        wake_driver: Callable[[], None],
+    ) -> None:
+        self._directory = directory
+        self._query = query
+        self._wake_driver = wake_driver
+        self._own: dict[FactKind, dict[FactKey, Fact]] = {kind: {} for kind in FactKind}
+        self._changed = trio.Event()
+        self._file: Memory | None = None
+        if state_dir is not None:
+            self._file = Memory(
+                state_dir / FILE_NAME,
+                max_bytes=MAX_FILE_BYTES,
+                loss="after a restart this node relies on its peers to know which tags were confirmed",
+            )
+            for key, fact in self._file.read(_parse_untrusted) or ():
+                self.publish(key, fact)
+            self._changed = trio.Event()
+
+    def own(self, key: FactKey) -> Fact | None:
+        return self._own[key.kind].get(key)
+
+    def publish(self, key: FactKey, fact: Fact) -> None:
+        if self._is_purged(key, fact):
+            self.withdraw(key)
+            return
+        table = self._own[key.kind]
+        if table.get(key) == fact:
+            return
+        table.pop(key, None)
+        table[key] = fact
+        now = trio.current_time()
+        self._directory.put(key.packed(), now, digest=pack_key(fact.digest), observed_at_ms=fact.version)
+        self._note_change(key)
+        if key.kind.is_durable and len(table) > MAX_DURABLE_FACTS:
+            self.withdraw(next(iter(table)))
+
+    def withdraw(self, key: FactKey) -> None:
+        if self._own[key.kind].pop(key, None) is not None:
+            self._directory.withdraw(key.packed(), trio.current_time())
+            self._note_change(key)
+
+    async def lookup(self, key: FactKey) -> Fact | None:
+        answer = await self._query(key.packed())
+        digest = digest_of(answer.digest)
+        shared = None if digest is None else Fact(answer.observed_at_ms, digest)
+        # The owners may not have received this node's latest fact yet.
+        known = (one for one in (shared, self.own(key)) if one is not None and not self._is_purged(key, one))
+        return max(known, key=lambda one: one.version, default=None)
+
+    def withdraw_purged(self, name: TagName) -> None:
+        subject = str(name)
+        for key, fact in [*self._own[FactKind.CONFIRMED].items(), *self._own[FactKind.HELD].items()]:
+            if key.subject == subject and self._is_purged(key, fact):
+                self.withdraw(key)
+
+    async def run(self) -> None:
+        """Save the durable facts after each change, and once more on shutdown."""
+        if self._file is None:
+            return
+        try:
+            while True:
+                await self._changed.wait()
+                await trio.sleep(SAVE_INTERVAL)
+                self._changed = trio.Event()
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(_write, self._file, self._durable())
+        finally:
+            if self._changed.is_set():
+                _write(self._file, self._durable())
+
+    def _durable(self) -> list[tuple[FactKey, Fact]]:
+        return [item for kind, table in self._own.items() if kind.is_durable for item in table.items()]
+
+    def _note_change(self, key: FactKey) -> None:
+        self._wake_driver()
+        if key.kind.is_durable:
+            self._changed.set()
+
+    def _is_purged(self, key: FactKey, fact: Fact) -> bool:
+        try:
+            name = TagName.parse(key.subject)
+        except InvalidReferenceError:
+            return False
+        return self._directory.purges.covers(pack_key(name), fact.version, trio.current_time())
+
+
+def _write(file: Memory, facts: Sequence[tuple[FactKey, Fact]]) -> None:
+    rows = [[key.kind, key.subject, fact.version, str(fact.digest)] for key, fact in facts]
+    file.write(json.dumps({"facts": rows}).encode())
+
+
+def _parse_untrusted(data: bytes) -> list[tuple[FactKey, Fact]]:
+    """Parse `facts.json`, skipping the kinds and fields of later releases.
+
+    Raises:
+        ValueError: the file is damaged.
+    """
+    try:
+        return [
+            (FactKey(FactKind(kind), subject), Fact(int(version), Digest.parse(digest)))
+            for kind, subject, version, digest, *_ in json.loads(data)["facts"]
+            if kind in list(FactKind) and subject.isascii() and 0 <= version <= MAX_U64
+        ]
+    except (KeyError, TypeError, AttributeError, RecursionError, InvalidDigestError) as exc:
+        raise ValueError(f"not a file of facts: {exc!r}") from exc

@@ -1,0 +1,341 @@
+"""Says whom to read a spreading blob from, and drives the engines of directory and swarm.
+
+One task (`run`) owns their timers and whatever waits. Handlers, requests and the router's
+own methods touch the engines in between, never across an await, and wake that task when a
+deadline may have moved.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+import trio
+
+from spegel_gossip.errors import DecodeError
+from spegel_gossip.net.wire.datagrams import Sender
+from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.keys import PackedKey, unpack_key_untrusted
+from spegel_gossip.routing.directory.messages import Outgoing, PurgeItem
+from spegel_gossip.routing.interface import FetchLeasedError, Holders, NoHolderError, OwnersUnreachableError
+from spegel_gossip.routing.lookup import metrics
+from spegel_gossip.routing.lookup.choice import HolderChoice
+from spegel_gossip.routing.lookup.queries import DirectoryClient, unix_ms
+from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
+from spegel_gossip.routing.swarm.codec import decode_fetch_untrusted, encode_fetch, is_fetch_message
+from spegel_gossip.routing.swarm.node import SwarmNode
+from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
+from spegel_gossip.stores.content import BlobAdded, ContentEvent, PartialChanged, PartialLeft, PartialRemoved
+from spegel_gossip.transfer.interface import SlotYieldedError
+
+log = structlog.get_logger(__name__)
+
+COUNT_INTERVAL: Final = 1.0
+"""Seconds after which what happened is counted: a dozen gauges cost a third of what a lookup costs."""
+
+
+class FetchDriver:
+    """This node's way into the swarm (`FetchRouter`), and the task that sleeps for the engines."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        transport: Transport,
+        choice: HolderChoice,
+        *,
+        has: Callable[[Digest], Awaitable[bool]],
+        set_note: Callable[[str, bytes], None],
+        on_purged: Callable[[PurgeItem], None],
+        first_id: int,
+        can_yield: bool,
+    ) -> None:
+        """Take the parts of the lookup; nothing is sent before `run`, or before somebody asks.
+
+        Args:
+            directory: of this node
+            transport: to members
+            choice: knows who cannot be reached
+            has: looks into the content store itself
+            set_note: has gossip's pings to a member carry a note
+            on_purged: told of each purge
+            first_id: as for `SwarmNode`
+            can_yield: as for `SwarmNode`
+        """
+        self._directory = directory
+        self._transport = transport
+        self._choice = choice
+        self._has = has
+        self._set_note = set_note
+        self._on_purged = on_purged
+        self.asker = DirectoryClient(directory, transport, self.wake_for_streams)
+        self.node = SwarmNode(directory, first_id=first_id, can_yield=can_yield, can_reach=self.can_reach)
+        directory.look_after_spreads_by(self.node.describe, self.node.holder_added)
+        self._requests: dict[SwarmRequest, trio.Event] = {}
+        """Those that wait for an owner's word."""
+
+        self._rechecks: deque[PackedKey] = deque()
+        self._streaming = 0
+        self._is_changing_ring = False
+        self._wakeup = trio.Event()
+        self._sleeps_until = -math.inf
+        self._count_at = math.inf
+        self._counted = directory.counts()
+        self._counted_fetches: Counter[tuple[object, str]] = Counter()
+        self._yields = 0
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Drive the engines until cancelled."""
+        self._directory.start(trio.current_time())
+        async with trio.open_nursery() as nursery:
+            task_status.started()
+            while True:
+                now = trio.current_time()
+                if (change_at := self._ring_change_at()) is not None and change_at <= now:
+                    self._is_changing_ring = True
+                    nursery.start_soon(self._change_ring)
+                self._directory.handle_timer(now)
+                self.node.handle_timer(now, unix_ms())
+                self._flush()
+                self._start_waiting(nursery)
+                self._count()
+                self._wakeup = trio.Event()
+                self._sleeps_until = self._next_timer_at()
+                with trio.move_on_at(self._sleeps_until):
+                    await self._wakeup.wait()
+
+    def wake(self) -> None:
+        """Have `run` look at the engine again: a deadline may have moved, or something wait."""
+        self._wakeup.set()
+
+    def wake_for_streams(self) -> None:
+        """Wake `run` where requests wait to be sent."""
+        if self._transport.streams:
+            self.wake()
+
+    def wake_if_due(self) -> None:
+        """Wake `run` where something waits for it, or a deadline moved.
+
+        For questions, answers and growing ingests, of which there are thousands, and after which there is
+        nothing to do.
+        """
+        if self._transport.streams or self._rechecks or self._next_timer_at() < self._sleeps_until:
+            self.wake()
+
+    # -- the way into the swarm ---------------------------------------------------------------
+
+    async def find(self, request: SwarmRequest) -> Holders:
+        """Return whom to read a blob from, waiting for as long as somebody else receives it.
+
+        Raises:
+            FetchLeasedError: this node is to fetch it from upstream.
+            SlotYieldedError: its slot is wanted here; containerd is to ask again.
+            NoHolderError: nobody has it, and this node may fetch it or not.
+            OwnersUnreachableError: no owner answers such a question.
+        """
+        decided = self._requests[request] = trio.Event()
+        try:
+            self.node.ask(request, trio.current_time(), unix_ms())
+            self._flush_swarm()
+            self.wake_if_due()
+            await decided.wait()
+        finally:
+            del self._requests[request]
+            self.node.cancel(request)
+        digest, source = request.digest, request.source
+        match request.next_action:
+            case NextAction.FETCH:
+                raise FetchLeasedError(digest)
+            case NextAction.YIELD_SLOT:
+                raise SlotYieldedError(digest, request.total)
+            case NextAction.SEARCH:
+                raise OwnersUnreachableError(digest)
+            case NextAction.READ if (
+                source is not None and (peer := self._transport.peer(source.name)) is not None
+            ):
+                return Holders(digest, (peer,), source.size)
+            case _:
+                raise NoHolderError(digest)
+
+    def left(self, digest: Digest) -> None:
+        """Take in that a request ended before its blob did; its owners then keep no place for it."""
+        self.node.downloads.left(digest)
+        self.wake()
+
+    def can_reach(self, name: str) -> bool:
+        """Return whether a member can be read from, as far as this node knows."""
+        peer = self._transport.peer(name)
+        return peer is not None and bool(self._choice.order([peer], trio.current_time()))
+
+    def on_content(self, event: ContentEvent) -> None:
+        """Follow the ingests of the local store."""
+        downloads = self.node.downloads
+        match event:
+            case PartialChanged(digest, status):
+                now = trio.current_time()
+                downloads.changed(digest, offset=status.offset, total=status.total, now=now)
+            case BlobAdded(digest):
+                downloads.ended(digest, is_done=True)
+            case PartialRemoved(digest) | PartialLeft(digest):
+                downloads.ended(digest, is_done=False)
+            case _:
+                return
+        # An ingest grows fifty times a second, and is told of twice.
+        self.wake_if_due()
+
+    # -- messages -----------------------------------------------------------------------------
+
+    def receive_datagram(self, body: bytes, sender: Sender) -> None:
+        """Take in a datagram of the directory's or the swarm's.
+
+        Raises:
+            DecodeError: for every malformed input.
+        """
+        self._transport.heard(sender.name, sender.address)
+        reply = self._receive(body, sender.name)
+        if reply is not None:
+            self._transport.reply(reply, to=sender.address, target=sender.name)
+        self.wake_if_due()
+
+    async def serve_batch(self, request: PeerRequest, exchange: PeerExchange) -> None:
+        """Take in a message that did not come as a datagram, and answer as one would be.
+
+        Raises:
+            DecodeError: for every malformed input.
+        """
+        if request.method != "POST":
+            await exchange.answer(405, headers={"Allow": "POST"})
+            return
+        reply = self._receive(request.body, request.sender)
+        self.wake()
+        await exchange.answer(200, body=reply or b"", sealed=True)
+
+    async def _stream(self, message: Outgoing) -> None:
+        try:
+            reply = await self._transport.stream(message)
+        finally:
+            self._streaming -= 1
+        now = trio.current_time()
+        if reply is None or not self._is_understood(reply, message.to):
+            self._directory.failed(message.to, message.id, now)
+            self.asker.failed(message.id)
+        self._flush()
+        self.wake()
+
+    def _receive(self, body: bytes, sender: str) -> bytes | None:
+        """Take in a message, and do what comes of it; return the answer, if it wants one."""
+        now = trio.current_time()
+        if is_fetch_message(body):  # which leaves the directory as it was
+            told = self.node.receive(decode_fetch_untrusted(body), sender, now, unix_ms())
+            self._flush_swarm()
+            return None if told is None else encode_fetch(told)
+        reply = self._directory.receive(body, sender, now, unix_ms())
+        self._flush()
+        self._count_soon()
+        return reply
+
+    def _is_understood(self, reply: bytes, sender: str) -> bool:
+        try:
+            # Nothing is what a message that wants no answer is answered with.
+            if reply:
+                self._receive(reply, sender)
+        except DecodeError as exc:
+            log.debug("directory request failed", to=sender, reason=str(exc))
+            return False
+        return True
+
+    def _flush(self) -> None:
+        """Do outside what the engines decided."""
+        now = trio.current_time()
+        for message in self._directory.messages_to_send():
+            self._transport.send(message, now)
+        for answer in self._directory.answers_received():
+            self.asker.answered(answer)
+        for name, note in self._directory.notes_to_set():
+            self._set_note(name, note)
+        for item in self._directory.purges.news():
+            self._on_purged(item)
+        self._rechecks.extend(self._directory.keys_to_recheck())
+        self._flush_swarm()  # who waits for a blob is answered as a record comes
+
+    def _flush_swarm(self) -> None:
+        now = trio.current_time()
+        for to, message in self.node.messages_to_send():
+            self._transport.send(Outgoing(to, message.id, encode_fetch(message), by_stream=False), now)
+        for request in self.node.decided():
+            if request in self._requests:
+                self._requests[request].set()
+
+    # -- what `run` does ----------------------------------------------------------------------
+
+    def _ring_change_at(self) -> float | None:
+        return None if self._is_changing_ring else self._directory.ring_change_at()
+
+    def _next_timer_at(self) -> float:
+        engines = (self._directory.next_timer_at(), self.node.next_timer_at())
+        return min(at for at in (*engines, self._ring_change_at(), self._count_at) if at is not None)
+
+    async def _change_ring(self) -> None:
+        """Go over to the ring of today's members, while the engines go on."""
+        members = dict(self._directory.members)
+        if self._directory.ring.changes_to(members) > REBUILD_CHANGES:
+            # 0.3 s of computing for a thousand members.
+            ring = await trio.to_thread.run_sync(Ring.of, members)
+        else:
+            ring = self._directory.ring.changed_to(members)
+        change = self._directory.change_to(ring)
+        while change.look_at_some():
+            await trio.lowlevel.checkpoint()
+        self._directory.apply(change, trio.current_time())
+        self._is_changing_ring = False
+        self.wake()
+        metrics.RING_CHANGES.inc()
+        metrics.RING_MEMBERS.set(len(members))
+        log.info("ring changed", members=len(members), epoch=f"{ring.epoch:016x}")
+
+    def _start_waiting(self, nursery: trio.Nursery) -> None:
+        # No more than are sent: a task that waits for its turn would be past the bound of those that wait.
+        while self._transport.streams and self._streaming < MAX_STREAMS:
+            self._streaming += 1
+            nursery.start_soon(self._stream, self._transport.streams.popleft())
+        while self._rechecks:
+            nursery.start_soon(self._recheck, self._rechecks.popleft())
+
+    async def _recheck(self, key: PackedKey) -> None:
+        digest = unpack_key_untrusted(key)  # one of our own keys
+        is_here = isinstance(digest, Digest) and await self._has(digest)
+        metrics.MISSES.labels("false" if is_here else "true").inc()
+        self._directory.rechecked(key, is_here=is_here, now=trio.current_time())
+        self.wake()
+
+    def _count_soon(self) -> None:
+        """Count within the interval, with all that happens until then."""
+        self._count_at = min(self._count_at, trio.current_time() + COUNT_INTERVAL)
+
+    def _count(self) -> None:
+        if self._count_at > trio.current_time():
+            self._count_soon()
+            return
+        self._count_at = math.inf
+        before, self._counted = self._counted, self._directory.counts()
+        now = self._counted
+        for kind, count in now.records.items():
+            metrics.RECORDS.labels(kind).set(count)
+        metrics.ADVERTISED.set(now.advertised)
+        metrics.MOVED.inc(now.moved - before.moved)
+        metrics.RESYNCS.inc(now.resyncs - before.resyncs)
+        metrics.REFUSED.inc(now.refused - before.refused)
+        node, owner = self.node, self.node.owner
+        metrics.YIELDS.inc(node.slots.yields - self._yields)
+        self._yields = node.slots.yields
+        for counts, metric in ((owner.counts, metrics.LEASES), (node.verdicts, metrics.FETCHES)):
+            for what, count in counts.items():
+                metric.labels(what).inc(count - self._counted_fetches[metric, what])
+                self._counted_fetches[metric, what] = count
+        metrics.LEASES_HELD.set(len(owner.views(trio.current_time())))
+        metrics.QUESTIONS_WAITING.set(owner.waiting())

@@ -1,0 +1,68 @@
+"""Walks the images that are here, and notes what each of their repositories reaches."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import Manifest
+from spegel_gossip.oci.media_type import MANIFESTS
+from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
+from spegel_gossip.stores.content import ImageChanged
+
+ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
+"""Returns a manifest that is here, or None."""
+
+
+class Reacher:
+    """Looks through one image after the other, the latest news of each tag."""
+
+    def __init__(
+        self,
+        reach: Reach,
+        read: ReadManifest,
+        *,
+        allows: Callable[[str, str, str | None], bool] = lambda _registry, _repository, _tag: True,
+    ) -> None:
+        """Take what is noted, the store, and whether the operator's filters allow a repository."""
+        self.reach = reach
+        self._read = read
+        self._allows = allows
+        # As many as there are images here: bounded by the store.
+        self._waiting: dict[Reference, Digest] = {}
+        self._woken = trio.Event()
+
+    def look_at(self, image: ImageChanged) -> None:
+        """Schedule a walk of an image, unless the filters exclude it."""
+        name = image.name
+        if self._allows(name.registry, name.repository, name.tag):
+            self._waiting[name] = image.digest
+            self._woken.set()
+
+    async def run(self) -> None:
+        """Look through images until cancelled."""
+        while True:
+            while self._waiting:
+                name = next(iter(self._waiting))
+                await self._walk(name.registry, name.repository, self._waiting.pop(name))
+            self._woken = trio.Event()
+            await self._woken.wait()
+
+    async def _walk(self, registry: str, repository: str, root: Digest) -> None:
+        self.reach.add(registry, repository, (root,))
+        waiting, visited = deque([root]), {root: None}
+        while waiting and len(visited) <= MAX_MANIFESTS_VISITED:
+            manifest = await self._read(waiting.popleft())
+            if manifest is None:
+                continue
+            children = [child.digest for child in manifest.children]
+            self.reach.add(registry, repository, children)
+            for child in manifest.children:
+                if child.media_type in MANIFESTS and child.digest not in visited:
+                    visited[child.digest] = None
+                    waiting.append(child.digest)

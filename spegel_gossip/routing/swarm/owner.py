@@ -1,0 +1,608 @@
+"""The owner's side: who fetches a blob from the registry, and who reads it from whom.
+
+One node gets the lease, and only while bytes reach nobody. All others read what arrives there as it
+grows, each from one that is ahead of it. Who has the lease renews it by its reports, or gives it back where
+the registry sends nothing (`downloads`). Who is silent loses it.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import insort
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from spegel_gossip.routing.directory.keys import PackedKey, token_of
+from spegel_gossip.routing.directory.messages import MAX_ARRIVALS_TOLD, Advice, Arrival, Spreading
+from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
+from spegel_gossip.routing.swarm.messages import (
+    FetchNeed,
+    FetchRequest,
+    FetchResponse,
+    Progress,
+    ProgressItem,
+    ProgressState,
+    Verdict,
+)
+from spegel_gossip.swim.names import name_hash
+from spegel_gossip.util.backoff import backoff
+from spegel_gossip.util.bounded import BoundedTable
+
+SILENCE_TIMEOUT: Final = 3.0
+"""Seconds without a word after which a node is forgotten, and its lease lost; six reports were due."""
+
+HOP_BYTES: Final = 6_250_000
+"""What a node sends at 1 Gbit/s in the 0.05 s that each node of a chain adds."""
+
+STEP_BYTES: Final = 1 << 20
+"""containerd writes a growing blob in steps of this size."""
+
+FAILED_PAUSE: Final = 1.0
+"""Seconds until the next lease after one whose pull failed without a byte; then twice, then four times it.
+
+A registry that is away refuses at once, and each node that is sent there loses its pull.
+"""
+
+TURN_COST: Final = 0.000_1
+"""Seconds between two rounds of answers, for each node that receives the blob."""
+
+MAX_ROLLOUTS: Final = 4_096
+"""Blobs followed at once; the one not heard of for longest is forgotten first."""
+
+MAX_RECEIVERS: Final = 4_096
+"""Nodes followed for one blob; who comes after them fetches for itself."""
+
+_NOBODY: Final = ""
+"""The parent of a node whose source is gone."""
+
+
+@dataclass(frozen=True, slots=True)
+class BlobRecord:
+    """What the directory knows of a blob."""
+
+    holders: tuple[str, ...] = ()
+    """Live members who have it all, never the asker."""
+    size: int = 0
+    is_young: bool = False
+    """Whether holders may exist that have not told this owner."""
+    is_first: bool = True
+    """Whether this is the blob's first live owner."""
+    is_former: bool = False
+    """Whether it was a minute ago, and another is now."""
+
+
+@dataclass(slots=True)
+class ReceivingNode:
+    """A node at which the blob arrives, or is to."""
+
+    name: str
+    stamp: int
+    """Of two that have as many bytes, the one with the lower stamp is ahead."""
+    rank: int
+    """Its place among equals: another one for each blob."""
+    heard_at: float
+    offset: int = 0
+    total: int = 0
+    grew_at: float = -math.inf
+    can_serve_partial: bool = True
+    """Nobody can read its copy before it is whole."""
+    is_done: bool = False
+    """It has it all; its record as a holder is there, or on its way."""
+    token: int = 0
+    """Of its lease; 0 for none."""
+    leased_at: float = 0.0
+    leased_with: int = 0
+    has_lost: bool = False
+    """It gave its lease back: what still comes to it from the registry is too little."""
+    parent: str | None = None
+    depth: int = 1
+    """Nodes between the registry and it, itself with them."""
+    failed: dict[str, None] = field(default_factory=dict)
+    """Sources that are not named to it any more."""
+    question: int | None = None
+    """The id of what it waits to hear."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseView:
+    """One lease, for whoever looks at it."""
+
+    key: PackedKey
+    holder: str
+    offset: int
+    total: int
+    age: float
+    receivers: int
+
+
+@dataclass(slots=True)
+class Rollout:
+    """One blob on its way through the cluster."""
+
+    key: PackedKey
+    receivers: dict[str, ReceivingNode] = field(default_factory=dict)
+    served: Counter[str] = field(default_factory=Counter)
+    """How many were told to read from a node."""
+    missing_bytes: int = 0
+    """The most that any asker lacked of the image, in bytes."""
+    last_stamp: int = 0
+    failures: int = 0
+    """Leases in a row whose pull failed without a byte."""
+    paused_until: float = 0.0
+    turn_at: float = math.inf
+    """When those who wait are answered next."""
+    next_turn_at: float = 0.0
+
+    @property
+    def waiting(self) -> list[ReceivingNode]:
+        """Those who wait for a source, in the order in which they came."""
+        return [one for one in self.receivers.values() if one.question is not None]
+
+    def fed(self, holders: Collection[str], now: float) -> set[str]:
+        """Return all whom bytes reach: from the registry, from a whole copy, or from one whom they reach.
+
+        Who asks reads from nobody, so those behind it are not among them: nobody is sent in a circle.
+        """
+        readers: dict[str, list[str]] = {}
+        ways = list(holders)
+        for one in self.receivers.values():
+            is_growing = one.parent is None and not one.has_lost and one.grew_at + SILENCE_TIMEOUT > now
+            if one.is_done or one.token or is_growing:
+                ways.append(one.name)
+            elif one.parent:
+                readers.setdefault(one.parent, []).append(one.name)
+        fed = set(ways)
+        while ways:
+            behind = [name for name in readers.get(ways.pop(), ()) if name not in fed]
+            fed.update(behind)
+            ways += behind
+        return fed
+
+    def is_fed_unheard(self, one: ReceivingNode, now: float) -> bool:
+        """Return whether bytes reach a node from one of which this owner hears nothing, or nothing yet."""
+        parent = self.receivers.get(one.parent or _NOBODY)
+        is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now
+        return bool(one.parent) and is_unheard and one.grew_at + SILENCE_TIMEOUT > now
+
+
+class _Sources:
+    """Who can be read from at one moment, the best in front: nearest to the registry, then least used."""
+
+    def __init__(
+        self,
+        rollout: Rollout,
+        known: BlobRecord,
+        zones: Mapping[str, str],
+        now: float,
+        failed: Collection[str] = (),
+    ) -> None:
+        """Look who is there; the place of a source that failed somebody is free for that one."""
+        self._rollout = rollout
+        self._zones = zones
+        self._holders = known.holders
+        self.fed = rollout.fed(known.holders, now)
+        self._loads = Counter(
+            one.parent for one in rollout.receivers.values() if one.parent and one.name not in failed
+        )
+        size = max((one.total for one in rollout.receivers.values()), default=0) or known.size
+        # A chain uses every uplink once: the fastest way while its length costs less than the bytes.
+        is_chain = (len(zones) - 1) * HOP_BYTES < max(rollout.missing_bytes, size)
+        self._places = 1 if is_chain else 2
+        self._free: dict[str, list[tuple[int, int, int, str]]] = {}
+        for name in known.holders:
+            self.add(name, 0)
+        for one in rollout.receivers.values():
+            if one.name in self.fed and one.name not in known.holders:
+                self.add(one.name, one.depth)
+
+    def add(self, name: str, depth: int) -> None:
+        """Count somebody as a source, if there is a place."""
+        one = self._rollout.receivers.get(name)
+        if self._loads[name] < self._places and (one is None or one.is_done or one.can_serve_partial):
+            rank = 0 if one is None else one.rank
+            free = self._free.setdefault(self._zones.get(name, ""), [])
+            insort(free, (depth, self._rollout.served[name], rank, name))
+
+    def best_for(self, me: ReceivingNode) -> tuple[str, int] | None:
+        """Return the source for a node, and its depth; None where nobody with a place is ahead of it."""
+        near = self._first(self._free.get(self._zones.get(me.name, ""), ()), me)
+        anywhere = (self._first(free, me) for free in self._free.values())
+        found = near or min((one for one in anywhere if one is not None), default=None)
+        if found is None and self._holders:
+            # All places are taken, and there are whole copies: better to share than to wait.
+            found = min(
+                (
+                    (0, self._loads[name], self._rollout.served[name], name)
+                    for name in self._holders
+                    if name != me.name and name not in me.failed
+                ),
+                default=None,
+            )
+        return None if found is None else (found[3], found[0])
+
+    def take(self, name: str, depth: int, child: ReceivingNode) -> None:
+        """Give a place away; who got it is a source for others from now on."""
+        self._loads[name] += 1
+        self.fed.add(child.name)
+        for free in self._free.values():
+            free[:] = [one for one in free if one[3] != name]
+        self.add(name, depth)
+        self.add(child.name, child.depth)
+
+    def _first(
+        self, free: Sequence[tuple[int, int, int, str]], me: ReceivingNode
+    ) -> tuple[int, int, int, str] | None:
+        return next((one for one in free if one[3] not in me.failed and self._is_ahead(one[3], me)), None)
+
+    def _is_ahead(self, name: str, me: ReceivingNode) -> bool:
+        one = self._rollout.receivers.get(name)
+        if name == me.name or one is None or one.is_done or name in self._holders:
+            return name != me.name
+        if not me.total or one.offset < me.offset:
+            return False  # a growing copy is read only by who knows how long it will be
+        # A node that has nothing, and from which nobody reads, comes after all others.
+        is_fresh = not me.offset and not self._loads[me.name]
+        return one.offset > me.offset or is_fresh or one.stamp < me.stamp
+
+
+class Owner:
+    """The blobs that one member looks after."""
+
+    def __init__(
+        self,
+        known: Callable[[PackedKey, str], BlobRecord],
+        zones: Mapping[str, str],
+        first_token: int,
+        name_of: Callable[[int], str | None],
+    ) -> None:
+        """Start with none.
+
+        Args:
+            known: what the directory knows of a key, for an asker
+            zones: the live members' zones; a live view
+            first_token: tokens count up from here; of a later boot they must be others
+            name_of: the live member whose name has a hash
+        """
+        self._known = known
+        self._zones = zones
+        self._token = first_token
+        self._name_of = name_of
+        self.rollouts: BoundedTable[PackedKey, Rollout] = BoundedTable(MAX_ROLLOUTS)
+        self._check_at = 0.0
+        self._outbox: list[tuple[str, FetchResponse]] = []
+        self.counts: Counter[str] = Counter()
+        """What happened: `granted`, of these `stood_in` for a silent owner, `attached`, `refused`,
+        `lost_stalled`, `lost_silent`, `lost_ended`."""
+
+    # -- what is asked ------------------------------------------------------------------------
+
+    def ask(
+        self,
+        asker: str,
+        ask: FetchRequest,
+        failed: Sequence[str],
+        stalled: Sequence[str],
+        now: float,
+        unix_ms: int,
+    ) -> FetchResponse:
+        """Answer an asker; after WAIT the same question is answered through `told` as soon as it can be.
+
+        Args:
+            asker: who asks
+            ask: its question
+            failed: sources that are of no use to it
+            stalled: sources that sent it nothing, which need not be their fault
+            now: the time
+            unix_ms: for stamps
+        """
+        rollout, need = self._rollout(ask.key), ask.need
+        known = self._known_of(rollout, asker)
+        if asker not in rollout.receivers and len(rollout.receivers) >= MAX_RECEIVERS:
+            self.counts["refused"] += 1
+            return FetchResponse(ask.id, Verdict.REFUSED, why="too many receive it for an owner to follow")
+        me = self._receiver(rollout, asker, now, unix_ms)
+        me.heard_at = now
+        if me.question == ask.id:
+            return FetchResponse(ask.id, Verdict.WAIT)  # said again, and still to be answered
+        me.offset, me.total = need.offset, need.total or me.total or known.size
+        me.can_serve_partial, me.is_done, me.has_lost = need.can_serve_partial, False, False
+        me.parent, me.grew_at, me.question = None, -math.inf, None
+        # A fetch that broke off goes on here, unless somebody has got more meanwhile.
+        token, me.token = me.token, 0
+        rollout.missing_bytes = max(rollout.missing_bytes, need.missing_bytes)
+        me.failed.update(dict.fromkeys(failed))
+        me.failed.update(dict.fromkeys(one for one in stalled if _had_more(rollout, one, me, known.holders)))
+        # Who came later than a minute ago cannot know the former owner, and asks one owner after the other.
+        may_grant = ask.must_decide or known.is_former or (known.is_first and not known.is_young)
+        sources = _Sources(rollout, known, self._zones, now, me.failed)
+        told = self._decide(
+            rollout,
+            me,
+            ask.id,
+            sources,
+            known,
+            now,
+            token,
+            may_grant=may_grant,
+            is_lease_only=need.is_lease_only,
+        )
+        if token and not me.token:
+            self.counts["lost_ended"] += 1
+        if told.verdict == Verdict.WAIT:
+            me.question = None if need.is_lease_only else ask.id
+            self._answer_soon(rollout, now)
+        return told
+
+    def _decide(
+        self,
+        rollout: Rollout,
+        me: ReceivingNode,
+        id_: int,
+        sources: _Sources,
+        known: BlobRecord,
+        now: float,
+        token: int = 0,
+        *,
+        may_grant: bool = True,
+        is_lease_only: bool = False,
+    ) -> FetchResponse:
+        source = sources.best_for(me)
+        if source is not None:
+            if is_lease_only:
+                return FetchResponse(id_, Verdict.WAIT)
+            return self._attach(rollout, me, id_, source, sources, known)
+        if not may_grant:
+            return FetchResponse(id_, Verdict.YOUNG)
+        if now < rollout.paused_until:
+            return FetchResponse(id_, Verdict.WAIT, why="fetching it failed; the next try is in some seconds")
+        if any(
+            one is not me
+            and one.name not in me.failed
+            and (not token or one.offset > me.offset)
+            and (one.name in sources.fed or rollout.is_fed_unheard(one, now))
+            for one in rollout.receivers.values()
+        ):
+            return FetchResponse(id_, Verdict.WAIT, why="others receive it; one of them can be read soon")
+        if not token:
+            self._token = token = self._token + 1
+            self.counts["granted"] += 1
+            self.counts["stood_in"] += not (known.is_first or known.is_former)
+        me.token, me.depth = token, 1
+        me.leased_at, me.leased_with = now, me.offset
+        sources.fed.add(me.name)
+        sources.add(me.name, 1)
+        return FetchResponse(
+            id_, Verdict.LEASE, token=token, why="nobody has it; this node fetches it for all"
+        )
+
+    def _attach(
+        self,
+        rollout: Rollout,
+        me: ReceivingNode,
+        id_: int,
+        source: tuple[str, int],
+        sources: _Sources,
+        known: BlobRecord,
+    ) -> FetchResponse:
+        name, depth = source
+        me.parent, me.depth = name, depth + 1
+        rollout.served[name] += 1
+        # What a stamp is for is an order, and a child stands behind its parent in it.
+        me.stamp = rollout.last_stamp = rollout.last_stamp + 1
+        sources.take(name, depth, me)
+        self.counts["attached"] += 1
+        is_whole = name in known.holders
+        return FetchResponse(
+            id_,
+            Verdict.READ if is_whole else Verdict.ATTACH,
+            (name_hash(name),),
+            size=max(known.size, me.total),
+            stamp=me.stamp,
+            depth=0 if is_whole else me.depth,
+            why="it has the whole blob" if is_whole else "its copy is read as it grows",
+        )
+
+    # -- what is reported ---------------------------------------------------------------------
+
+    def progress(self, sender: str, report: Progress, now: float, unix_ms: int) -> None:
+        """Take in how far a node is with its blobs."""
+        for item in report.items:
+            if item.key not in self.rollouts and item.state != ProgressState.ARRIVING:
+                continue
+            rollout = self._rollout(item.key)
+            if item.state == ProgressState.ENDED:
+                self._ended(rollout, sender, now, has_failed=True)
+            elif item.state == ProgressState.IDLE:
+                self._idle(rollout, sender, item.token)
+            elif sender in rollout.receivers or len(rollout.receivers) < MAX_RECEIVERS:
+                self._arrives(rollout, self._receiver(rollout, sender, now, unix_ms), item, now)
+            self._answer_soon(rollout, now)
+
+    def _arrives(self, rollout: Rollout, one: ReceivingNode, item: ProgressItem, now: float) -> None:
+        one.heard_at = now
+        if item.offset > one.offset:
+            one.grew_at = now
+        one.offset, one.total = item.offset, item.total or one.total
+        if item.state == ProgressState.DONE:
+            self._done(rollout, one)
+        elif item.token:
+            if not one.token:
+                # Granted by another owner, which may be gone by the time that this one must decide.
+                one.leased_at, one.leased_with, one.parent, one.depth = now, one.offset, None, 1
+            one.token, one.has_lost = item.token, False
+            if one.offset > one.leased_with:
+                rollout.failures = 0
+        elif item.parent and not (one.token or one.is_done or one.question):
+            one.parent = self._name_of(item.parent) or _NOBODY  # another owner may have said so
+
+    def noted_holder(self, key: PackedKey, name: str, now: float) -> None:
+        """Take in that the directory has a member's record of a blob."""
+        rollout = self.rollouts.get(key)
+        if rollout is None:
+            return
+        if (one := rollout.receivers.get(name)) is not None:
+            one.heard_at = now
+            self._done(rollout, one)
+        self._answer_soon(rollout, now)
+
+    def _done(self, rollout: Rollout, one: ReceivingNode) -> None:
+        one.offset = max(one.offset, one.total)
+        one.token, one.is_done, one.parent, one.depth, one.question = 0, True, None, 1, None
+        rollout.failures, rollout.paused_until = 0, 0.0
+
+    def _idle(self, rollout: Rollout, name: str, token: int) -> None:
+        """Keep no place for a node whose request ended, nor the lease that it gives back."""
+        one = rollout.receivers.get(name)
+        if one is None or one.token != token:
+            return  # it has asked again meanwhile
+        if token:
+            self.counts["lost_stalled"] += 1
+            one.token, one.has_lost = 0, True
+        one.parent, one.question = None, None
+        one.grew_at = -math.inf
+
+    def _ended(self, rollout: Rollout, name: str, now: float, *, has_failed: bool) -> None:
+        """Forget a node whose pull has ended, and send on those who read from it."""
+        one = rollout.receivers.pop(name, None)
+        if one is not None and one.token:
+            self.counts["lost_ended"] += 1
+            if has_failed and one.offset <= one.leased_with:
+                pause = backoff(rollout.failures, first=FAILED_PAUSE, longest=4 * FAILED_PAUSE)
+                rollout.failures, rollout.paused_until = rollout.failures + 1, now + pause
+        for child in rollout.receivers.values():
+            if child.parent == name and (one is not None or not has_failed):
+                child.parent = _NOBODY
+
+    # -- time ---------------------------------------------------------------------------------
+
+    def member_gone(self, name: str, now: float) -> None:
+        """Take in that a member is dead or left."""
+        for rollout in self.rollouts.values():
+            self._ended(rollout, name, now, has_failed=False)
+            self._answer_soon(rollout, now)
+
+    def next_timer_at(self) -> float | None:
+        """Return when `handle_timer` is due."""
+        if not self.rollouts:
+            return None
+        return min(self._check_at, *(rollout.turn_at for rollout in self.rollouts.values()), math.inf)
+
+    def handle_timer(self, now: float) -> None:
+        """Do all that was due by `now`."""
+        for rollout in self.rollouts.values():
+            if rollout.turn_at <= now:
+                self._answer_waiting(rollout, now)
+        if now < self._check_at:
+            return
+        self._check_at = now + REPORT_INTERVAL / 2
+        for rollout in list(self.rollouts.values()):
+            for one in list(rollout.receivers.values()):
+                if one.heard_at + SILENCE_TIMEOUT <= now:
+                    self.counts["lost_silent"] += bool(one.token)
+                    del rollout.receivers[one.name]
+            self._answer_waiting(rollout, now)
+            if not rollout.receivers:
+                del self.rollouts[rollout.key]
+
+    def told(self) -> list[tuple[str, FetchResponse]]:
+        """Drain the answers to questions that waited, with whom each is for."""
+        outbox, self._outbox = self._outbox, []
+        return outbox
+
+    def views(self, now: float) -> list[LeaseView]:
+        """Return the leases that are held now."""
+        return [
+            LeaseView(
+                rollout.key, one.name, one.offset, one.total, now - one.leased_at, len(rollout.receivers)
+            )
+            for rollout in self.rollouts.values()
+            for one in rollout.receivers.values()
+            if one.token
+        ]
+
+    def describe(self, key: PackedKey, asker: str, now: float, unix_ms: int) -> Spreading:
+        """Return who receives a blob, from whom, who fetches it, and what an asker is told if I decide."""
+        rollout = self.rollouts.get(key) or Rollout(key)
+        receivers = [one for one in rollout.receivers.values() if not one.is_done]
+        receivers.sort(key=lambda one: (not one.token, -one.offset, one.name))
+        arrivals = tuple(
+            Arrival(
+                name_hash(one.name),
+                one.offset,
+                one.total,
+                max(0, round((now - one.leased_at) * 1000)) if one.token else None,
+                name_hash(one.parent) if one.parent else 0,
+            )
+            for one in receivers[:MAX_ARRIVALS_TOLD]
+        )
+        told = self._would_tell(asker, rollout, now, unix_ms)
+        advice = Advice(told.sources, told.verdict == Verdict.WAIT, told.why)
+        return Spreading(arrivals, len(receivers), len(rollout.waiting), advice)
+
+    def _would_tell(self, asker: str, rollout: Rollout, now: float, unix_ms: int) -> FetchResponse:
+        """Answer an asker by a copy of all that is known here."""
+        receivers = {name: replace(one) for name, one in rollout.receivers.items()}
+        trial = Owner(self._known, self._zones, 0, self._name_of)
+        trial.rollouts[rollout.key] = replace(rollout, receivers=receivers, served=rollout.served.copy())
+        offset = receivers[asker].offset if asker in receivers else 0
+        need = FetchNeed(offset, max((one.total for one in receivers.values()), default=0))
+        return trial.ask(asker, FetchRequest(0, rollout.key, 0, need, must_decide=True), (), (), now, unix_ms)
+
+    def waiting(self) -> int:
+        """Return how many questions wait for an answer."""
+        return sum(len(rollout.waiting) for rollout in self.rollouts.values())
+
+    def _answer_soon(self, rollout: Rollout, now: float) -> None:
+        """Answer those who wait: at once, unless that was done a moment ago."""
+        if rollout.next_turn_at <= now:
+            self._answer_waiting(rollout, now)
+        else:
+            rollout.turn_at = min(rollout.turn_at, rollout.next_turn_at)
+
+    def _answer_waiting(self, rollout: Rollout, now: float) -> None:
+        rollout.turn_at = math.inf
+        waiting = rollout.waiting
+        if not waiting:
+            return
+        rollout.next_turn_at = now + len(rollout.receivers) * TURN_COST
+        known = self._known_of(rollout)
+        sources = None
+        for one in waiting:
+            # What a source is worth is the same to all who wait, but for those whom one has failed.
+            if sources is None or one.failed:
+                sources = _Sources(rollout, known, self._zones, now, one.failed)
+            told = self._decide(rollout, one, one.question or 0, sources, known, now)
+            if told.verdict != Verdict.WAIT:
+                one.question = None
+                self._outbox.append((one.name, told))
+            sources = None if one.failed else sources
+        if rollout.paused_until > now and rollout.waiting:
+            rollout.turn_at = rollout.paused_until
+
+    def _known_of(self, rollout: Rollout, asker: str = _NOBODY) -> BlobRecord:
+        """Return what the directory knows; who receives a blob has lost it, whatever its record says."""
+        known = self._known(rollout.key, asker)
+        receivers = rollout.receivers
+        holders = (name for name in known.holders if name not in receivers or receivers[name].is_done)
+        return replace(known, holders=tuple(holders))
+
+    def _rollout(self, key: PackedKey) -> Rollout:
+        rollout = self.rollouts[key] = self.rollouts.get(key) or Rollout(key)
+        return rollout
+
+    def _receiver(self, rollout: Rollout, name: str, now: float, unix_ms: int) -> ReceivingNode:
+        one = rollout.receivers.get(name)
+        if one is None:
+            # By the clock, so that what two owners say can be compared; one after the other, where it stands.
+            rollout.last_stamp = max(rollout.last_stamp + 1, unix_ms)
+            rank = name_hash(name) ^ token_of(rollout.key)
+            one = rollout.receivers[name] = ReceivingNode(name, rollout.last_stamp, rank, now)
+        return one
+
+
+def _had_more(rollout: Rollout, name: str, me: ReceivingNode, holders: Collection[str]) -> bool:
+    """Return whether a source had bytes that it might have sent."""
+    one = rollout.receivers.get(name)
+    return one is None or name in holders or one.is_done or one.offset > me.offset + STEP_BYTES

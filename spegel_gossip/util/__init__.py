@@ -1,0 +1,1 @@
+"""Small modules shared by several packages."""

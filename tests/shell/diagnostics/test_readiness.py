@@ -1,0 +1,106 @@
+from collections.abc import Sequence
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from fakes.memory_store import MemoryStore
+from spegel_gossip.diagnostics.checks import SEED_PATIENCE, Readiness
+from spegel_gossip.membership.gossip.seeking import SeedFailure
+from spegel_gossip.stores.content import Availability
+from spegel_gossip.util.findings import Check, Level
+
+FAILURES = [
+    SeedFailure("10.0.0.2:29501", "it has another cluster key", "give both the same"),
+    SeedFailure("--seed node-9", "node-9 does not resolve", "correct it"),
+]
+AWAY = Availability(is_connected=False, is_readable=True, reason="containerd is away: start it")
+UNREADABLE = Availability(is_connected=False, is_readable=False, reason="nothing can be read: mount it")
+
+
+def readiness(
+    store: MemoryStore | None = None,
+    *,
+    has_seeds: bool = False,
+    remembered: Sequence[str] = (),
+    company: list[bool] | None = None,
+) -> Readiness:
+    known = company if company is not None else [False]
+    return Readiness(
+        store=store or MemoryStore(), needs_seed=lambda: has_seeds, has_company=lambda: known[-1],
+        remembered=remembered, seed_failures=lambda: FAILURES, concerns=[],
+    )  # fmt: skip
+
+
+async def test_nobody_is_sent_to_a_node_whose_listeners_are_not_open() -> None:
+    assert not readiness().check().is_ready
+
+
+async def test_alone_without_seeds_is_ready_at_once() -> None:
+    node = readiness()
+    node.listening(trio.current_time())
+    assert node.check().is_ready
+    assert node.check().reasons == ()
+
+
+async def test_a_seed_that_does_not_answer_is_waited_for_a_second_and_no_longer(
+    autojump_clock: MockClock,
+) -> None:
+    node = readiness(has_seeds=True)
+    node.listening(trio.current_time())
+    assert not node.check().is_ready
+    await trio.sleep(SEED_PATIENCE)
+    assert node.check().is_ready
+    [reason] = node.check().reasons
+    assert "no seed reached" in reason
+    assert "10.0.0.2:29501: it has another cluster key" in reason
+    [finding] = node.findings()
+    assert (finding.check, finding.level) == (Check.SEEDS, Level.FAIL)
+    assert finding.remedy == "give both the same; correct it"
+
+
+async def test_a_first_node_that_returns_alone_names_those_it_remembers(autojump_clock: MockClock) -> None:
+    company = [False]
+    node = readiness(remembered=["10.0.0.2:29501"], company=company)
+    node.listening(trio.current_time())
+    await trio.sleep(SEED_PATIENCE)
+
+    [finding] = node.findings()
+    # They may have been taken away for good.
+    assert (finding.check, finding.level) == (Check.SEEDS, Level.WARN)
+    assert "10.0.0.2:29501" in finding.summary
+    assert "do nothing" in finding.remedy
+    [reason] = node.check().reasons
+    assert reason.startswith(finding.summary)
+
+    company.append(True)
+    assert node.check().reasons == ()
+    assert [finding.level for finding in node.findings()] == [Level.OK]
+
+
+async def test_a_seed_that_was_reached_makes_the_node_ready() -> None:
+    company = [False]
+    node = readiness(has_seeds=True, company=company)
+    node.listening(trio.current_time())
+    company.append(True)
+    assert node.check().is_ready
+    assert node.check().reasons == ()
+
+
+@pytest.mark.parametrize(("availability", "is_ready"), [(AWAY, True), (UNREADABLE, False)])
+async def test_a_store_that_is_away_matters_only_if_nothing_can_be_read(
+    availability: Availability, is_ready: bool
+) -> None:
+    store = MemoryStore()
+    store.set_availability(availability)
+    node = readiness(store)
+    node.listening(trio.current_time())
+    assert node.check().is_ready is is_ready
+    assert node.check().reasons == (availability.reason,)
+
+
+async def test_a_node_on_its_way_out_is_not_ready() -> None:
+    node = readiness()
+    node.listening(trio.current_time())
+    node.stopping()
+    assert not node.check().is_ready

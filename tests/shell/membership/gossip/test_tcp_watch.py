@@ -1,0 +1,244 @@
+"""A member that is alive and not reached over TCP is found before a pull has to find out."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from shell.membership.gossip.nodes import Node, Nodes
+from spegel_gossip.membership.gossip import tcp_watch
+from spegel_gossip.membership.gossip.tcp_watch import PADDING, TcpFault, TcpTrouble, TcpWatch, try_over_tcp
+from spegel_gossip.routing.interface import Peer
+from spegel_gossip.swim.address import Address
+
+ADDRESS = Address("10.0.0.1", 29501)
+
+
+def blocked(name: str, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpTrouble:
+    return TcpTrouble(name, ADDRESS, fault, "timed out")
+
+
+@dataclass
+class Cluster:
+    """Members as one node sees them: who is alive, and whose TCP port is closed."""
+
+    alive: dict[str, None] = field(default_factory=dict)
+    faults: dict[str, TcpFault] = field(default_factory=dict)
+    tried: list[tuple[str, float]] = field(default_factory=list)
+    told: list[tuple[str, str]] = field(default_factory=list)
+
+    def watch(self) -> TcpWatch:
+        return TcpWatch(
+            self.answer,
+            rng=random.Random(1),
+            peer_of=lambda name: Peer(name, "", (ADDRESS,)) if name in self.alive else None,
+            on_blocked=lambda trouble: self.told.append((trouble.member, trouble.fault.name)),
+            on_open=lambda trouble: self.told.append((trouble.member, "open")),
+        )
+
+    async def answer(self, peer: Peer) -> TcpTrouble | None:
+        self.tried.append((peer.name, trio.current_time()))
+        fault = self.faults.get(peer.name)
+        if fault is None:
+            return None
+        await trio.sleep(1.5)
+        return blocked(peer.name, fault)
+
+    def join(self, watch: TcpWatch, *names: str) -> None:
+        self.alive |= dict.fromkeys(names)
+        for name in names:
+            watch.joined(name)
+
+
+async def test_a_closed_port_is_told_once_and_so_is_that_it_opened(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster(faults={"b": TcpFault.NO_CONNECTION})
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, "a", "b")
+    await trio.sleep(15.0)
+    assert cluster.told == [("b", "NO_CONNECTION")]
+    assert watch.trouble("a") is None
+    assert watch.trouble("b") == blocked("b")
+
+    await trio.sleep(600.0)
+    cluster.faults.clear()
+    await trio.sleep(15.0)
+    assert cluster.told == [("b", "NO_CONNECTION"), ("b", "open")]
+    assert watch.trouble("b") is None
+
+
+async def test_a_blocked_member_is_not_overrun_by_all_who_try_it(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster(faults={"b": TcpFault.NO_ANSWER})
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, "b")
+    await trio.sleep(60.0)
+    cluster.tried.clear()
+    await trio.sleep(600.0)
+    assert len(cluster.tried) <= 600.0 / tcp_watch.BLOCKED_INTERVAL
+
+
+async def test_who_asks_is_told_of_a_port_that_closed_a_moment_ago(autojump_clock: MockClock) -> None:
+    cluster = Cluster(alive={"a": None, "b": None}, faults={"b": TcpFault.NO_CONNECTION})
+    watch = cluster.watch()
+
+    await watch.judge(["a", "b", "gone"])
+
+    assert (watch.trouble("a"), watch.trouble("b")) == (None, blocked("b"))
+    cluster.faults.clear()
+    await watch.judge(["a", "b"])
+    assert watch.trouble("b") is None
+
+
+async def test_a_port_that_closes_later_is_found_without_a_request(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, "a", "b", "c")
+    await trio.sleep(100.0)
+    cluster.faults["c"] = TcpFault.LARGE_PACKETS_LOST
+    await trio.sleep(60.0)
+    assert cluster.told == [("c", "LARGE_PACKETS_LOST")]
+
+
+async def test_a_request_that_failed_has_its_member_tried_at_once(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, *(f"n{number}" for number in range(500)))
+    await trio.sleep(60.0)
+    cluster.faults["n77"] = TcpFault.NO_ANSWER
+    watch.doubt("n77")
+    await trio.sleep(15.0)
+    assert cluster.told == [("n77", "NO_ANSWER")]
+
+
+def test_what_failed_in_a_former_life_counts_no_more() -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    cluster.join(watch, "a")
+    watch.doubt("a")
+    assert watch.fails("a")
+    watch.joined("a")
+    assert not watch.fails("a")
+
+
+async def test_nothing_is_said_about_the_port_of_one_that_went_down(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    cluster.join(watch, "a")
+    await trio.sleep(60.0)
+    cluster.faults["a"] = TcpFault.NO_CONNECTION
+    watch.doubt("a")
+    await trio.sleep(3.0)
+    del cluster.alive["a"]  # suspected by now
+    await trio.sleep(60.0)
+    assert cluster.told == []
+
+
+@pytest.mark.parametrize("faulty", [0, 1000])
+async def test_a_thousand_members_are_all_tried_and_never_more_than_two_a_second(
+    nursery: trio.Nursery, autojump_clock: MockClock, faulty: int
+) -> None:
+    cluster = Cluster()
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
+    names = [f"n{number}" for number in range(1000)]
+    cluster.faults = dict.fromkeys(names[:faulty], TcpFault.NO_CONNECTION)
+    cluster.join(watch, *names)
+    await trio.sleep(2500.0)
+
+    assert {name for name, _ in cluster.tried} == set(names)
+    assert max(Counter(int(at / 10) for _, at in cluster.tried).values()) <= 30
+
+
+# What a try finds on real sockets.
+
+
+@pytest.fixture
+async def pair(nodes: Nodes) -> tuple[Node, Node]:
+    return await nodes.start("a"), await nodes.start("b")
+
+
+Way = Callable[[trio.SocketStream, Address], Awaitable[None]]
+
+
+async def through(nursery: trio.Nursery, way: Way, to: Node) -> Peer:
+    """A node as it is reached by a way that does something else than carry all bytes."""
+    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    nursery.start_soon(trio.serve_listeners, lambda stream: way(stream, to.address), listeners)
+    return Peer(to.name, "", (Address("127.0.0.1", listeners[0].socket.getsockname()[1]),))
+
+
+async def carrying(stream: trio.SocketStream, to: Address, *, at_most: int) -> None:
+    """Carry so many bytes each way; what comes after them is lost, as large packets are."""
+
+    async def carry(source: trio.SocketStream, sink: trio.SocketStream) -> None:
+        left = at_most
+        while data := await source.receive_some():
+            left -= len(data)
+            if left < 0:
+                await trio.sleep_forever()
+            await sink.send_all(data)
+
+    async with await trio.open_tcp_stream(to.host, to.port) as far, trio.open_nursery() as both:
+        both.start_soon(carry, stream, far)
+        await carry(far, stream)
+        both.cancel_scope.cancel()
+
+
+async def test_a_sound_way_has_no_trouble(pair: tuple[Node, Node], nursery: trio.Nursery) -> None:
+    a, b = pair
+    assert await try_over_tcp(a.client, Peer("b", "", (b.address,))) is None
+    answer = await a.client.call(Peer("b", "", (b.address,)), "GET", f"/gossip/ping?bytes={PADDING}")
+    assert len(answer.body) == PADDING
+
+    way = await through(nursery, lambda stream, to: carrying(stream, to, at_most=1 << 20), b)
+    assert await try_over_tcp(a.client, way) is None
+
+
+async def test_each_fault_is_told_from_the_others(
+    pair: tuple[Node, Node], nursery: trio.Nursery, unused_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcp_watch, "TRY_TIMEOUT", 0.5)
+    a, b = pair
+
+    async def mute(stream: trio.SocketStream, _to: Address) -> None:
+        await trio.sleep_forever()
+
+    async def closing(stream: trio.SocketStream, _to: Address) -> None:
+        await stream.aclose()
+
+    async def small_only(stream: trio.SocketStream, to: Address) -> None:
+        await carrying(stream, to, at_most=1400)
+
+    refused = Peer("b", "", (Address("127.0.0.1", unused_port),))
+    ways = {
+        TcpFault.NO_CONNECTION: [refused],
+        TcpFault.NO_ANSWER: [await through(nursery, mute, b), await through(nursery, closing, b)],
+        TcpFault.LARGE_PACKETS_LOST: [await through(nursery, small_only, b)],
+        TcpFault.SOMEBODY_ELSE: [Peer("b", "", (a.address,))],
+    }
+    for fault, peers in ways.items():
+        for peer in peers:
+            trouble = await try_over_tcp(a.client, peer)
+            assert trouble is not None
+            assert (trouble.member, trouble.fault, trouble.address) == ("b", fault, peer.addresses[0])
+            assert " b" in trouble.remedy()

@@ -1,0 +1,115 @@
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from fakes.memory_store import MemoryStore
+from shell.routing.lookup.nodes import Node, Nodes, until_true
+from shell.routing.lookup.test_fetches import BLOB, MIB, cluster, find
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.admin.shapes import DecisionShape, ExplainShape, PullShape
+from spegel_gossip.diagnostics.explaining import Explainer
+from spegel_gossip.oci import media_type as types
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.routing.interface import OPEN_PORTS, NoHolderError
+from spegel_gossip.stores.content import BlobAdded, TagChanged
+from spegel_gossip.transfer.arrivals import Reports
+
+
+async def fetch_manifest(digest: Digest, *, may_lease: bool) -> bytes:
+    raise NoHolderError(digest)
+
+
+async def explain(
+    node: Node, key: Digest, *, store: MemoryStore, reports: Reports | None = None, swarm: bool = True
+) -> ExplainShape:
+    parts = SimpleNamespace(
+        config=NodeConfig(node_name=node.name, plaintext=True, swarm=swarm),
+        store=store,
+        lookup=node.lookup,
+        gossip=SimpleNamespace(get=lambda _name: None, members=lambda: (), tcp_trouble=lambda _name: None),
+        reports=reports or Reports(),
+        fetcher=SimpleNamespace(fetch_manifest=fetch_manifest, senders=lambda _digest: ()),
+    )
+    return await Explainer(parts, None).explain({"image": str(key)})
+
+
+async def explained(node: Node, *, store: MemoryStore | None = None, swarm: bool = True) -> DecisionShape:
+    """Return what a pull of the blob on a node would do."""
+    [part] = (await explain(node, BLOB, store=store or MemoryStore(), swarm=swarm))["parts"]
+    return part["decision"]
+
+
+async def test_what_is_held_here_is_served_from_here(nodes: Nodes) -> None:
+    [alone] = await cluster(nodes, "a")
+    store = MemoryStore()
+    store.add_blob(b"a blob that everybody wants")
+    assert (await explained(alone, store=store))["source"] == "local"
+
+
+@pytest.mark.parametrize("name", ["b", "c", "d"])
+async def test_the_owner_says_what_a_pull_would_be_told(nodes: Nodes, name: str) -> None:
+    made = {node.name: node for node in await cluster(nodes, "a", "b", "c", "d")}
+    before = await explained(made[name])
+    assert (before["source"], before["why"]) == ("upstream", "nobody has it; this node fetches it for all")
+
+    assert await find(made["a"]) is None
+    growing = await explained(made[name])
+    assert growing == {"source": "peer", "members": ["a"], "why": "its copy is read as it grows"}
+    assert (await explained(made[name], swarm=False))["source"] == "upstream"
+
+    await made["a"].lookup.on_content(BlobAdded(BLOB, MIB))
+    await until_true(lambda: sum(one.lookup.counts().records["complete"] for one in made.values()) == 3)
+    whole = await explained(made[name])
+    assert whole == {"source": "peer", "members": ["a"], "why": "it has the whole blob"}
+    assert (await explained(made[name], swarm=False))["members"] == ["a"]
+
+
+async def test_a_holder_that_takes_no_connection_is_a_reason_to_open_ports(nodes: Nodes) -> None:
+    a, b = await cluster(nodes, "a", "b")
+    await a.lookup.on_content(BlobAdded(BLOB, MIB))
+    await until_true(lambda: all(one.lookup.counts().records["complete"] for one in (a, b)))
+    b.lookup.report_unreachable("a")
+    decision = await explained(b)
+    assert (decision["source"], decision["remedy"]) == ("upstream", OPEN_PORTS)
+    assert "connections to all nodes that have" in decision["why"]
+
+
+async def test_a_pull_arrives_however_slowly_and_is_unpacked_before_it_is_done(nodes: Nodes) -> None:
+    [alone] = await cluster(nodes, "a")
+    store, reports, layer = MemoryStore(), Reports(), b"layer"
+    digest = Digest.of(layer)
+    part = {"digest": str(digest), "size": len(layer), "mediaType": types.OCI_CONFIG}
+    image = json.dumps({"mediaType": types.OCI_MANIFEST, "config": part, "layers": [part]}).encode()
+
+    async def pull() -> PullShape:
+        return (await explain(alone, root, store=store, reports=reports))["pull"]
+
+    root = Digest.of(image)
+    reports.arrivals.asked(root, trio.current_time(), is_manifest=True)
+    store.add_blob(image)
+    await reports.on_content(BlobAdded(root, len(image)))
+    reports.arrivals.asked(digest, trio.current_time())
+    ingest = store.begin_ingest(digest, total=len(layer))
+    # containerd writes a MiB at a time, which takes so long on a slow line.
+    grown_at = trio.current_time() - 20.0
+    alone.lookup.fetches.node.downloads.asked(digest, offset=0, total=5, now=grown_at)
+    assert (await pull())["state"] == "arriving"
+
+    # How much another node has sent is counted when its answer ends.
+    reports.arrivals.opened(digest)
+    ingest.write(layer)
+    assert [(await pull())[origin] for origin in ("upstream", "peers")] == [0, len(layer)]
+
+    ingest.commit()
+    await reports.on_content(BlobAdded(digest, len(layer)))
+    assert (await pull())["state"] == "unpacking"
+
+    target = Descriptor(root, len(image), types.OCI_MANIFEST)
+    await reports.on_content(TagChanged(TagName.parse("r.lab/app:v1"), target, 0.0))
+    assert (await pull())["state"] == "whole"

@@ -1,0 +1,206 @@
+from __future__ import annotations
+
+import pytest
+
+from spegel_gossip.diagnostics.admin.shapes import (
+    DecisionShape,
+    ExplainedHolderShape,
+    ExplainedPartShape,
+    ExplainShape,
+)
+from spegel_gossip.diagnostics.doctor.image import image_findings
+from spegel_gossip.diagnostics.explaining import left_to_upstream
+from spegel_gossip.registry.rules import FilteredError
+from spegel_gossip.util.findings import Level
+
+
+def part(decision: DecisionShape, *holders: ExplainedHolderShape) -> ExplainedPartShape:
+    return {
+        "role": "layer",
+        "digest": "sha256:" + "ab" * 32,
+        "size": 1,
+        "platform": "",
+        "owners": [],
+        "holders": list(holders),
+        "leases": [],
+        "partials": [],
+        "waiting": 0,
+        "decision": decision,
+    }
+
+
+def explained(*decisions: DecisionShape) -> ExplainShape:
+    return {"image": "nginx", "node": "a", "parts": [part(decision) for decision in decisions]}
+
+
+def test_a_filter_that_keeps_an_image_out_is_named_once_with_its_flag() -> None:
+    tag, layer = (
+        left_to_upstream(f"--registry-filter {one} keeps it out", FilteredError.remedy) for one in "xy"
+    )
+
+    (finding,) = image_findings(explained(tag, layer, layer))
+
+    assert finding.level is Level.WARN
+    assert finding.summary == "nginx comes from the registry: --registry-filter x keeps it out"
+    assert finding.remedy == FilteredError.remedy
+
+
+def test_an_image_that_is_served_is_told_by_where_its_parts_come_from() -> None:
+    local: DecisionShape = {"source": "local", "members": [], "why": "held here"}
+    peer: DecisionShape = {"source": "peer", "members": ["b"], "why": "1 holder"}
+
+    (finding,) = image_findings(explained(local, peer, peer, left_to_upstream("no member holds it")))
+
+    assert finding.level is Level.OK
+    assert finding.summary.endswith(
+        "of its 4 parts a pull gets 1 from this node, 2 from b, 1 from the registry"
+    )
+
+
+def test_who_has_all_of_it_is_named_and_who_of_them_is_not_reached() -> None:
+    from_b: DecisionShape = {"source": "peer", "members": ["b"], "why": "1 holder"}
+    b: ExplainedHolderShape = {"name": "b", "zone": "", "kind": "complete", "state": "alive"}
+    c: ExplainedHolderShape = {**b, "name": "c", "trouble": "it takes no connection", "remedy": "open TCP 1"}
+    d: ExplainedHolderShape = {**b, "name": "d"}
+    shape = explained()
+    shape["parts"] = [part(from_b, b, c, d), part(from_b, b, c)]
+
+    served, unreached = image_findings(shape)
+
+    assert served.summary.endswith("a pull gets 2 from b; nodes with all of it: b and c")
+    assert (unreached.level, unreached.remedy) == (Level.WARN, "open TCP 1")
+    assert "c has nginx and is not reached over TCP" in unreached.summary
+
+
+def test_a_tag_that_nobody_knows_begins_at_the_registry() -> None:
+    shape = explained()
+    shape["tag"] = {
+        "name": "docker.io/library/nginx:latest",
+        "policy": "cluster",
+        "digest": "",
+        "observed_at": 0.0,
+        "purged_at": 0.0,
+        "namings": [],
+        "owners": [],
+        "holders": [],
+        "decision": left_to_upstream("no member has a whole image of it"),
+    }
+
+    (finding,) = image_findings(shape)
+
+    assert (finding.level, "begins at the registry" in finding.summary) == (Level.OK, True)
+
+
+def pulled(**more: object) -> ExplainShape:
+    shape = explained({"source": "local", "members": [], "why": "held here"})
+    pull = {
+        "state": "whole",
+        "seconds": 4.0,
+        "unpacking": 0.0,
+        "age": 9.0,
+        "upstream": 0,
+        "peers": 8_000_000,
+        "senders": ["b"],
+    }
+    shape["pull"] = pull | more  # type: ignore[typeddict-item]
+    return shape
+
+
+def test_an_image_that_came_is_told_with_who_sent_how_much() -> None:
+    (finding,) = image_findings(pulled(upstream=2_000_000))
+
+    assert (finding.level, finding.age) == (Level.OK, 9.0)
+    assert finding.summary == "nginx is here, pulled in 4.0 s: 2.0 MB from the registry and 8.0 MB from b"
+
+
+def test_whoever_sent_slowly_is_named() -> None:
+    (by_peer,) = image_findings(pulled(seconds=40.0))
+    (by_registry,) = image_findings(pulled(seconds=40.0, upstream=8_000_000, peers=0, senders=[]))
+    (stuck,) = image_findings(pulled(state="arriving", seconds=40.0, peers=0, senders=[]))
+
+    fetched = pulled(seconds=40.0)
+    fetched["parts"][0]["leases"] = [{"holder": "b", "offset": 1, "total": 2, "age": 3.0}]
+    (by_fetched,) = image_findings(fetched)
+
+    assert by_fetched.summary.startswith("the registry is slow")
+    assert {one.level for one in (by_peer, by_registry, stuck)} == {Level.WARN}
+    assert by_peer.summary.startswith("b is slow: nginx is here")
+    assert by_registry.summary.startswith("the registry is slow: nginx is here")
+    assert stuck.summary == "the registry is slow: nginx is not whole 40 s after its pull began: no byte came"
+
+
+def test_a_pull_that_stopped_is_not_blamed_on_a_source() -> None:
+    (finding,) = image_findings(pulled(state="stopped", seconds=40.0))
+
+    assert finding.level is Level.WARN
+    assert finding.summary.startswith("nothing arrives now")
+
+
+def test_what_the_registry_says_is_the_cause_where_it_sent_slowly() -> None:
+    def ask() -> tuple[str, str]:
+        return "r.lab takes 5 s for an answer", "look at that server"
+
+    slow = pulled(seconds=40.0, upstream=8_000_000, peers=0, senders=[])
+    (by_registry,) = image_findings(slow, ask_registry=ask)
+    (by_peer,) = image_findings(pulled(seconds=40.0), ask_registry=ask)
+
+    assert by_registry.remedy == "r.lab takes 5 s for an answer: look at that server"
+    assert "r.lab" not in by_peer.remedy
+
+
+def test_a_registry_is_not_blamed_where_a_node_that_has_the_image_is_not_reached() -> None:
+    c: ExplainedHolderShape = {"name": "c", "zone": "", "kind": "complete", "state": "alive"}
+    slow = pulled(seconds=40.0, upstream=8_000_000, peers=0, senders=[])
+    slow["parts"][0]["holders"] = [{**c, "trouble": "it takes no connection", "remedy": "open TCP 1"}]
+
+    # The node's own check gave the remedy, but did not say that this image suffers.
+    came, cause = image_findings(slow, {"open TCP 1"})
+
+    assert (came.level, cause.remedy) == (Level.OK, "open TCP 1")
+
+
+def test_a_pull_that_waited_for_its_layers_to_be_unpacked_is_blamed_on_nobody_else() -> None:
+    (finding,) = image_findings(pulled(seconds=30.0, peers=900_000_000, unpacking=20.0))
+    (brief,) = image_findings(pulled(unpacking=2.0))
+
+    assert finding.summary.startswith("unpacking takes long")
+    assert "this node's disk" in finding.remedy
+    assert (brief.level, "unpacked 2.0 s later" in brief.summary) == (Level.OK, True)
+
+
+def test_who_else_receives_an_image_is_named() -> None:
+    shape = pulled(seconds=40.0)
+    shape["parts"][0]["partials"] = [
+        {"name": name, "zone": "", "state": "alive", "offset": 1, "total": 2, "reads_from": "b"}
+        for name in ("a", "c", "d")
+    ]
+
+    (finding,) = image_findings(shape)
+
+    assert "the line to b, which c and d may share now" in finding.remedy
+
+
+def test_a_pull_that_broke_off_at_once_is_no_pull_that_is_well() -> None:
+    (finding,) = image_findings(pulled(state="stopped", seconds=1.0, peers=0, senders=[]))
+
+    assert finding.level is Level.WARN
+
+
+@pytest.mark.parametrize(
+    ("offered", "is_told"), [(["linux/arm64", "linux/s390x"], True), (["linux/386"], False)]
+)
+def test_an_image_without_one_for_this_machine_is_told(offered: list[str], is_told: bool) -> None:
+    shape = explained(*(left_to_upstream("nobody has it") for _ in offered))
+    for entry, platform in zip(shape["parts"], offered, strict=True):
+        entry["platform"] = platform
+
+    found = [one.summary for one in image_findings(shape, machine="x86_64")]
+
+    told = "nginx is made for linux/arm64 and linux/s390x, and this node is linux/amd64"
+    assert (found == [told]) is is_told
+
+
+def test_a_fault_that_was_told_of_the_node_is_not_told_again_of_the_image() -> None:
+    shape = explained(left_to_upstream("b has it and is not reached over TCP", "open TCP 1"))
+
+    assert list(image_findings(shape, {"open TCP 1"})) == []

@@ -1,0 +1,37 @@
+from types import SimpleNamespace
+
+import pytest
+
+from fakes.memory_store import MemoryStore
+from spegel_gossip.diagnostics.snapshots import Snapshots
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.media_type import OCI_MANIFEST
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.routing.lookup.views import HolderView, KeyView, OwnerView
+from spegel_gossip.stores.content import TagChanged
+
+NAME = Reference.parse("registry.lab/team/app:v1").tag_name
+IMAGE = TagChanged(NAME, Descriptor(Digest.of(b"a manifest"), 10, OCI_MANIFEST), updated_at=0.0)
+
+
+@pytest.mark.parametrize(("holders", "has_more"), [(3, False), (64, True)])
+async def test_on_how_many_nodes_an_image_is_counts_as_a_least_where_an_owner_named_as_many_as_it_may(
+    holders: int, has_more: bool
+) -> None:
+    names = tuple(f"node-{number}" for number in range(holders))
+    owner = OwnerView("o", has_answered=True, is_young=False, has_same_view=True, holders=names)
+
+    async def survey(key):
+        return KeyView(key, (owner,), tuple(HolderView(one, "", is_complete=True) for one in names), size=10)
+
+    # The image was collected a moment ago, so its size is not known.
+    empty = MemoryStore()
+    store = SimpleNamespace(tags=lambda: {NAME: IMAGE}, blobs=empty.blobs, open=empty.open)
+    config = SimpleNamespace(node_name="node-0")
+    parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
+    snapshots = Snapshots(parts, started_at=0.0)
+
+    [image] = (await snapshots.images({}))["images"]
+
+    assert (image["nodes"], image["has_more"]) == (holders, has_more)

@@ -1,0 +1,147 @@
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from spegel_gossip.membership.gossip.findings import membership_findings
+from spegel_gossip.membership.gossip.tcp_watch import TcpFault, TcpTrouble
+from spegel_gossip.swim.address import Address
+from spegel_gossip.swim.introspection import MemberDetail, NameConflict
+from spegel_gossip.swim.member import Member, MemberRecord, MemberState
+from spegel_gossip.util.findings import Check, Finding, Level
+
+DAY = 86_400.0
+
+
+def member(name: str, state: MemberState = MemberState.ALIVE) -> MemberDetail:
+    address = Address(f"10.0.0.{ord(name[-1])}", 29501)
+    return MemberDetail(
+        member=Member(MemberRecord(name, 1, (address,)), state, 1),
+        address=address,
+        state_age=1.0,
+        round_trip_time=0.001,
+        last_probe_age=1.0,
+        last_ack_age=1.0,
+        accusers=(),
+        suspicion_left=None,
+        is_udp_blocked=False,
+        clock_offset=0.0,
+    )
+
+
+SELF = replace(member("node-a"), clock_offset=None)
+B, C, D = member("node-b"), member("node-c"), member("node-d")
+
+
+def trouble(of: MemberDetail, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpTrouble:
+    return TcpTrouble(of.member.name, of.address, fault, "timed out")
+
+
+def complaints(
+    *others: MemberDetail, troubles: tuple[TcpTrouble, ...] = (), conflicts: tuple[NameConflict, ...] = ()
+) -> list[Finding]:
+    found = membership_findings("node-a", [SELF, *others], troubles, conflicts)
+    return [finding for finding in found if finding.level is not Level.OK]
+
+
+def test_a_sound_cluster_and_a_node_alone_have_nothing_to_complain_about() -> None:
+    assert complaints() == []
+    assert complaints(B, C, D) == []
+    assert {finding.check for finding in membership_findings("node-a", [SELF, B], (), ())} == {
+        Check.PEER_TCP, Check.PEER_UDP, Check.MEMBERS, Check.NODE_NAME, Check.CLOCK,
+    }  # fmt: skip
+
+
+def test_a_closed_tcp_port_is_named_with_its_remedy() -> None:
+    [finding] = complaints(B, C, troubles=(trouble(C),))
+    assert finding.check is Check.PEER_TCP
+    assert finding.level is Level.FAIL
+    assert finding.summary == "node-c answers UDP but not TCP at 10.0.0.99:29501: it takes no connection"
+    assert finding.remedy == "open TCP 29501 from this node to node-c"
+
+
+def test_members_in_the_same_trouble_share_a_finding_and_others_do_not() -> None:
+    many = [member(f"node-{letter}") for letter in "bcdefghijkl"]
+    lost = trouble(many[0], TcpFault.LARGE_PACKETS_LOST)
+    found = complaints(*many, troubles=(lost, *map(trouble, many[1:])))
+    assert [finding.summary.count("node-") for finding in found] == [3, 1]
+    assert "MTU" in found[1].remedy
+
+
+def test_who_is_kept_alive_by_others_alone_answers_neither() -> None:
+    [finding] = complaints(replace(B, missed_acks=3), C, troubles=(trouble(B),))
+    assert "neither UDP nor TCP" in finding.summary
+
+
+def test_blocked_datagrams_are_told_from_blocked_connections() -> None:
+    [finding] = complaints(replace(B, is_udp_blocked=True, missed_acks=5), C)
+    assert finding.check is Check.PEER_UDP
+    assert "UDP 29501" in finding.remedy
+
+
+def test_one_that_died_is_told_from_a_node_that_is_cut_off_from_all() -> None:
+    dead = [replace(one, member=member(one.member.name, MemberState.DEAD).member) for one in (B, D)]
+    [finding] = complaints(*dead, C)
+    assert (finding.check, finding.level, finding.age) == (Check.MEMBERS, Level.WARN, 1.0)
+    [finding] = complaints(*dead)
+    assert (finding.check, finding.level) == (Check.MEMBERS, Level.FAIL)
+    assert "open UDP and TCP 29501" in finding.remedy
+
+
+def test_a_node_that_was_taken_away_is_complained_of_for_two_hours_not_for_the_day_it_is_remembered() -> None:
+    gone, lately = (replace(one, member=member(one.member.name, MemberState.DEAD).member) for one in (B, D))
+    gone = replace(gone, state_age=DAY / 2)
+    assert complaints(gone, C) == []
+    [said] = [
+        one for one in membership_findings("node-a", [SELF, gone, C], (), ()) if one.check is Check.MEMBERS
+    ]
+    assert said.summary.endswith("dead for hours: node-b")
+    [finding] = complaints(gone, lately, C)
+    assert finding.summary == "node-d does not answer any more"
+
+
+def test_the_only_other_member_is_complained_of_for_as_long_as_it_is_remembered() -> None:
+    gone = replace(B, member=member("node-b", MemberState.DEAD).member, state_age=DAY / 2)
+    [finding] = complaints(gone)
+    assert finding.summary == "node-b does not answer any more"
+
+
+def test_a_node_that_is_back_under_another_name_has_not_died() -> None:
+    dead = replace(B, member=member("node-b", MemberState.DEAD).member)
+
+    assert complaints(dead, replace(C, address=B.address)) == []
+
+
+def test_a_reboot_a_day_after_another_node_was_taken_away_is_no_cut_line() -> None:
+    gone, rebooting = (
+        replace(one, member=member(one.member.name, MemberState.DEAD).member) for one in (B, D)
+    )
+    [finding] = complaints(replace(gone, state_age=DAY / 2), rebooting)
+    assert finding.level is Level.WARN
+    # And for as long as it is cut off, it is.
+    [finding] = complaints(replace(gone, state_age=DAY / 2), replace(rebooting, state_age=DAY / 2 + 60))
+    assert finding.level is Level.FAIL
+
+
+def test_a_namesake_is_named_by_its_address() -> None:
+    [finding] = complaints(B, conflicts=(NameConflict(Address("10.0.0.9", 29501), 7),))
+    assert finding.check is Check.NODE_NAME
+    assert "10.0.0.9:29501" in finding.summary
+
+
+@pytest.mark.parametrize(
+    ("offsets", "whose"),
+    [
+        ((DAY, 0.1, -0.2), "the clock of node-b is 24 hours ahead of this node's"),
+        ((-2 * DAY, -2 * DAY - 1, 0.0), "the clock of this node is 2 days ahead of those of the others"),
+        ((-40.0,), "the clock of node-b is 40 seconds behind this node's"),
+        ((0.1, 100.0), "the clock of node-c is 100 seconds ahead of this node's"),
+        ((1.0, 1.0), None),
+    ],
+)
+def test_a_clock_that_is_off_is_blamed_on_whoever_stands_alone(
+    offsets: tuple[float, ...], whose: str | None
+) -> None:
+    others = [replace(one, clock_offset=offset) for one, offset in zip((B, C, D), offsets, strict=False)]
+    assert [finding.summary for finding in complaints(*others)] == ([] if whose is None else [whose])

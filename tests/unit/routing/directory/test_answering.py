@@ -1,0 +1,119 @@
+from __future__ import annotations
+
+import random
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.ring.ring import Ring
+from spegel_gossip.routing.directory.answering import KeyOwner
+from spegel_gossip.routing.directory.hedged_lookup import view_of
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key
+from spegel_gossip.routing.directory.membership import RingChange, RingHistory, Roster
+from spegel_gossip.routing.directory.messages import (
+    MAX_HOLDERS_ANSWERED,
+    Advertise,
+    AskedFor,
+    KeyAnswer,
+    QuestionKey,
+    Record,
+    RecordKind,
+)
+from spegel_gossip.routing.directory.purges import MAX_CLOCK_LEAD_MS, Purges
+from spegel_gossip.routing.directory.shard import HIDDEN_INTERVAL
+from spegel_gossip.swim.names import name_hash
+
+BLOB = pack_key(Digest.of(b"blob"))
+TAG = pack_key(TagName("docker.io", "library/nginx", "latest"))
+OLD, NEW = pack_key(Digest.of(b"old")), pack_key(Digest.of(b"new"))
+UNIX_MS = 1_700_000_000_000
+
+
+def owner_with(*records: tuple[str, str, Record]) -> KeyOwner:
+    """Return the only owner there is, to which holders, by name and zone, have told these."""
+    rng = random.Random(1)
+    owner = KeyOwner(Roster("owner", 1, ""), RingHistory(), Purges(max_datagram=1_000, rng=rng), rng=rng)
+    owner.ring_changed(RingChange(Ring(), Ring.of({"owner": ""})), now=0.0)
+    for name, zone, record in records:
+        owner.member_alive(name, 1, zone, now=0.0, is_new_life=False)
+        owner.advertised(name, Advertise(0, 1, 0, (record,)), now=0.0)
+    return owner
+
+
+def ask(owner: KeyOwner, key: PackedKey, *, asker: str = "owner", now: float = 0.0) -> KeyAnswer:
+    asked = QuestionKey(key, view_of(("owner",)))
+    return owner.answer(asked, AskedFor.READ, asker, ("owner",), None, now, UNIX_MS)
+
+
+def blob(kind: int = RecordKind.COMPLETE, size: int = 5) -> Record:
+    return Record(BLOB, kind, 1, size)
+
+
+def tagged(digest: PackedKey, observed_at_ms: int) -> Record:
+    return Record(TAG, RecordKind.COMPLETE, 1, 5, digest, observed_at_ms)
+
+
+def hashes(*names: str) -> set[int]:
+    return {name_hash(name) for name in names}
+
+
+def test_holders_of_kinds_that_later_releases_know_are_left_out() -> None:
+    answer = ask(
+        owner_with(("a", "", blob()), ("b", "", blob(RecordKind.PARTIAL)), ("c", "", blob(99))), BLOB
+    )
+    assert set(answer.holders) == hashes("a")
+    assert answer.size == 5
+
+
+def test_the_asker_is_not_named_to_itself() -> None:
+    answer = ask(owner_with(("a", "", blob()), ("b", "", blob())), BLOB, asker="a")
+    assert set(answer.holders) == hashes("b")
+
+
+def test_of_many_holders_those_of_the_askers_zone_come_first() -> None:
+    many = [(f"far-{number}", "z2", blob()) for number in range(100)]
+    near = [(f"near-{number}", "", blob()) for number in range(10)]
+    answer = ask(owner_with(*many, *near), BLOB)
+    assert len(answer.holders) == MAX_HOLDERS_ANSWERED
+    assert set(answer.holders[:10]) == hashes(*(name for name, _, _ in near))
+
+
+def test_a_hidden_holder_is_back_after_a_while_or_when_it_speaks() -> None:
+    owner = owner_with(("a", "", blob()))
+    assert owner.shard.hide(BLOB, "a", now=0.0)
+    assert not owner.shard.hide(BLOB, "a", now=1.0)  # one report is enough
+    assert ask(owner, BLOB, now=HIDDEN_INTERVAL - 0.1).is_nobody
+    assert not ask(owner, BLOB, now=HIDDEN_INTERVAL).is_nobody
+    assert owner.shard.hide(BLOB, "a", now=100.0)
+    owner.advertised("a", Advertise(0, 1, 0, (Record(BLOB, RecordKind.COMPLETE, 2),)), now=100.0)
+    assert not ask(owner, BLOB, now=100.1).is_nobody
+
+
+def test_the_newest_observation_names_the_tag() -> None:
+    owner = owner_with(
+        ("a", "", tagged(OLD, 1_000)), ("b", "", tagged(OLD, 1_000)), ("c", "", tagged(NEW, 2_000))
+    )
+    answer = ask(owner, TAG)
+    assert (answer.digest, answer.observed_at_ms, set(answer.holders)) == (NEW, 2_000, hashes("c"))
+
+
+def test_holders_of_what_the_tag_names_count_whenever_they_saw_it() -> None:
+    owner = owner_with(("a", "", tagged(NEW, 0)), ("c", "", tagged(NEW, 2_000)))
+    assert set(ask(owner, TAG).holders) == hashes("a", "c")
+
+
+def test_where_nobody_knows_when_most_holders_decide() -> None:
+    owner = owner_with(("a", "", tagged(OLD, 0)), ("b", "", tagged(NEW, 0)), ("c", "", tagged(NEW, 0)))
+    assert ask(owner, TAG).digest == NEW
+
+
+def test_an_observation_from_the_future_is_refused() -> None:
+    lead = UNIX_MS + MAX_CLOCK_LEAD_MS
+    owner = owner_with(("a", "", tagged(OLD, 1_000)), ("b", "", tagged(NEW, lead + 1)))
+    assert ask(owner, TAG).digest == OLD
+    assert ask(owner_with(("b", "", tagged(NEW, lead))), TAG).digest == NEW
+
+
+def test_the_asker_learns_that_its_own_is_the_newest() -> None:
+    owner = owner_with(("a", "", tagged(OLD, 1_000)), ("b", "", tagged(NEW, 2_000)))
+    answer = ask(owner, TAG, asker="b")
+    assert (answer.digest, answer.holders) == (NEW, ())

@@ -1,0 +1,137 @@
+from __future__ import annotations
+
+import pytest
+
+from spegel_gossip.routing.directory.hedged_lookup import (
+    LOOKUP_TIMEOUT,
+    HedgedLookup,
+    LookupOutcome,
+    reading_order,
+)
+from spegel_gossip.routing.directory.messages import KeyAnswer
+
+OWNERS = ("a", "b", "c")
+
+NOBODY = KeyAnswer(is_young=False, has_same_view=True)
+YOUNG = KeyAnswer(is_young=True, has_same_view=True)
+OTHER_VIEW = KeyAnswer(is_young=False, has_same_view=False)
+FOUND = KeyAnswer(is_young=True, has_same_view=False, holders=(7,))
+
+
+def verdict(lookup: HedgedLookup) -> LookupOutcome | None:
+    return None if lookup.outcome is None else lookup.outcome[1]
+
+
+def begun(now: float = 0.0) -> HedgedLookup:
+    lookup = HedgedLookup(OWNERS, now)
+    assert lookup.owners_to_ask(now) == ["a"]
+    return lookup
+
+
+def test_holders_from_anybody_end_it() -> None:
+    lookup = begun()
+    lookup.answered("a", FOUND)
+    assert verdict(lookup) is LookupOutcome.FOUND
+    assert lookup.owners_to_ask(9.0) == []
+    assert lookup.hedges == 0
+
+
+def test_nobody_from_an_owner_that_can_know_ends_it() -> None:
+    lookup = begun()
+    lookup.answered("a", NOBODY)
+    assert verdict(lookup) is LookupOutcome.NOBODY
+
+
+@pytest.mark.parametrize("doubtful", [YOUNG, OTHER_VIEW])
+def test_nobody_from_one_that_may_not_know_asks_the_next_at_once(doubtful: KeyAnswer) -> None:
+    lookup = begun()
+    lookup.answered("a", doubtful)
+    assert verdict(lookup) is None
+    assert lookup.owners_to_ask(0.001) == ["b"]
+    lookup.answered("b", NOBODY)
+    assert verdict(lookup) is LookupOutcome.NOBODY
+
+
+def test_three_that_may_not_know_are_enough_together() -> None:
+    lookup = begun()
+    for owner in OWNERS:
+        lookup.answered(owner, YOUNG)
+        lookup.owners_to_ask(0.001)
+    assert verdict(lookup) is LookupOutcome.NOBODY
+
+
+def test_one_doubtful_owner_repeating_itself_counts_once() -> None:
+    lookup = begun()
+    for _ in range(3):
+        lookup.answered("a", YOUNG)
+    assert verdict(lookup) is None
+
+
+def test_slow_owners_are_hedged_then_asked_again_then_given_up() -> None:
+    lookup = begun(now=10.0)
+    assert lookup.next_timer_at() == pytest.approx(10.025)
+    assert lookup.owners_to_ask(10.024) == []
+    assert lookup.owners_to_ask(10.025) == ["b"]
+    assert lookup.next_timer_at() == pytest.approx(10.1)
+    assert lookup.owners_to_ask(10.1) == ["c"]
+    assert lookup.next_timer_at() == pytest.approx(10.4)
+    lookup.answered("b", YOUNG)
+    assert lookup.owners_to_repeat(10.39) == []
+    assert lookup.owners_to_repeat(10.4) == ["a", "c"]
+    assert lookup.owners_to_repeat(10.5) == []
+    assert lookup.next_timer_at() == pytest.approx(10.0 + LOOKUP_TIMEOUT)
+    lookup.handle_timer(10.0 + LOOKUP_TIMEOUT)
+    # One answered that does not know; who may know is silent.
+    assert verdict(lookup) is LookupOutcome.UNREACHABLE
+    assert lookup.hedges == 2
+
+
+def test_when_all_that_are_silent_cannot_be_reached_it_ends_at_once() -> None:
+    lookup = begun(now=10.0)
+    lookup.owners_to_ask(10.1)
+    lookup.answered("b", YOUNG)
+    lookup.owners_to_ask(10.1)
+    lookup.failed("a")
+    assert verdict(lookup) is None
+    lookup.failed("c")
+    assert verdict(lookup) is LookupOutcome.UNREACHABLE
+
+
+def test_silence_of_all_is_not_nobody() -> None:
+    lookup = begun()
+    lookup.handle_timer(LOOKUP_TIMEOUT)
+    assert verdict(lookup) is LookupOutcome.UNREACHABLE
+
+
+def test_without_an_owner_nobody_can_be_asked() -> None:
+    lookup = HedgedLookup((), 0.0)
+    assert lookup.owners_to_ask(0.0) == []
+    lookup.handle_timer(0.0)
+    assert verdict(lookup) is LookupOutcome.UNREACHABLE
+
+
+def test_an_owner_that_cannot_be_reached_is_followed_by_the_next_at_once() -> None:
+    lookup = begun()
+    lookup.failed("a")
+    assert lookup.owners_to_ask(0.001) == ["b"]
+
+
+def test_a_stranger_is_not_listened_to() -> None:
+    lookup = begun()
+    lookup.answered("x", FOUND)
+    assert verdict(lookup) is None
+
+
+def test_a_very_late_start_of_the_clock_asks_all_that_are_due() -> None:
+    lookup = HedgedLookup(OWNERS, 0.0)
+    assert lookup.owners_to_ask(5.0) == ["a", "b", "c"]
+
+
+def test_an_owner_asks_itself_first() -> None:
+    assert reading_order(OWNERS, "b") == ("b", "c", "a")
+    assert reading_order((), "b") == ()
+
+
+def test_askers_spread_over_the_owners() -> None:
+    first = [reading_order(OWNERS, f"asker-{number}")[0] for number in range(300)]
+    assert all(first.count(owner) > 60 for owner in OWNERS)

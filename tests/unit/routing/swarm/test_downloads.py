@@ -1,0 +1,374 @@
+import pytest
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.downloads import (
+    FIRST_STEP_TIMEOUT,
+    IDLE_TIMEOUT,
+    MAX_DOWNLOADS,
+    REPORT_INTERVAL,
+    STALL_TIMEOUT,
+    Downloads,
+)
+from spegel_gossip.routing.swarm.messages import ProgressState
+
+A, B = (Digest.parse(f"sha256:{letter * 64}") for letter in "ab")
+MIB = 1 << 20
+
+
+def arriving(*digests: Digest) -> Downloads:
+    downloads = Downloads()
+    for digest in digests:
+        downloads.asked(digest, offset=0, total=10 * MIB, now=0.0)
+    return downloads
+
+
+def byteless(downloads: Downloads) -> list[Digest]:
+    return [one.digest for one in downloads.leases() if one.is_byteless]
+
+
+def test_what_was_never_asked_for_is_nobodys_business() -> None:
+    downloads = Downloads()
+    downloads.changed(A, offset=MIB, total=10 * MIB, now=0.0)
+    downloads.ended(A, is_done=True)
+    assert downloads.report(0.0) is None
+
+
+def test_what_arrives_is_reported_twice_a_second() -> None:
+    downloads = arriving(A)
+    assert downloads.report(0.0) is not None
+    assert downloads.report(REPORT_INTERVAL - 0.01) is None
+    assert downloads.report(REPORT_INTERVAL) is not None
+
+
+def test_a_lease_the_first_step_and_the_end_are_reported_at_once() -> None:
+    downloads = arriving(A)
+    downloads.report(0.0)
+    downloads.leased(A, 7, now=0.0)
+    report = downloads.report(0.01)
+    assert report is not None
+    assert report.downloads[0].token == 7
+    downloads.changed(A, offset=MIB, total=10 * MIB, now=0.02)
+    assert downloads.report(0.02) is not None
+    downloads.changed(A, offset=2 * MIB, total=10 * MIB, now=0.03)
+    assert downloads.report(0.03) is None
+    downloads.ended(A, is_done=True)
+    report = downloads.report(0.04)
+    assert report is not None
+    assert report.downloads[0].state is ProgressState.DONE
+
+
+def test_between_two_rounds_owners_hear_only_of_the_blob_that_has_news() -> None:
+    downloads = arriving(A, B)
+    downloads.report(0.0)
+    downloads.changed(A, offset=MIB, total=10 * MIB, now=0.1)
+    assert downloads.next_report_at() == 0.0
+
+    news = downloads.report(0.1)
+    assert news is not None
+    assert [one.digest for one in news.downloads] == [A]
+    assert (news.sharing, news.is_growing) == (1, True)
+    assert downloads.report(0.2) is None
+
+    # The round comes when it would have come, tells of all, and still says that something grew.
+    assert downloads.next_report_at() == REPORT_INTERVAL
+    everything = downloads.report(REPORT_INTERVAL)
+    assert everything is not None
+    assert [one.digest for one in everything.downloads] == [A, B]
+    assert everything.is_growing
+
+
+def test_that_a_request_ended_is_told_at_once_and_once_more() -> None:
+    downloads = arriving(A)
+    downloads.attached(A, 5, parent="n1")
+    downloads.report(0.0)
+    downloads.left(A)
+    for now in (0.1, REPORT_INTERVAL):
+        report = downloads.report(now)
+        assert report is not None
+        [one] = report.downloads
+        assert (one.state, one.parent) == (ProgressState.IDLE, "")
+    assert downloads.report(1.0) is None
+    assert downloads.next_report_at() is None
+
+    assert downloads.is_given_up(A, 0)
+    assert not downloads.is_given_up(A, 1), "it comes again, and goes on from there"
+
+    downloads.asked(A, offset=0, total=10 * MIB, now=1.0)
+    assert not downloads.is_given_up(A, 0)
+    report = downloads.report(1.0)
+    assert report is not None
+    assert report.downloads[0].state is ProgressState.ARRIVING
+
+
+def test_an_end_that_comes_after_nobody_was_told_of_it_any_more_is_told() -> None:
+    downloads = arriving(A)
+    downloads.left(A)
+    for now in (0.0, 1.0):
+        assert downloads.report(now) is not None
+    downloads.ended(A, is_done=True)
+    for now in (2.0, 3.0):
+        report = downloads.report(now)
+        assert report is not None
+        assert report.downloads[0].state is ProgressState.DONE
+    assert downloads.report(4.0) is None
+
+
+def test_a_lease_outlives_the_request_that_got_it() -> None:
+    downloads = arriving(A)
+    downloads.leased(A, 7, now=0.0)
+    downloads.left(A)
+    report = downloads.report(0.0)
+    assert report is not None
+    assert (report.downloads[0].state, report.sharing) == (ProgressState.ARRIVING, 1)
+    assert byteless(downloads) == [A]
+
+
+def test_who_asks_again_because_its_fetch_broke_off_has_no_lease_until_it_is_told_so() -> None:
+    downloads = arriving(A)
+    downloads.leased(A, 7, now=0.0)
+    downloads.changed(A, offset=MIB, total=10 * MIB, now=0.0)
+    downloads.asked(A, offset=MIB, total=10 * MIB, now=0.0)
+    assert not downloads.leases()
+    downloads.left(A)
+    report = downloads.report(0.0)
+    assert report is not None
+    [one] = report.downloads
+    assert (one.state, one.token) == (ProgressState.IDLE, 0), "its owner keeps no place for it"
+
+
+def test_what_is_leased_or_read_arrives_again_though_a_request_for_it_ended() -> None:
+    downloads = arriving(A, B)
+    for digest in (A, B):
+        downloads.left(digest)
+    downloads.leased(A, 7, now=0.0)
+    downloads.attached(B, 3, "o", "n1")
+    assert [one.digest for one in downloads.leases()] == [A]
+    assert not any(downloads.is_given_up(digest, 0) for digest in (A, B))
+
+
+def test_an_end_is_told_twice_and_lasts_until_the_next_pull() -> None:
+    downloads = arriving(A)
+    downloads.ended(A, is_done=False)
+    assert downloads.report(1.0) is not None
+    assert downloads.report(2.0) is not None
+    assert downloads.report(3.0) is None
+    assert downloads.next_report_at() is None
+    # Whoever reads what is here of it looks later than that.
+    assert downloads.is_given_up(A, 5 * MIB)
+    downloads.asked(A, offset=5 * MIB, total=10 * MIB, now=4.0)
+    assert not downloads.is_given_up(A, 5 * MIB)
+
+
+def test_a_pull_that_went_on_before_the_end_of_the_last_one_was_heard_of_is_none_that_ended() -> None:
+    downloads = arriving(A, B)
+    for digest in (A, B):
+        downloads.ended(digest, is_done=False)
+    downloads.leased(A, 7, now=0.1)
+    downloads.changed(B, offset=MIB, total=10 * MIB, now=0.1)
+    assert [one.digest for one in downloads.leases()] == [A]
+    assert not any(downloads.is_given_up(digest, MIB) for digest in (A, B))
+    report = downloads.report(0.1)
+    assert report is not None
+    assert {one.state for one in report.downloads} == {ProgressState.ARRIVING}
+
+
+def test_an_ingest_that_a_cancelled_pull_left_behind_is_forgotten() -> None:
+    downloads = arriving(A)
+    assert downloads.report(IDLE_TIMEOUT) is not None
+    assert downloads.next_report_at() is None
+
+
+def test_whatever_grows_here_shows_that_the_line_is_alive() -> None:
+    downloads = arriving(A, B)
+    downloads.leased(B, 7, now=0.0)
+    downloads.attached(A, 5)
+    report = downloads.report(0.0)
+    assert report is not None
+    assert not report.is_growing
+    downloads.changed(A, offset=MIB, total=10 * MIB, now=0.1)
+    report = downloads.report(0.1)
+    assert report is not None
+    assert (report.is_growing, report.sharing) == (True, 1)
+
+
+def test_a_lease_that_waits_for_a_slot_shares_the_line_with_those_that_have_the_slots() -> None:
+    downloads = arriving(A, B)
+    for digest in (A, B):
+        downloads.leased(digest, 7, now=0.0)
+    downloads.changed(A, offset=MIB, total=10 * MIB, now=0.1)
+    report = downloads.report(0.1)
+    assert report is not None
+    assert report.sharing == 2
+
+
+def test_a_lease_that_goes_on_in_the_middle_waits_for_its_first_step_too() -> None:
+    downloads = arriving(A)
+    downloads.attached(A, 5)
+    downloads.changed(A, offset=3 * MIB, total=10 * MIB, now=0.1)
+    downloads.leased(A, 7, now=0.0)
+    assert byteless(downloads) == [A]
+    downloads.changed(A, offset=4 * MIB, total=10 * MIB, now=0.2)
+    assert byteless(downloads) == []
+
+
+def test_a_lease_is_byteless_until_its_first_step() -> None:
+    downloads = arriving(A, B)
+    downloads.leased(A, 7, now=0.0)
+    assert byteless(downloads) == [A]
+    downloads.changed(A, offset=MIB, total=10 * MIB, now=0.1)
+    assert byteless(downloads) == []
+    assert [one.digest for one in downloads.leases()] == [A]
+
+
+def test_no_more_is_followed_than_there_is_room_for() -> None:
+    downloads = Downloads()
+    for number in range(MAX_DOWNLOADS + 10):
+        downloads.asked(Digest("sha256", f"{number:064x}"), offset=0, total=1, now=0.0)
+    report = downloads.report(0.0)
+    assert report is not None
+    assert len(report.downloads) == MAX_DOWNLOADS
+
+
+def fetching(*steps: float, lease: Digest = A) -> Downloads:
+    """Return what grew by a step at each of these times, under a lease."""
+    downloads = arriving(A, B)
+    downloads.leased(lease, 7, now=0.0)
+    for number, now in enumerate(steps, 1):
+        downloads.changed(lease, offset=number * MIB, total=100 * MIB, now=now)
+    return downloads
+
+
+def given_back(downloads: Downloads, *, until: float) -> float | None:
+    """Return when the first lease was given back."""
+    now = 0.0
+    while now < until:
+        now += REPORT_INTERVAL
+        report = downloads.report(now)
+        if report and any(one.token and one.state is ProgressState.IDLE for one in report.downloads):
+            return now
+    return None
+
+
+def test_a_lease_that_stalls_is_given_back_and_nobody_waits_for_what_is_here() -> None:
+    downloads = fetching(0.1, 0.2, 0.3)
+    assert given_back(downloads, until=60.0) == 2.5
+    assert downloads.is_given_up(A, 3 * MIB)
+    downloads.report(3.0)
+    downloads.changed(A, offset=4 * MIB, total=100 * MIB, now=3.1)
+    report = downloads.report(3.5)
+    assert report is not None
+    assert [one.digest for one in report.downloads] == [B], "what drips in is no news"
+
+
+def test_a_first_byte_that_comes_after_its_lease_was_given_back_takes_it_up_again() -> None:
+    downloads = arriving(A)
+    downloads.leased(A, 7, now=0.0)
+    assert given_back(downloads, until=60.0) == 10.0
+    assert downloads.is_given_up(A, 0)
+    downloads.changed(A, offset=MIB, total=100 * MIB, now=12.0)
+    assert [one.digest for one in downloads.leases()] == [A]
+    report = downloads.report(12.0)
+    assert report is not None
+    [one] = report.downloads
+    assert (one.token, one.state) == (7, ProgressState.ARRIVING)
+
+
+def test_a_pause_that_has_ended_is_borne_from_then_on() -> None:
+    downloads = fetching(0.1, 0.2, 0.3)
+    assert given_back(downloads, until=60.0) == 2.5
+    for number, now in enumerate((5.0, 5.1, 5.2), 4):
+        downloads.changed(A, offset=number * MIB, total=100 * MIB, now=now)
+    assert [one.digest for one in downloads.leases()] == [A]
+    downloads.report(5.2 + 4.7)
+    assert [one.digest for one in downloads.leases()] == [A]
+    downloads.report(5.2 + 2 * 4.7)
+    assert downloads.leases() == []
+
+
+def test_leases_that_share_a_line_have_the_time_of_all_of_them() -> None:
+    digests = [Digest.parse(f"sha256:{number:064}") for number in range(12)]
+    downloads = arriving(*digests)
+    for token, digest in enumerate(digests, 1):
+        downloads.leased(digest, token, now=0.0)
+    now, turns = 0.0, 120
+    for turn in range(turns):  # a step every 0.2 s, and each lease has every twelfth
+        now = turn / 5
+        digest = digests[turn % len(digests)]
+        downloads.changed(digest, offset=(1 + turn // len(digests)) * MIB, total=100 * MIB, now=now)
+        downloads.report(now)
+    assert len(downloads.leases()) == len(digests)
+
+    downloads.report(now + 3 * STALL_TIMEOUT)
+    assert downloads.leases() == [], "nobody gets anything"
+
+
+def test_a_lease_that_gets_nothing_goes_while_others_get_on() -> None:
+    downloads = fetching(0.1, 0.2, 0.3)
+    downloads.leased(B, 8, now=0.3)
+    now = 0.3
+    for number in range(1, 20):
+        now = number / 2
+        downloads.changed(B, offset=number * MIB, total=100 * MIB, now=now)
+        downloads.report(now)
+        if now < 2 * STALL_TIMEOUT:
+            assert len(downloads.leases()) == 2
+    assert [one.digest for one in downloads.leases()] == [B]
+
+
+def test_who_got_nothing_while_nobody_waited_has_not_stalled() -> None:
+    downloads = fetching(0.1, 0.2, 0.3)
+    downloads.changed(A, offset=100 * MIB, total=100 * MIB, now=0.4)  # and is committed for a while
+    downloads.leased(B, 8, now=0.4)
+    downloads.report(8.0)
+    downloads.changed(B, offset=MIB, total=100 * MIB, now=8.1)
+    downloads.report(8.5)
+    assert {one.digest for one in downloads.leases()} == {A, B}
+
+
+def test_a_registry_may_be_slower_than_the_one_before() -> None:
+    downloads = fetching(0.1, 0.2, 0.3)
+    downloads.ended(A, is_done=True)
+    downloads.leased(B, 8, now=1.0)
+    for number in range(1, 10):
+        downloads.changed(B, offset=number * MIB, total=100 * MIB, now=1.0 + 3.0 * number)
+        downloads.report(1.0 + 3.0 * number)
+    assert [one.digest for one in downloads.leases()] == [B]
+
+
+def test_a_slow_registry_takes_no_lease_away() -> None:
+    assert given_back(fetching(10.0, 20.0, 30.0), until=100.0) is None
+
+
+def test_a_lease_without_a_byte_goes_with_those_that_stall_and_stays_with_those_that_grow() -> None:
+    downloads = fetching(0.1, 0.2, 0.3)
+    downloads.leased(B, 8, now=0.3)
+    given_back(downloads, until=60.0)
+    assert downloads.leases() == []
+    downloads = fetching(0.1, 0.2, 0.3)
+    downloads.leased(B, 8, now=0.3)
+    for number in range(4, 40):
+        now = (number - 3) / 2
+        downloads.changed(A, offset=number * MIB, total=100 * MIB, now=now)
+        downloads.report(now)
+    assert len(downloads.leases()) == 2
+
+
+def test_a_line_that_never_begins_has_ten_seconds_for_each_blob_on_it() -> None:
+    downloads = arriving(A)
+    downloads.leased(A, 7, now=0.0)
+    assert given_back(downloads, until=60.0) == FIRST_STEP_TIMEOUT
+    downloads = arriving(A, B)
+    downloads.leased(A, 7, now=0.0)
+    assert given_back(downloads, until=60.0) == 2 * FIRST_STEP_TIMEOUT
+
+
+@pytest.mark.parametrize("steps", [(0.5,), (0.4, 0.5)])
+def test_a_line_that_stalls_after_its_first_steps_has_as_long(steps: tuple[float, ...]) -> None:
+    # Two blobs wait on it.
+    assert given_back(fetching(*steps), until=60.0) == 0.5 + 2 * FIRST_STEP_TIMEOUT
+
+
+def test_a_blob_that_has_all_its_bytes_is_kept_for_minutes() -> None:
+    downloads = fetching(0.1, 0.2, 0.3)
+    downloads.changed(A, offset=100 * MIB, total=100 * MIB, now=0.4)
+    assert given_back(downloads, until=300.0) is None

@@ -1,0 +1,121 @@
+from __future__ import annotations
+
+from itertools import count
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.directory.keys import pack_key
+from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
+from spegel_gossip.routing.swarm.lease_request import MAX_UNHEARD, RESEND_INTERVAL, LeaseRequest
+from spegel_gossip.routing.swarm.messages import FetchNeed, FetchResponse, Verdict
+
+KEY = pack_key(Digest.of(b"a blob"))
+OWNERS = ["first", "second", "third"]
+
+
+def question(
+    *, former: str | None = None, is_lease_only: bool = False, silent: dict[str, float] | None = None
+) -> LeaseRequest:
+    need = FetchNeed(0, 100, stalled=(7,), is_lease_only=is_lease_only)
+    known = {} if silent is None else silent
+    return LeaseRequest(KEY, need, OWNERS, former=former, silent_until=known, ids=count(1), now=0.0)
+
+
+def send(asking: LeaseRequest, now: float = 0.0) -> tuple[str, bool]:
+    """Send what is due, and return whom it is for and whether that one must decide."""
+    assert asking.must_send(now)
+    return asking.owner, asking.message(0).must_decide
+
+
+def answer(asking: LeaseRequest, verdict: Verdict) -> None:
+    assert asking.told(asking.owner, FetchResponse(asking.id, verdict))
+
+
+def test_a_question_goes_out_again_until_its_owner_counts_as_silent() -> None:
+    silent: dict[str, float] = {}
+    asking = question(silent=silent)
+    now, ids = 0.0, set()
+    for _ in range(MAX_UNHEARD):
+        assert send(asking, now) == ("first", False)
+        assert not asking.must_send(now)
+        ids.add(asking.id)
+        now += RESEND_INTERVAL
+    assert len(ids) == 1
+    assert send(asking, now) == ("second", True)
+    assert asking.id not in ids
+    assert send(question(silent=silent), now) == ("second", True), "the next request does not wait for it"
+
+
+def test_whoever_is_asked_after_a_silent_owner_hears_nothing_of_a_silence_that_is_long_over() -> None:
+    asking = question()
+    send(asking)
+    assert asking.message(0).need.stalled == (7,)
+    now = 0.0
+    while asking.owner == "first":
+        now += RESEND_INTERVAL
+        assert asking.must_send(now)
+    assert asking.message(0).need.stalled == ()
+
+
+def test_who_is_told_to_wait_asks_again_less_often_and_is_never_passed_on() -> None:
+    asking = question()
+    send(asking)
+    for turn in range(3 * MAX_UNHEARD):
+        answer(asking, Verdict.WAIT)
+        assert asking.is_held
+        assert send(asking, RESEND_INTERVAL + turn * REPORT_INTERVAL) == ("first", False)
+    answer(asking, Verdict.LEASE)
+    assert asking.is_over
+
+
+def test_to_wait_is_an_answer_where_the_slot_is_wanted() -> None:
+    asking = question(is_lease_only=True)
+    send(asking)
+    answer(asking, Verdict.WAIT)
+    assert asking.is_over
+    assert not asking.is_held
+
+
+def test_of_young_owners_the_first_decides_once_all_are_asked() -> None:
+    asking = question()
+    for owner in OWNERS:
+        assert send(asking) == (owner, False)
+        answer(asking, Verdict.YOUNG)
+    assert send(asking) == ("first", True)
+    answer(asking, Verdict.LEASE)
+    assert asking.is_over
+
+
+def test_after_a_ring_change_a_silent_owner_leaves_the_decision_to_no_young_one() -> None:
+    asking = question(former="first", silent={"first": 9.0})
+    assert send(asking) == ("second", False)
+    answer(asking, Verdict.YOUNG)
+    assert send(asking) == ("third", False)
+    answer(asking, Verdict.YOUNG)
+    assert send(asking) == ("first", False)
+    for turn in range(1, MAX_UNHEARD):
+        assert send(asking, turn * RESEND_INTERVAL) == ("first", False)
+    assert send(asking, MAX_UNHEARD * RESEND_INTERVAL) == ("second", True)
+
+
+def test_after_a_young_owner_the_former_one_decides() -> None:
+    asking = question(former="third")
+    send(asking)
+    answer(asking, Verdict.YOUNG)
+    assert send(asking) == ("third", True)
+
+
+def test_without_an_owner_left_there_is_no_answer() -> None:
+    asking = question()
+    send(asking)
+    for owner in OWNERS:
+        asking.gone(owner)
+    assert asking.is_over
+    assert asking.answer is None
+
+
+def test_only_the_owner_that_is_asked_now_can_answer() -> None:
+    asking = question()
+    send(asking)
+    assert not asking.told("second", FetchResponse(asking.id, Verdict.LEASE))
+    assert not asking.told("first", FetchResponse(asking.id + 1, Verdict.LEASE))
+    assert not asking.is_over

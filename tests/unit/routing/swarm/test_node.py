@@ -1,0 +1,238 @@
+"""Four members in memory, each a directory and its part in the swarm; a test says what arrives."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.ring.ring import Ring
+from spegel_gossip.routing.directory.advertisement import ACK_TIMEOUT, COALESCE_INTERVAL, SPREAD_INTERVAL
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.keys import pack_key
+from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL
+from spegel_gossip.routing.swarm.messages import FetchRequest, FetchResponse, Verdict
+from spegel_gossip.routing.swarm.node import MAX_MISSING_BYTES, MAX_PARTS, SwarmNode
+from spegel_gossip.routing.swarm.request import Fault, NextAction, SwarmRequest
+from spegel_gossip.swim.names import name_hash
+
+NAMES = ("a", "b", "c", "d")
+BLOBS = [Digest.of(str(number).encode()) for number in range(50)]
+MIB = 1 << 20
+TOTAL = 100 * MIB
+UNIX_MS = 1_700_000_000_000
+
+
+class Cluster:
+    """Members that know each other, and a clock."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.directories = {
+            name: Directory(name, 1, "", max_datagram=1_100, rng=random.Random(name)) for name in NAMES
+        }
+        self.nodes = {name: SwarmNode(one, first_id=1) for name, one in self.directories.items()}
+        ring = Ring.of(dict.fromkeys(NAMES, ""))
+        for name, one in self.directories.items():
+            one.look_after_spreads_by(self.nodes[name].describe, self.nodes[name].holder_added)
+            one.start(0.0)
+            for other in NAMES:
+                one.member_alive(other, 1, "", 0.0)
+            one.change_ring(ring, 0.0)
+            assert name in one.members
+        for _ in range(5):
+            self.now += SPREAD_INTERVAL
+            self.deliver()
+
+    def deliver(self, *, lost_to: str = "") -> None:
+        """Have everybody say what is due to the others, one of whom hears nothing."""
+        for name, one in self.directories.items():
+            one.handle_timer(self.now)
+            for message in one.messages_to_send():
+                if message.to == lost_to:
+                    continue
+                reply = self.directories[message.to].receive(message.body, name, self.now, UNIX_MS)
+                if reply is not None:
+                    one.receive(reply, message.to, self.now, UNIX_MS)
+
+    def told(self, name: str) -> list[str]:
+        """Return whom a member tells something of the swarm now; all of it arrives."""
+        told = []
+        self.nodes[name].handle_timer(self.now, UNIX_MS)
+        for to, message in self.nodes[name].messages_to_send():
+            told.append(to)
+            self.nodes[to].receive(message, name, self.now, UNIX_MS)
+        return told
+
+    def arriving(self, name: str, blob: Digest, *, token: int = 0, decider: str = "") -> None:
+        """Let the owners hear that a member receives a blob."""
+        downloads = self.nodes[name].downloads
+        downloads.asked(blob, offset=0, total=TOTAL, now=self.now)
+        if token:
+            downloads.leased(blob, token, decider, now=self.now)
+        else:
+            downloads.attached(blob, 1, decider, "x")
+        downloads.changed(blob, offset=MIB, total=TOTAL, now=self.now)
+        self.told(name)
+
+    def done(self, name: str, blob: Digest) -> list[str]:
+        """Have a member receive the rest; return who is told that it has it all."""
+        self.nodes[name].downloads.ended(blob, is_done=True)
+        return self.told(name)
+
+    def has_it_all(self, owner: str, blob: Digest, name: str) -> bool:
+        """Return whether an owner takes a receiver to have it all."""
+        spread = self.nodes[owner].owner.rollouts.get(pack_key(blob))
+        return spread is not None and spread.receivers[name].is_done
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+@pytest.fixture
+def blob(cluster: Cluster) -> Digest:
+    """A blob that "d" does not own."""
+    return next(blob for blob in BLOBS if "d" not in cluster.directories["a"].owners(pack_key(blob)))
+
+
+def test_that_a_reader_has_it_all_is_told_by_its_record_alone(cluster: Cluster, blob: Digest) -> None:
+    key = pack_key(blob)
+    owners = cluster.directories["d"].owners(key)
+    cluster.arriving("d", blob)
+    cluster.directories["d"].put(key, cluster.now, size=TOTAL)
+
+    assert cluster.done("d", blob) == []
+    assert not any(cluster.has_it_all(owner, blob, "d") for owner in owners[:2])
+    cluster.now += COALESCE_INTERVAL
+    cluster.deliver()
+    assert all(cluster.has_it_all(owner, blob, "d") for owner in owners[:2])
+
+
+def test_an_owner_hears_of_its_own_copy_by_its_own_record(cluster: Cluster, blob: Digest) -> None:
+    key = pack_key(blob)
+    first, second, _ = cluster.directories["d"].owners(key)
+    cluster.arriving(first, blob)
+    cluster.directories[first].put(key, cluster.now, size=TOTAL)
+    assert cluster.done(first, blob) == []
+    cluster.now += COALESCE_INTERVAL
+    cluster.deliver()
+    assert cluster.has_it_all(first, blob, first)
+    assert cluster.has_it_all(second, blob, first)
+
+
+def test_that_a_fetch_is_over_is_told_beside_the_record(cluster: Cluster, blob: Digest) -> None:
+    key = pack_key(blob)
+    cluster.arriving("d", blob, token=7)
+    cluster.directories["d"].put(key, cluster.now, size=TOTAL)
+    assert cluster.done("d", blob) == list(cluster.directories["d"].owners(key)[:2])
+
+
+def test_that_a_reader_has_what_is_not_advertised_is_told(cluster: Cluster, blob: Digest) -> None:
+    cluster.arriving("d", blob)
+    assert cluster.done("d", blob) == list(cluster.directories["d"].owners(pack_key(blob))[:2])
+
+
+def test_who_named_the_source_and_is_no_owner_is_told(cluster: Cluster, blob: Digest) -> None:
+    key = pack_key(blob)
+    [reader, *_] = cluster.directories["d"].owners(key)
+    cluster.arriving(reader, blob, decider="d")
+    cluster.directories[reader].put(key, cluster.now, size=TOTAL)
+    assert cluster.done(reader, blob) == ["d"]
+
+
+def test_an_owner_to_whom_records_do_not_get_through_is_told(cluster: Cluster, blob: Digest) -> None:
+    key = pack_key(blob)
+    first, *_ = cluster.directories["d"].owners(key)
+    cluster.arriving("d", blob)
+    cluster.directories["d"].put(key, cluster.now, size=TOTAL)
+    cluster.now += COALESCE_INTERVAL
+    cluster.deliver(lost_to=first)
+    cluster.now += ACK_TIMEOUT
+    cluster.deliver(lost_to=first)
+    assert cluster.done("d", blob) == [first]
+
+
+def asked(cluster: Cluster, name: str, blob: Digest) -> FetchRequest:
+    """Return the question that a member puts to an owner."""
+    cluster.nodes[name].ask(SwarmRequest(blob, total=TOTAL), cluster.now, UNIX_MS)
+    [(_, ask)] = cluster.nodes[name].messages_to_send()
+    assert isinstance(ask, FetchRequest)
+    return ask
+
+
+def test_an_owner_hears_all_that_is_lacked_of_the_image_as_it_was_said_last(
+    cluster: Cluster, blob: Digest
+) -> None:
+    node, other = cluster.nodes["d"], Digest.of(b"other")
+    assert asked(cluster, "d", blob).need.missing_bytes == 0
+    node.lacks({blob: 10, other: 20})
+    assert asked(cluster, "d", blob).need.missing_bytes == 30
+    node.lacks({blob: 10, other: 1 << 63})
+    assert asked(cluster, "d", blob).need.missing_bytes == MAX_MISSING_BYTES, (
+        "sizes that no image has stay sendable"
+    )
+    node.lacks({Digest.of(b"part %d" % number): 1 for number in range(MAX_PARTS)})
+    assert asked(cluster, "d", blob).need.missing_bytes == 0, "only so many parts are remembered"
+
+
+def test_a_source_that_this_node_cannot_reach_is_not_named_again(cluster: Cluster, blob: Digest) -> None:
+    owner = cluster.directories["d"].owners(pack_key(blob))[0]
+    cluster.arriving(owner, blob, token=7)
+    node = SwarmNode(cluster.directories["d"], first_id=1, can_reach=lambda name: name != owner)
+    request = SwarmRequest(blob, total=TOTAL)
+    node.ask(request, cluster.now, UNIX_MS)
+    for _ in range(2):
+        [(to, ask)] = [one for one in node.messages_to_send() if isinstance(one[1], FetchRequest)]
+        told = cluster.nodes[to].receive(ask, "d", cluster.now, UNIX_MS)
+        assert told is not None
+        node.receive(told, to, cluster.now, UNIX_MS)
+        cluster.now += 1.0
+        node.handle_timer(cluster.now, UNIX_MS)
+    assert node.decided() == [request]
+    assert request.next_action is NextAction.FETCH
+
+
+def test_an_answer_that_lay_unread_until_its_question_was_due_again_counts(
+    cluster: Cluster, blob: Digest
+) -> None:
+    node, request = cluster.nodes["d"], SwarmRequest(blob, total=TOTAL)
+    node.ask(request, cluster.now, UNIX_MS)
+    [(owner, ask)] = node.messages_to_send()
+    told = cluster.nodes[owner].receive(ask, "d", cluster.now, UNIX_MS)
+    assert told is not None
+    cluster.now += 2 * RESEND_INTERVAL
+    node.receive(told, owner, cluster.now, UNIX_MS)
+    assert node.messages_to_send() == []
+    assert node.decided() == [request]
+    assert request.next_action is NextAction.FETCH
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_an_owner_that_names_a_source_again_which_failed_knows_no_other(
+    cluster: Cluster, blob: Digest, *, is_reachable: bool
+) -> None:
+    node = SwarmNode(cluster.directories["d"], first_id=1, can_reach=lambda _name: is_reachable)
+    request = SwarmRequest(blob, total=TOTAL)
+    request.left("a", Fault.USELESS)
+    node.ask(request, cluster.now, UNIX_MS)
+    [(owner, ask)] = node.messages_to_send()
+    node.receive(FetchResponse(ask.id, Verdict.READ, (name_hash("a"),)), owner, cluster.now, UNIX_MS)
+    assert node.decided() == [request]
+    assert request.next_action is NextAction.FETCH_UNLEASED
+
+
+def test_of_several_sources_that_an_owner_names_the_first_is_read_that_did_not_fail(
+    cluster: Cluster, blob: Digest
+) -> None:
+    node = SwarmNode(cluster.directories["d"], first_id=1, can_reach=lambda name: name != "b")
+    request = SwarmRequest(blob, total=TOTAL)
+    request.left("a", Fault.USELESS)
+    node.ask(request, cluster.now, UNIX_MS)
+    [(owner, ask)] = node.messages_to_send()
+    sources = tuple(name_hash(name) for name in ("a", "b", "c"))
+    node.receive(FetchResponse(ask.id, Verdict.READ, sources), owner, cluster.now, UNIX_MS)
+    assert request.source is not None
+    assert request.source.name == "c"

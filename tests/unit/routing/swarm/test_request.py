@@ -1,0 +1,54 @@
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.request import NO_DRIP, Drip, Fault, SwarmRequest, stall_patience
+from spegel_gossip.swim.names import name_hash
+
+MB = 1_000_000
+PATIENCE = 2.75
+
+
+def seconds_until_asked(before: float, rate: float) -> float | None:
+    """Return how long a source at a rate is read from, after others gave more; None for a minute."""
+    drip = Drip()
+    for _ in range(4):
+        assert not drip.came(int(before / 2), waited=0.5, patience=PATIENCE)
+    drip.begin()
+    for halves in range(1, 120):
+        if drip.came(int(rate / 2), waited=0.5, patience=PATIENCE):
+            return halves / 2
+    return None
+
+
+def test_a_source_that_gives_far_less_than_came_before_is_left_soon() -> None:
+    assert seconds_until_asked(25 * MB, 0) == 3.0
+    assert seconds_until_asked(25 * MB, 1.25 * MB) == 5.0
+
+
+def test_a_line_that_many_share_is_no_drip() -> None:
+    assert seconds_until_asked(1_000 * MB, NO_DRIP) is None
+
+
+def test_what_was_slow_from_its_first_byte_on_may_be_all_that_there_is() -> None:
+    assert seconds_until_asked(0.25 * MB, 0.1 * MB) is None
+
+
+def test_what_comes_in_steps_is_no_drip_for_what_lies_between_them() -> None:
+    drip = Drip()
+    for _ in range(20):
+        assert not drip.came(1 << 20, waited=0.5, patience=PATIENCE)
+        assert not drip.came(0, waited=1.5, patience=PATIENCE)
+
+
+def test_the_owner_hears_once_of_silence_and_always_of_what_is_useless() -> None:
+    request = SwarmRequest(Digest.of(b"a blob"))
+    request.left("a", Fault.USELESS)
+    request.left("b", Fault.SILENT)
+    request.left("c", Fault.BUSY)
+    first, second = request.need(), request.need()
+    assert (first.failed, first.stalled) == ((name_hash("a"),), (name_hash("b"),))
+    assert (second.failed, second.stalled) == ((name_hash("a"),), ())
+
+
+def test_who_is_nearer_to_the_registry_loses_patience_first() -> None:
+    patience = [stall_patience(depth) for depth in range(1, 40)]
+    assert patience == sorted(patience)
+    assert patience[-1] < 20.0

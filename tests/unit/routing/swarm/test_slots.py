@@ -1,0 +1,76 @@
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.downloads import Downloads
+from spegel_gossip.routing.swarm.slots import (
+    EMPTY_ANSWERS_MEMORY,
+    MAX_EMPTY_ANSWERS,
+    MAX_REMEMBERED,
+    SLOT_PATIENCE,
+    EmptyAnswers,
+    Slots,
+)
+
+BLOB, OTHER = Digest.of(b"one"), Digest.of(b"other")
+TWICE = range(MAX_EMPTY_ANSWERS)
+
+
+def test_after_two_empty_answers_the_third_is_a_refusal_and_then_it_counts_anew() -> None:
+    answers = EmptyAnswers()
+    for _ in TWICE:
+        assert not answers.are_enough(BLOB, 0.0)
+        answers.add(BLOB, 0.0)
+
+    assert not answers.are_enough(OTHER, 0.0)
+    assert answers.are_enough(BLOB, 0.0)
+    assert not answers.are_enough(BLOB, 0.0)
+
+
+def test_what_is_long_over_is_not_held_against_a_new_pull() -> None:
+    answers = EmptyAnswers()
+    for _ in TWICE:
+        answers.add(BLOB, 0.0)
+
+    assert not answers.are_enough(BLOB, EMPTY_ANSWERS_MEMORY)
+
+
+def test_empty_answers_are_remembered_within_bounds() -> None:
+    answers = EmptyAnswers()
+    for _ in TWICE:
+        answers.add(BLOB, 0.0)
+    for number in range(MAX_REMEMBERED):
+        answers.add(Digest.of(str(number).encode()), 0.0)
+
+    assert not answers.are_enough(BLOB, 0.0)
+
+
+def test_a_slot_is_given_back_twice_for_a_blob_and_no_more() -> None:
+    slots = Slots(Downloads())
+    assert all(slots.may_yield(BLOB, 0.0) for _ in TWICE)
+    assert not slots.may_yield(BLOB, 0.0)
+    assert slots.may_yield(OTHER, 1.0)
+    assert slots.may_yield(BLOB, EMPTY_ANSWERS_MEMORY + 1.0)
+    slots.began(BLOB)
+    assert all(slots.may_yield(BLOB, EMPTY_ANSWERS_MEMORY + 2.0) for _ in TWICE)
+
+
+def waiting(*, begun: bool = False) -> Slots:
+    """Return the slots of a node with a lease, which has a byte or none."""
+    downloads = Downloads()
+    downloads.asked(OTHER, offset=0, total=100, now=0.0)
+    downloads.leased(OTHER, 7, now=0.0)
+    downloads.changed(OTHER, offset=int(begun), total=100, now=0.0)
+    return Slots(downloads)
+
+
+def test_a_slot_is_given_back_for_another_blob_s_lease_without_a_byte() -> None:
+    assert waiting().must_yield(BLOB, 1.0)
+    assert not waiting().must_yield(OTHER, 1.0)
+    assert not waiting(begun=True).must_yield(BLOB, 1.0)
+
+
+def test_one_answer_a_second_ends_in_its_middle_for_a_lease_that_waits() -> None:
+    slots = waiting()
+    assert not slots.must_end_midway(BLOB, SLOT_PATIENCE - 0.1), "its request may be on its way"
+    assert slots.must_end_midway(BLOB, SLOT_PATIENCE)
+    assert not slots.must_end_midway(BLOB, 2 * SLOT_PATIENCE - 0.1)
+    assert slots.must_end_midway(BLOB, 2 * SLOT_PATIENCE)
+    assert not waiting(begun=True).must_end_midway(BLOB, 10.0)

@@ -1,0 +1,26 @@
+from spegel_gossip.util.bounded import BoundedTable
+
+
+def test_one_entry_too_many_pushes_out_the_oldest() -> None:
+    table: BoundedTable[str, int] = BoundedTable(2)
+    table["a"] = 1
+    table["b"] = 2
+    table["c"] = 3
+    assert dict(table) == {"b": 2, "c": 3}
+
+
+def test_who_is_set_again_is_the_newest() -> None:
+    table: BoundedTable[str, int] = BoundedTable(2)
+    table["a"] = 1
+    table["b"] = 2
+    table["a"] = 3
+    table["c"] = 4
+    assert dict(table) == {"a": 3, "c": 4}
+
+
+def test_defaults_and_updates_keep_the_limit_too() -> None:
+    table: BoundedTable[int, list[int]] = BoundedTable(3)
+    for number in range(9):
+        table.setdefault(number, []).append(number)
+    table.update({10: [], 11: []})
+    assert dict(table) == {8: [8], 10: [], 11: []}

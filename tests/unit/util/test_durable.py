@@ -1,0 +1,65 @@
+from __future__ import annotations
+
+import os
+import resource
+from pathlib import Path
+
+import pytest
+
+from spegel_gossip.util.durable import Memory, replace_file, sync_directory, write_new_file
+
+
+def test_a_file_is_replaced_whole_and_nothing_else_is_left(tmp_path: Path) -> None:
+    for content in (b"one", b"two"):
+        replace_file(tmp_path / "file", content)
+        assert (tmp_path / "file").read_bytes() == content
+    assert [path.name for path in tmp_path.iterdir()] == ["file"]
+
+
+def test_what_cannot_be_written_leaves_what_was_there(tmp_path: Path) -> None:
+    (tmp_path / "file").mkdir()
+    with pytest.raises(OSError, match="directory"):
+        replace_file(tmp_path / "file", b"content")
+    assert [path.name for path in tmp_path.iterdir()] == ["file"]
+
+
+def test_a_new_file_is_whole_or_not_there(tmp_path: Path) -> None:
+    write_new_file(tmp_path / "file", b"content")
+    assert (tmp_path / "file").read_bytes() == b"content"
+    assert (tmp_path / "file").stat().st_mode & 0o777 == 0o600
+    with pytest.raises(FileExistsError):
+        write_new_file(tmp_path / "file", b"other")
+    assert (tmp_path / "file").read_bytes() == b"content"
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (10, hard))
+    try:
+        with pytest.raises(OSError, match="too large"):
+            write_new_file(tmp_path / "long", bytes(11))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+    assert not (tmp_path / "long").exists()
+
+
+def test_a_disk_that_syncs_no_directory_is_no_failure() -> None:
+    # As older shares of SMB, and folders of a virtual machine's host.
+    with pytest.raises(OSError, match="Invalid argument"):
+        os.fsync(os.open("/proc", os.O_RDONLY))
+    sync_directory("/proc")
+
+
+def memory(tmp_path: Path) -> Memory:
+    return Memory(tmp_path / "file", max_bytes=4, loss="nothing much")
+
+
+def test_what_is_remembered_is_read_again_within_its_bound(tmp_path: Path) -> None:
+    assert memory(tmp_path).read(bytes) is None
+    memory(tmp_path).write(b"12345")
+    assert memory(tmp_path).read(int) == 1234
+
+
+def test_a_damaged_or_unwritable_file_is_as_good_as_none(tmp_path: Path) -> None:
+    memory(tmp_path).write(b"text")
+    assert memory(tmp_path).read(int) is None
+    Memory(tmp_path / "missing" / "file", max_bytes=4, loss="").write(b"1")
+    assert [path.name for path in tmp_path.iterdir()] == ["file"]

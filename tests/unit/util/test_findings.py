@@ -1,0 +1,30 @@
+import pytest
+
+from spegel_gossip.util.findings import Check, Diagnosis, Finding, Level, some_of
+
+
+def finding(check: Check, level: Level) -> Finding:
+    return Finding(check=check, level=level, summary="it is so", remedy="change it")
+
+
+def test_a_diagnosis_has_the_worst_of_all_rooms_first() -> None:
+    diagnosis = Diagnosis()
+    diagnosis.add(lambda: [finding(Check.CONTAINERD, Level.OK), finding(Check.CLOCK, Level.FAIL)])
+    diagnosis.add(lambda: [finding(Check.SEEDS, Level.FAIL), finding(Check.SETTINGS, Level.WARN)])
+
+    checks = [one.check for one in diagnosis.findings()]
+
+    assert checks == [Check.SEEDS, Check.CLOCK, Check.SETTINGS, Check.CONTAINERD]
+
+
+def test_a_complaint_without_a_remedy_is_refused() -> None:
+    with pytest.raises(ValueError, match="needs a remedy"):
+        Finding(check=Check.CLOCK, level=Level.WARN, summary="the clock is off")
+
+
+@pytest.mark.parametrize(
+    ("count", "text"),
+    [(1, "n1"), (2, "n1 and n2"), (4, "n1, n2, n3 and n4"), (1000, "n1, n2, n3 and 997 more")],
+)
+def test_a_sentence_names_a_few_of_many_nodes(count: int, text: str) -> None:
+    assert some_of([f"n{number}" for number in range(1, count + 1)]) == text

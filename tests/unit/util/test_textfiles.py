@@ -1,0 +1,83 @@
+import codecs
+
+import pytest
+
+from spegel_gossip.util.textfiles import MAX_DEPTH, TextFileError, decode_text, parse_toml
+
+TEXT = "# für alle\nzone = 'eu-1a'\n"
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        TEXT.encode(),
+        codecs.BOM_UTF8 + TEXT.encode(),
+        codecs.BOM_UTF16_LE + TEXT.encode("utf-16-le"),
+        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
+        codecs.BOM_UTF32_LE + TEXT.encode("utf-32-le"),
+        codecs.BOM_UTF32_BE + TEXT.encode("utf-32-be"),
+        TEXT.replace("\n", "\r\n").encode(),
+        TEXT.replace("\n", "\r").encode(),
+    ],
+    ids=["plain", "marked", "PowerShell", "UTF-16 BE", "UTF-32 LE", "UTF-32 BE", "Windows", "old Mac"],
+)
+def test_a_file_says_the_same_however_it_was_saved(raw: bytes) -> None:
+    assert decode_text(raw) == TEXT
+
+
+@pytest.mark.parametrize(
+    ("raw", "cause"),
+    [
+        (TEXT.encode("utf-16-le"), "is UTF-16 without a byte-order mark"),
+        (TEXT.encode("utf-16-be"), "is UTF-16 without a byte-order mark"),
+        (b"a\nb\n" + TEXT.encode("cp1252"), "is not UTF-8 from line 3 on"),
+        (codecs.BOM_UTF16_LE + b"a", "is damaged UTF-16"),
+    ],
+)
+def test_an_encoding_that_is_not_marked_is_named_and_not_guessed(raw: bytes, cause: str) -> None:
+    with pytest.raises(TextFileError, match=f"^{cause}.*: save it as UTF-8$"):
+        decode_text(raw)
+
+
+DOTS = "a.[{" * 1000
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"a = '{DOTS}'",
+        f'a = "\\"{DOTS}" # "',
+        f"a = '''\n'{DOTS}''\n''''",
+        f'a = """\n"{DOTS}\\""""""',
+        f"# {DOTS}",
+        f"'{DOTS}'.\"{DOTS}\" = [{{b = 1}}, 2]",
+        "a = [\n" + "[1.5, 2.5],\n" * 1000 + "]",
+        ".".join("a" * MAX_DEPTH) + " = 1",
+    ],
+)
+def test_only_what_is_nested_counts_as_nested(text: str) -> None:
+    assert len(parse_toml(text)) <= 1
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("b = 1\n" + " . ".join("a" * 16_000) + " = 1", "is nested more than 16 deep in line 2"),
+        ('b = """\n\n"""\n[' + '."x"' * 16_000 + "]", "is nested more than 16 deep in line 4"),
+        ("a = " + "[" * 600 + "]" * 600, "is nested more than 16 deep in line 1"),
+        ("a = " + "{a = " * 600 + "1" + "}" * 600, "is nested more than 16 deep in line 1"),
+        ("a = " + "1" * 5000, "has a word of 5000 characters without quotes in line 1"),
+        ("a = 0x" + "f" * 5000, "has a word of 5002 characters without quotes in line 1"),
+        ("a = " + '"""' + '\\"""' * 100_000, "is not TOML"),
+        ("a =\u00a01", "has a no-break space outside of quotes in line 1"),
+        ("# “a”\na = “b”", "has a left double quotation mark outside of quotes in line 2"),
+        ("a = 1\na = 2\n", "is not TOML .*line 2"),
+    ],
+)
+def test_what_no_parser_should_be_given_is_refused_with_its_line(text: str, cause: str) -> None:
+    with pytest.raises(TextFileError, match=f"^{cause}.*: "):
+        parse_toml(text)
+
+
+def test_a_number_with_a_point_stays_as_it_was_written() -> None:
+    assert parse_toml("version = 1.10") == {"version": "1.10"}
