@@ -1,12 +1,13 @@
-# Values that mean what they mean in Spegel's chart have the same names. Defaults of the program are not repeated here:
-# what is null is not passed to it, and what it does then is in docs/configuration.md.
+# Values that also exist in Spegel's chart have the same name and meaning.
+# A null value selects the program's default, listed in docs/configuration.md.
 
 image:
+  # -- No image is published under this name yet. scripts/install builds one and sets this value.
   repository: ghcr.io/spegel-gossip/spegel-gossip
   pullPolicy: IfNotPresent
-  # -- The chart's appVersion if empty.
+  # -- Defaults to the chart's appVersion.
   tag: ""
-  # -- sha256:...; wins over the tag.
+  # -- sha256:... Takes precedence over the tag.
   digest: ""
 imagePullSecrets: []
 nameOverride: ""
@@ -14,65 +15,65 @@ fullnameOverride: ""
 namespaceOverride: ""
 
 namespace:
-  # -- Render the Namespace with the labels below; for `kubectl apply`. Helm's --create-namespace makes it without labels.
+  # -- Render the Namespace with the labels below, for `kubectl apply`. Helm's --create-namespace sets no labels.
   create: false
   labels:
-    # The node's network and its directories need it.
+    # Required for hostNetwork and hostPath volumes.
     pod-security.kubernetes.io/enforce: privileged
 
 serviceAccount:
-  # -- false: `name` is one that exists, or the namespace's default.
+  # -- If false, use the existing ServiceAccount `name`, or the namespace's default.
   create: true
   name: ""
   annotations: {}
 
-# -- The pods use their node's network: the mirror is on the node's loopback, no CNI or kube-proxy is in the way, and a
-# node can pull its CNI's own image. false: docs/security.md says what is lost.
+# -- Use the host network. The mirror then listens on the node's loopback interface, depends on neither the CNI nor
+# kube-proxy, and can serve the CNI's own image. See docs/security.md before you disable this.
 hostNetwork: true
 
 service:
   registry:
-    # -- On the node's loopback.
+    # -- The mirror endpoint for containerd, on 127.0.0.1. PyTorch also defaults to 29500: see deploy/training-ports.yaml.
     port: 29500
   router:
-    # -- Peers, UDP and TCP; on the node's address.
+    # -- Traffic between nodes, UDP and TCP, on the node's address.
     port: 29501
     annotations: {}
   metrics:
-    # -- Metrics, readiness and the status page; on the node's address.
+    # -- Metrics, health probes and the status page, on the node's address and 127.0.0.1.
     port: 29502
     annotations: {}
   cleanup:
     port: 29503
 
 cluster:
-  # -- Two clusters whose networks meet need two names, or two keys. The program's default if null.
+  # -- Clusters that share a network need different names or different keys.
   name: null
   key:
-    # -- A Secret that holds the cluster's keys under `secretKey`. Needed wherever manifests are rendered without a cluster
-    # at hand (Argo CD, helm template). Empty: made when installed, and kept.
+    # -- An existing Secret with the cluster keys under `secretKey`. Required when rendering without cluster access
+    # (Argo CD, helm template). If empty, the chart generates a key at installation and keeps it.
     existingSecret: ""
     secretKey: key
-  # -- Run without a key: whoever reaches the peer port is believed. With existingSecret set too, both are understood,
-  # which is the stage between the two: docs/operations.md.
+  # -- Disable authentication: anyone who can reach the peer port is trusted. If existingSecret is also set, nodes accept
+  # both kinds of traffic, which allows a rolling migration (docs/operations.md).
   plaintext: false
 
 discovery:
-  # -- dns: the headless Service. kubernetes: also its EndpointSlices, from the API server. static: `seeds` alone.
+  # -- dns: resolve the headless Service. kubernetes: also watch its EndpointSlices. static: use only `seeds`.
   kind: dns
-  # -- HOST or HOST:PORT, in addition.
+  # -- Additional seeds, as HOST or HOST:PORT.
   seeds: []
 clusterDomain: cluster.local.
 
-# -- This node's zone. Empty: the pod's label topology.kubernetes.io/zone, which Kubernetes sets from 1.35 on.
+# -- The topology zone. Defaults to the pod label topology.kubernetes.io/zone, which Kubernetes 1.35 and later set.
 zone: ""
-# -- Where zone is empty: read the Node's label once at the start, for which the ServiceAccount may read Nodes. Before 1.35.
+# -- Read the zone from the Node's label at startup, for Kubernetes before 1.35. Grants `get` on Nodes.
 zoneFromNode: false
 
 spegelGossip:
   logLevel: null
   logFormat: null
-  # -- URLs; empty for all registries.
+  # -- URLs of the registries to mirror. Empty means all.
   mirroredRegistries: []
   # -- Regular expressions; matching images are neither served nor advertised.
   registryFilters: []
@@ -81,23 +82,37 @@ spegelGossip:
   defaultRegistry: null
   containerdSock: /run/containerd/containerd.sock
   containerdNamespace: null
-  # -- containerd's config_path, where the hosts.toml are; a list has colons between, as in containerd.
+  # -- containerd's config_path, the directory of hosts.toml files. Separate several directories with colons.
   containerdRegistryConfigPath: /etc/containerd/certs.d
   # -- containerd's root; only its content store is mounted, read-only.
   containerdRoot: /var/lib/containerd
-  # -- Write hosts.toml, and look after it.
+  # -- Add the mirror to hosts.toml, and restore the entry if another program removes it.
   containerdMirrorAdd: true
   persistence:
     hostPath: /var/lib/spegel-gossip
-  # -- Further arguments of `spegel-gossip run`.
+  # -- Additional arguments for `spegel-gossip run`.
   extraArgs: []
 
-# -- After `helm uninstall`, a DaemonSet takes our lines out of the nodes' hosts.toml; helm waits for it.
+# Keep workloads off a new node until its mirror is ready (docs/installation.md#new-nodes).
+startupTaint:
+  # -- Add a sidecar that removes the taint. Grants `get` and `patch` on Nodes. Your node pool must set the taint.
+  enabled: false
+  key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
+  # -- Remove the taint after this long even if the mirror is not ready.
+  timeoutSeconds: 120
+  resources:
+    requests:
+      cpu: 10m
+      memory: 16Mi
+    limits:
+      memory: 192Mi
+
+# -- After `helm uninstall`, a DaemonSet reverts the mirror's changes on every node. Helm waits for it.
 cleanup:
   enabled: true
-  # -- Remove the state directories too.
+  # -- Also empty the state directories.
   removeState: false
-  # -- Let the generated key go with the release. Otherwise it stays, for the next installation.
+  # -- Also delete the generated key. By default it is kept for the next installation.
   removeKey: false
   timeoutSeconds: 120
 
@@ -106,18 +121,21 @@ resources:
     cpu: 20m
     memory: 96Mi
   limits:
-    # Blobs pass through the kernel; page cache counts here, and is given back.
+    # Blobs are copied by the kernel. The page cache counts towards this limit but is reclaimable.
     memory: 256Mi
 revisionHistoryLimit: 10
-# -- Seconds for which a new pod must be ready before the next node's turn comes.
+# -- How long a new pod must be ready before the rollout continues.
 minReadySeconds: 0
 updateStrategy:
   type: RollingUpdate
   rollingUpdate:
     maxUnavailable: 10%
-# -- Longer than the drain of 25 s.
+# -- Must exceed the 25 s for which the mirror drains active transfers.
 terminationGracePeriodSeconds: 40
 priorityClassName: system-node-critical
+# -- Create a ResourceQuota for the priority class. GKE admits system-critical pods only in namespaces that have one.
+# null: only if the API server's version names GKE.
+priorityClassQuota: null
 nodeSelector:
   kubernetes.io/os: linux
 tolerations:
@@ -128,7 +146,7 @@ tolerations:
   - effect: NoSchedule
     operator: Exists
 affinity: {}
-# -- Of every object. Those that selectors go by, app.kubernetes.io/name and instance, stay the chart's.
+# -- Labels for every object. The selector labels app.kubernetes.io/name and instance cannot be overridden.
 commonLabels: {}
 daemonsetAnnotations: {}
 podAnnotations: {}
@@ -137,7 +155,7 @@ podSecurityContext: {}
 # -- For instance {type: spc_t} where SELinux is enforcing.
 seLinuxOptions: {}
 securityContext:
-  # containerd's socket and content belong to root. No capability is needed for what belongs to root.
+  # containerd's socket and content are owned by root, so root needs no capabilities to access them.
   runAsUser: 0
   runAsGroup: 0
   readOnlyRootFilesystem: true
@@ -148,21 +166,21 @@ securityContext:
     type: RuntimeDefault
 livenessProbe:
   enabled: true
-# -- Of the mirror's container.
+# -- Additional environment variables for the mirror and its startupTaint sidecar.
 extraEnv: []
-# -- Run before the chart's own.
+# -- These run before the chart's init container.
 extraInitContainers: []
 extraVolumes: []
 extraVolumeMounts: []
 
 networkPolicy:
-  # -- Governs pods of the pod network only: not those of hostNetwork.
+  # -- Create a NetworkPolicy. Requires hostNetwork: false.
   enabled: false
-  # -- Who may read metrics; empty for nobody. A list of NetworkPolicy peers.
+  # -- NetworkPolicy peers that may scrape metrics. Empty means none.
   metricsFrom: []
   cilium:
-    # -- A clusterwide policy for Cilium's host firewall, which does govern hostNetwork. It only allows. Cilium before 1.16
-    # refuses it, and nothing changes.
+    # -- Create an allow-only policy for Cilium's host firewall, which applies to hostNetwork pods. Cilium before 1.16
+    # rejects the policy, with no other effect.
     enabled: false
 
 serviceMonitor:
@@ -177,7 +195,7 @@ prometheusRule:
   labels: {}
 grafanaDashboard:
   enabled: false
-  # -- Of the ConfigMap, for the sidecar that looks for it.
+  # -- Labels by which Grafana's sidecar finds the ConfigMap.
   labels:
     grafana_dashboard: "1"
   annotations: {}

@@ -1,8 +1,8 @@
-# Rendered from deploy/chart by scripts/render-manifests. Takes the mirror out of hosts.toml (docs/installation.md#uninstall).
+# Rendered from deploy/chart by scripts/render-manifests. Reverts the mirror's changes on every node (docs/installation.md#uninstall).
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
-# After the release is gone, so that no running mirror puts back what is taken out. Helm waits for the Job only, and the Job
-# for the pods of the DaemonSet: no access to the API server is needed for that.
+# These hooks run after the release is deleted, so that no mirror restores its entries. Helm waits for the Job, and the
+# Job waits for the DaemonSet's pods through this Service, without API access.
 apiVersion: v1
 kind: Service
 metadata:
@@ -164,14 +164,14 @@ spec:
               cpu: 20m
               memory: 96Mi
           securityContext:
-            runAsUser: 65532
-            runAsGroup: 65532
-            runAsNonRoot: true
             allowPrivilegeEscalation: false
             capabilities:
               drop:
               - ALL
             readOnlyRootFilesystem: true
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
             seccompProfile:
               type: RuntimeDefault
       nodeSelector:

@@ -1,4 +1,5 @@
-# Rendered from deploy/chart by scripts/render-manifests. Make the Secret first:
+# Rendered from deploy/chart by scripts/render-manifests. Replace the image with your own (docs/installation.md#without-helm),
+# and create the Secret first:
 #   kubectl create namespace spegel-gossip
 #   kubectl -n spegel-gossip create secret generic spegel-gossip-key --from-literal=key="$(openssl rand -base64 32)"
 ---
@@ -35,7 +36,7 @@ spec:
       app.kubernetes.io/name: "spegel-gossip"
       app.kubernetes.io/instance: "spegel-gossip"
   policyTypes: [Ingress, Egress]
-  # Port 29500, the registry, is in no rule: only its own node reaches it, which no policy governs.
+  # Port 29500, the registry, needs no rule: traffic from the pod's own node is always allowed.
   ingress:
     # 29501: gossip and directory (UDP), transfers between nodes (TCP).
     - from:
@@ -49,7 +50,7 @@ spec:
         - port: 29501
           protocol: TCP
   egress:
-    # 29501: the other nodes' end of the same.
+    # 29501: the same traffic, outbound.
     - to:
         - podSelector:
             matchLabels:
@@ -60,7 +61,7 @@ spec:
           protocol: UDP
         - port: 29501
           protocol: TCP
-    # 53: the name of the headless Service.
+    # 53: DNS.
     - ports:
         - port: 53
           protocol: UDP
@@ -86,7 +87,7 @@ automountServiceAccountToken: false
 apiVersion: v1
 kind: Service
 metadata:
-  # Its name resolves to the pods: the seeds through which a node joins.
+  # This name resolves to all mirror pods, which are the seeds for a joining node.
   name: "spegel-gossip-bootstrap"
   namespace: "spegel-gossip"
   labels:
@@ -98,20 +99,17 @@ metadata:
     helm.sh/chart: spegel-gossip-0.3.0
 spec:
   clusterIP: None
-  # A node must find the others before it is ready.
+  # A node must find its peers before it is ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: "spegel-gossip"
     app.kubernetes.io/instance: "spegel-gossip"
   ports:
+    # Used only for SRV records. Peers connect to each other directly, over UDP and TCP.
     - name: peers-udp
       port: 29501
       targetPort: peers-udp
       protocol: UDP
-    - name: peers-tcp
-      port: 29501
-      targetPort: peers-tcp
-      protocol: TCP
 ---
 # Source: spegel-gossip/templates/services.yaml
 apiVersion: v1
@@ -180,7 +178,7 @@ spec:
         - name: hosts
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.3.0"
           imagePullPolicy: "IfNotPresent"
-          # --lenient: one file that nobody can read must not keep the node from its mirror for the others.
+          # --lenient: one unreadable file must not disable the mirror for other registries.
           args:
             - hosts
             - write
@@ -189,7 +187,7 @@ spec:
             - --registry-listen=[$(ADDRESS)]:29500
             - --mirror-address=127.0.0.1:29500
           env:
-            # Not an argument: an older image does not know it here, and would refuse it.
+            # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/containerd/containerd.sock"
             - name: ADDRESS
@@ -216,7 +214,7 @@ spec:
             
             - name: hosts
               mountPath: "/etc/containerd/certs.d"
-            # The directory, not the socket: a containerd that is restarted makes a new one.
+            # Mount the directory, because containerd recreates its socket on restart.
             - name: containerd
               mountPath: "/run/containerd"
             - name: containerd-config
@@ -244,7 +242,7 @@ spec:
             - "--containerd-root=/var/lib/containerd"
             - --write-hosts
           env:
-            # For commands that `kubectl exec` runs: they find the node and its files as the flags say.
+            # These let commands run by `kubectl exec` find the mirror and its files.
             - name: SPEGEL_GOSSIP_STATE_DIR
               value: "/var/lib/spegel-gossip"
             - name: SPEGEL_GOSSIP_HOSTS_DIR
@@ -253,6 +251,9 @@ spec:
               value: "/run/containerd/containerd.sock"
             - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
               value: 127.0.0.1:29500
+            # For `kubectl port-forward`.
+            - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
+              value: "true"
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
@@ -270,14 +271,12 @@ spec:
               containerPort: 29500
               protocol: TCP
               hostPort: 29500
-              # For this node's containerd alone.
+              # Reachable only by this node's containerd.
               hostIP: 127.0.0.1
+            # Peers also use TCP on this port. Helm 3 and kubectl apply cannot patch two entries with one number.
             - name: peers-udp
               containerPort: 29501
               protocol: UDP
-            - name: peers-tcp
-              containerPort: 29501
-              protocol: TCP
             - name: status
               containerPort: 29502
               protocol: TCP
@@ -291,7 +290,7 @@ spec:
             httpGet:
               path: /livez
               port: status
-            # Two minutes of silence: a node under load must not be taken from the others.
+            # Allow two minutes, so that a busy mirror is not restarted.
             initialDelaySeconds: 15
             periodSeconds: 20
             timeoutSeconds: 10
@@ -315,7 +314,7 @@ spec:
           volumeMounts:
             - name: state
               mountPath: "/var/lib/spegel-gossip"
-            # The directory, not the socket: a containerd that is restarted makes a new one.
+            # Mount the directory, because containerd recreates its socket on restart.
             - name: containerd
               mountPath: "/run/containerd"
             - name: containerd-config
@@ -327,7 +326,7 @@ spec:
             
             - name: hosts
               mountPath: "/etc/containerd/certs.d"
-            # The directory, not the file, so that a changed key is seen.
+            # Mount the directory, because the kubelet does not update single-file mounts.
             - name: key
               mountPath: /etc/spegel-gossip
               readOnly: true
@@ -343,7 +342,7 @@ spec:
         - name: content
           hostPath:
             path: "/var/lib/containerd/io.containerd.content.v1.content"
-            # Of a new node that has not pulled anything yet.
+            # A new node may not have pulled anything yet.
             type: DirectoryOrCreate
         
         - name: hosts

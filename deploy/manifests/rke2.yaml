@@ -1,4 +1,5 @@
-# Rendered from deploy/chart by scripts/render-manifests. Make the Secret first:
+# Rendered from deploy/chart by scripts/render-manifests. Replace the image with your own (docs/installation.md#without-helm),
+# and create the Secret first:
 #   kubectl create namespace spegel-gossip
 #   kubectl -n spegel-gossip create secret generic spegel-gossip-key --from-literal=key="$(openssl rand -base64 32)"
 ---
@@ -35,7 +36,7 @@ automountServiceAccountToken: false
 apiVersion: v1
 kind: Service
 metadata:
-  # Its name resolves to the pods: the seeds through which a node joins.
+  # This name resolves to all mirror pods, which are the seeds for a joining node.
   name: "spegel-gossip-bootstrap"
   namespace: "spegel-gossip"
   labels:
@@ -47,20 +48,17 @@ metadata:
     helm.sh/chart: spegel-gossip-0.3.0
 spec:
   clusterIP: None
-  # A node must find the others before it is ready.
+  # A node must find its peers before it is ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: "spegel-gossip"
     app.kubernetes.io/instance: "spegel-gossip"
   ports:
+    # Used only for SRV records. Peers connect to each other directly, over UDP and TCP.
     - name: peers-udp
       port: 29501
       targetPort: peers-udp
       protocol: UDP
-    - name: peers-tcp
-      port: 29501
-      targetPort: peers-tcp
-      protocol: TCP
 ---
 # Source: spegel-gossip/templates/services.yaml
 apiVersion: v1
@@ -121,7 +119,7 @@ spec:
         helm.sh/chart: spegel-gossip-0.3.0
     spec:
       hostNetwork: true
-      # Else a pod of the node's network asks the node's resolver, which does not know the Service.
+      # Otherwise a hostNetwork pod uses the node's resolver, which does not know the Service.
       dnsPolicy: ClusterFirstWithHostNet
       serviceAccountName: "spegel-gossip"
       automountServiceAccountToken: false
@@ -132,7 +130,7 @@ spec:
         - name: hosts
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.3.0"
           imagePullPolicy: "IfNotPresent"
-          # --lenient: one file that nobody can read must not keep the node from its mirror for the others.
+          # --lenient: one unreadable file must not disable the mirror for other registries.
           args:
             - hosts
             - write
@@ -140,7 +138,7 @@ spec:
             - "--hosts-dir=/var/lib/rancher/rke2/agent/etc/containerd/certs.d"
             - --registry-listen=127.0.0.1:29500
           env:
-            # Not an argument: an older image does not know it here, and would refuse it.
+            # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/k3s/containerd/containerd.sock"
           resources:
@@ -163,7 +161,7 @@ spec:
             
             - name: hosts
               mountPath: "/var/lib/rancher/rke2/agent/etc/containerd/certs.d"
-            # The directory, not the socket: a containerd that is restarted makes a new one.
+            # Mount the directory, because containerd recreates its socket on restart.
             - name: containerd
               mountPath: "/run/k3s/containerd"
             - name: containerd-config
@@ -190,7 +188,7 @@ spec:
             - "--containerd-root=/var/lib/rancher/rke2/agent/containerd"
             - --write-hosts
           env:
-            # For commands that `kubectl exec` runs: they find the node and its files as the flags say.
+            # These let commands run by `kubectl exec` find the mirror and its files.
             - name: SPEGEL_GOSSIP_STATE_DIR
               value: "/var/lib/spegel-gossip"
             - name: SPEGEL_GOSSIP_HOSTS_DIR
@@ -199,6 +197,9 @@ spec:
               value: "/run/k3s/containerd/containerd.sock"
             - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
               value: 127.0.0.1:29500
+            # For `kubectl port-forward`.
+            - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
+              value: "true"
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
@@ -212,15 +213,10 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
           ports:
-            - name: registry
-              containerPort: 29500
-              protocol: TCP
+            # Peers also use TCP on this port. Helm 3 and kubectl apply cannot patch two entries with one number.
             - name: peers-udp
               containerPort: 29501
               protocol: UDP
-            - name: peers-tcp
-              containerPort: 29501
-              protocol: TCP
             - name: status
               containerPort: 29502
               protocol: TCP
@@ -234,7 +230,7 @@ spec:
             httpGet:
               path: /livez
               port: status
-            # Two minutes of silence: a node under load must not be taken from the others.
+            # Allow two minutes, so that a busy mirror is not restarted.
             initialDelaySeconds: 15
             periodSeconds: 20
             timeoutSeconds: 10
@@ -258,7 +254,7 @@ spec:
           volumeMounts:
             - name: state
               mountPath: "/var/lib/spegel-gossip"
-            # The directory, not the socket: a containerd that is restarted makes a new one.
+            # Mount the directory, because containerd recreates its socket on restart.
             - name: containerd
               mountPath: "/run/k3s/containerd"
             - name: containerd-config
@@ -270,7 +266,7 @@ spec:
             
             - name: hosts
               mountPath: "/var/lib/rancher/rke2/agent/etc/containerd/certs.d"
-            # The directory, not the file, so that a changed key is seen.
+            # Mount the directory, because the kubelet does not update single-file mounts.
             - name: key
               mountPath: /etc/spegel-gossip
               readOnly: true
@@ -286,7 +282,7 @@ spec:
         - name: content
           hostPath:
             path: "/var/lib/rancher/rke2/agent/containerd/io.containerd.content.v1.content"
-            # Of a new node that has not pulled anything yet.
+            # A new node may not have pulled anything yet.
             type: DirectoryOrCreate
         
         - name: hosts

@@ -10,5 +10,6 @@
 #           capabilities: [HOST_CAPABILITY_PULL, HOST_CAPABILITY_RESOLVE]
 #
 # And it throws layers away after unpacking them. Nodes then share an image only while it arrives at one of them.
+priorityClassQuota: true
 spegelGossip:
   containerdMirrorAdd: false

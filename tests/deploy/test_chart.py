@@ -10,6 +10,7 @@ import yaml
 from deploy.variants import CUSTOM, DIGEST, VARIANTS
 from spegel_gossip.cli.run import run
 from spegel_gossip.cli.settings import load_settings
+from spegel_gossip.cli.untaint import untaint
 from spegel_gossip.config import NodeConfig, default_of
 from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
 
@@ -21,6 +22,7 @@ NODES = [
     {"NODE_NAME": "node-b.example", "ADDRESS": "fd00::2", "ZONE": ""},
 ]
 CLUSTERWIDE = {"Namespace", "CiliumClusterwideNetworkPolicy", "ClusterRole", "ClusterRoleBinding"}
+CLUSTERWIDE |= {"ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"}
 
 Objects = list[dict[str, Any]]
 Render = Callable[..., Objects]
@@ -91,6 +93,8 @@ def test_the_registry_is_on_the_nodes_loopback_alone(objects: Objects) -> None:
 
     if spec.get("hostNetwork"):
         assert config_of(objects, NODES[0]).registry_listen.host == "127.0.0.1"
+        # A declared port would preempt PyTorch pods, which use the same one.
+        assert "registry" not in ports
         # Or the name of the headless Service never resolves.
         assert spec["dnsPolicy"] == "ClusterFirstWithHostNet"
     else:
@@ -161,10 +165,48 @@ def test_only_who_asks_the_api_server_gets_a_token_and_no_more_than_it_reads(obj
         ]
     if "--zone-from-node" in arguments:
         expected["ClusterRole"] = [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}]
+    if spec["containers"][-1]["name"] == "untaint":
+        expected["ClusterRole"] = [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "patch"]}]
 
     assert rules == expected
     assert spec["automountServiceAccountToken"] is bool(expected)
     assert named(objects, "ServiceAccount")["automountServiceAccountToken"] is False
+
+
+@pytest.mark.parametrize("unset", ["", ",startupTaint.key=null,startupTaint.timeoutSeconds=null"])
+def test_the_sidecar_watches_its_mirror_and_tolerates_the_taint(render: Render, unset: str) -> None:
+    objects = render("--set", f"startupTaint.enabled=true,tolerations=null{unset}")
+    given = untaint.make_context("untaint", arguments_of(objects, NODES[1], "untaint")[1:]).params
+    defaults = untaint.make_context("untaint", []).params
+    spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
+
+    assert (given["taint"], given["timeout"]) == (defaults["taint"], defaults["timeout"])
+    assert load_settings(given, {})["status_listen"] == config_of(objects, NODES[1]).status_listen
+    assert spec["tolerations"] == [{"key": given["taint"], "operator": "Exists"}]
+
+
+@pytest.mark.parametrize("value", ["startupTaint.enabled", "zoneFromNode"])
+def test_the_network_policy_allows_the_api_server_when_it_is_used(render: Render, value: str) -> None:
+    objects = render("--set", f"hostNetwork=false,networkPolicy.enabled=true,{value}=true")
+    rules = named(objects, "NetworkPolicy")["spec"]["egress"]
+
+    assert 6443 in {port.get("port") for rule in rules for port in rule.get("ports", [])}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "hooks"),
+    [
+        ([], []),
+        (["--values=deploy/platforms/gke.yaml", "--set=cleanup.removeState=true"], [None, "post-delete"]),
+        (["--kube-version=v1.34.1-gke.100"], [None, "post-delete"]),
+        (["--kube-version=v1.34.1-gke.100", "--set=priorityClassQuota=false"], []),
+        (["--set=priorityClassQuota=true,priorityClassName="], []),
+    ],
+)
+def test_on_gke_the_mirror_and_its_cleanup_each_get_a_quota(render: Render, arguments, hooks) -> None:
+    quotas = [one["metadata"] for one in render(*arguments) if one["kind"] == "ResourceQuota"]
+
+    assert [one.get("annotations", {}).get("helm.sh/hook") for one in quotas] == hooks
 
 
 def test_the_seeds_are_behind_a_name_that_exists(objects: Objects) -> None:

@@ -19,7 +19,7 @@ SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 EVERYTHING = [
     *("--set", ",".join(MONITORING)),
     *("--set", "zoneFromNode=true,discovery.kind=kubernetes,namespace.create=true,cleanup.removeState=true"),
-    *("--set", "networkPolicy.cilium.enabled=true"),
+    *("--set", "networkPolicy.cilium.enabled=true,startupTaint.enabled=true,priorityClassQuota=true"),
 ]
 STANDARD = ["name", "instance", "version", "component", "part-of", "managed-by"]
 

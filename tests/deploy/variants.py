@@ -19,6 +19,11 @@ VARIANTS: dict[str, list[str]] = {
         *("--set", "hostNetwork=false,networkPolicy.enabled=true"),
     ],
     "zone from the node": ["--set", "zoneFromNode=true"],
+    "startup taint": ["--set", "startupTaint.enabled=true", "--set-json", "tolerations=[]"],
+    "startup taint in the pod network": [
+        *("--set", "startupTaint.enabled=true,hostNetwork=false,networkPolicy.enabled=true"),
+    ],
+    "training ports": ["--values", "deploy/training-ports.yaml"],
     "static": ["--set", "discovery.kind=static", "--set", "discovery.seeds={10.0.0.1,node-b:1}"],
     "plaintext": ["--set", "cluster.plaintext=true,cluster.key.existingSecret="],
     "plaintext and a key": ["--set", "cluster.plaintext=true"],

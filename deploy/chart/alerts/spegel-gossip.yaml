@@ -1,5 +1,5 @@
-# Each alert says what is lost and what to do, and `spegel-gossip doctor` on the node that it names says more: by name, with the
-# remedy. Nothing here pages: a cluster without its mirror pulls from its registries.
+# Each alert states the impact and the remedy. For details, run `spegel-gossip doctor` on the affected node.
+# None of them should page: without the mirror, nodes pull from their registries.
 groups:
   - name: spegel-gossip
     rules:
@@ -9,10 +9,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The mirror of {{ $labels.node }} does not answer.
+          summary: "The mirror on {{ $labels.node }} is down."
           description: >-
-            Its containerd pulls from registries alone, and the other nodes lack what it holds. Look at the pod's log, and run
-            `spegel-gossip status` on the node.
+            The node pulls directly from registries, and peers cannot fetch its images. Check the pod's log and run `spegel-gossip
+            status` on the node.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#node
       - alert: SpegelGossipSplit
         expr: >-
@@ -22,10 +22,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} sees {{ $value }} members, and more are running."
+          summary: "{{ $labels.node }} sees only {{ $value }} of the running members."
           description: >-
-            Nodes that do not see each other do not share images. Compare `spegel-gossip members` on both sides; the peer port must be
-            open for UDP and TCP between all nodes, and all need the same cluster key and name.
+            Partitioned nodes do not share images. Compare `spegel-gossip members` on both sides. All nodes need the same cluster
+            key and name, and the peer port open for UDP and TCP.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#members
       - alert: SpegelGossipStoreUnreadable
         expr: spegel_gossip_store_connected == 0
@@ -33,10 +33,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The mirror of {{ $labels.node }} cannot ask its containerd.
+          summary: "The mirror on {{ $labels.node }} cannot connect to containerd."
           description: >-
-            It serves what it knew before. If containerd is running, its socket is not where the mirror looks: compare
-            spegelGossip.containerdSock with the platform's values.
+            The mirror still serves the content that it already knew. If containerd is running, compare
+            spegelGossip.containerdSock with the values file for your platform.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#containerd
       - alert: SpegelGossipHostsBlocked
         expr: spegel_gossip_hosts_blocked > 0
@@ -44,9 +44,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} registries of {{ $labels.node }} pass the mirror by."
+          summary: "{{ $value }} registries bypass the mirror on {{ $labels.node }}."
           description: >-
-            Their hosts.toml could not be changed. `spegel-gossip hosts show` on the node names them and says why.
+            Their hosts.toml files could not be updated. `spegel-gossip hosts show` on the node lists the files and the reasons.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#hosts-written
       - alert: SpegelGossipHostsNotWritten
         expr: increase(spegel_gossip_hosts_failures_total[10m]) > 5
@@ -54,8 +54,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: hosts.toml cannot be written on {{ $labels.node }}.
-          description: The pod's log says what refused; often the directory is mounted read-only or is another platform's.
+          summary: "hosts.toml cannot be written on {{ $labels.node }}."
+          description: >-
+            The pod's log has the error. Usually the directory is read-only, or the path is wrong for this platform.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#hosts-written
       - alert: SpegelGossipNotAsked
         expr: spegel_gossip_check{check="hosts-read"} > 0
@@ -63,9 +64,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: containerd of {{ $labels.node }} pulls images past its mirror.
+          summary: "containerd on {{ $labels.node }} is bypassing the mirror."
           description: >-
-            Images come from registries alone. `spegel-gossip doctor` on the node names the line to change.
+            The node pulls directly from registries. `spegel-gossip doctor` on the node shows the configuration change.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#hosts-read
       - alert: SpegelGossipStrangers
         expr: sum by (job, node) (rate(spegel_gossip_wire_requests_refused_total[15m])) > 0.1
@@ -73,9 +74,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} refuses requests at its peer port."
+          summary: "{{ $labels.node }} is rejecting requests on its peer port."
           description: >-
-            Somebody without the key, or a node with another key, name or clock, is talking to it. The metric's label says why.
+            The sender has no key, a different key or cluster name, or a skewed clock. The metric's label gives the reason.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#cluster-key
       - alert: SpegelGossipSlow
         expr: >-
@@ -84,8 +85,9 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: The mirror of {{ $labels.node }} answers late.
-          description: It lacks processor time; other nodes may take it for dead. Raise resources.requests.cpu.
+          summary: "The mirror on {{ $labels.node }} is responding slowly."
+          description: >-
+            The process is short of CPU, and peers may declare it dead. Raise resources.requests.cpu.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#node
       - alert: SpegelGossipNameConflict
         expr: spegel_gossip_check{check="node-name"} == 2
@@ -93,8 +95,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Another process bears the name of {{ $labels.node }}.
-          description: Two processes have one --node-name, and each takes the other's messages. The log of both names the address.
+          summary: "Another process is using the node name {{ $labels.node }}."
+          description: >-
+            Two processes have the same --node-name and receive each other's messages. Each logs the other's address.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#node-name
       - alert: SpegelGossipTcpBlocked
         expr: spegel_gossip_check{check="peer-tcp"} == 2
@@ -102,9 +105,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} does not reach all members over TCP."
+          summary: "{{ $labels.node }} cannot reach all members over TCP."
           description: >-
-            It is alive for them and pulls nothing from them. Open the peer port for TCP between all nodes.
+            The node is a member but cannot fetch from these peers. Open the peer port for TCP between all nodes.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#peer-tcp
       - alert: SpegelGossipUdpBlocked
         expr: spegel_gossip_check{check="peer-udp"} == 2
@@ -112,9 +115,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} does not reach all members over UDP."
+          summary: "{{ $labels.node }} cannot reach all members over UDP."
           description: >-
-            Membership goes on over TCP, more slowly. Open the peer port for UDP between all nodes, both ways.
+            Membership has fallen back to TCP, which is slower. Open the peer port for UDP between all nodes, in both directions.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#peer-udp
       - alert: SpegelGossipLayersDiscarded
         expr: spegel_gossip_check{check="layers-kept"} > 0
@@ -122,9 +125,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "containerd of {{ $labels.node }} throws layers away after unpacking them."
+          summary: "{{ $labels.node }} is not keeping the layers that it pulls."
           description: >-
-            The node has nothing to give to others. Set discard_unpacked_layers = false and restart containerd.
+            Peers cannot fetch these layers. `spegel-gossip doctor` on the node shows whether to free disk space or change a
+            setting.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#layers-kept
       - alert: SpegelGossipOtherKey
         expr: spegel_gossip_check{check="cluster-key"} > 0
@@ -142,12 +146,12 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} cannot write its state directory."
+          summary: "{{ $labels.node }} cannot write to its state directory."
           description: >-
-            After a restart it may not find the others. Free space, or mount the directory for writing.
+            The node may not find its peers after a restart. Free disk space, or mount the directory read-write.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#state-dir
       - alert: SpegelGossipMemberDead
-        # By the word of most nodes: one that is cut off takes all others for dead.
+        # Require a majority, because an isolated node considers all others dead.
         expr: >-
           count by (job, member) (spegel_gossip_member_dead_seconds > 3600 < 7200)
             > on (job) group_left () 0.5 * count by (job) (spegel_gossip_build_info)
@@ -155,10 +159,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.member }} died more than an hour ago and did not come back."
+          summary: "{{ $labels.member }} has been dead for more than an hour."
           description: >-
-            What only that node held comes from registries. Look at the node. If it was taken away for good, do nothing: the
-            alert ends within an hour.
+            Images that only this node held now come from registries. Check the node. If it was removed on purpose, the alert
+            resolves within an hour.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#members
       - alert: SpegelGossipWrongBlobs
         expr: spegel_gossip_check{check="wrong-blobs"} == 2
@@ -166,9 +170,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} was sent wrong bytes by another node."
+          summary: "{{ $labels.node }} received a corrupt blob from a peer."
           description: >-
-            They were thrown away. The disk of the node that sent them may be failing; the log names it and the digest.
+            The blob was discarded. The sender's disk may be failing. The log names the sender and the digest.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#wrong-blobs
       - alert: SpegelGossipClock
         expr: spegel_gossip_check{check="clock"} > 0
@@ -176,7 +180,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The clock of {{ $labels.node }} or of another member is off."
+          summary: "{{ $labels.node }} detects clock skew between members."
           description: >-
-            That is allowed for, but tags are judged by their age. Set the clocks by NTP.
+            The protocol tolerates skew, but tag records are compared by age. Synchronize the clocks with NTP.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#clock

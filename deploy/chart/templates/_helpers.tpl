@@ -21,15 +21,15 @@ app.kubernetes.io/name: {{ include "spegel-gossip.name" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* Of the pods that restore hosts.toml: not to be taken for the mirror's by a Service or a policy. */}}
+{{/* Labels of the clean-up pods, which the mirror's Services and policies must not select. */}}
 {{- define "spegel-gossip.cleanupLabels" -}}
 app.kubernetes.io/name: {{ printf "%s-cleanup" (include "spegel-gossip.name" .) | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{/*
-The labels of an object, each once: (list ROOT FIXED GIVEN). Selectors go by FIXED and by the selector's labels, which nobody
-changes. GIVEN, the user's for this object, wins over commonLabels, and these over the chart's own.
+An object's labels. Takes (list ROOT FIXED GIVEN). In order of precedence: FIXED, the selector labels, GIVEN (the user's
+labels for this object), commonLabels, the chart's standard labels.
 */}}
 {{- define "spegel-gossip.labels" -}}
 {{- $root := index . 0 }}
@@ -49,7 +49,7 @@ changes. GIVEN, the user's for this object, wins over commonLabels, and these ov
 {{- end }}
 {{- end }}
 
-{{/* Values that `helm upgrade --reuse-values` takes over from an older chart do not say `create`. */}}
+{{/* `helm upgrade --reuse-values` omits the defaults of newer values, so templates read those with `dig`. */}}
 {{- define "spegel-gossip.serviceAccountIsOurs" -}}
 {{- if dig "create" true .Values.serviceAccount }}yes{{ end }}
 {{- end }}
@@ -62,9 +62,75 @@ changes. GIVEN, the user's for this object, wins over commonLabels, and these ov
 {{- default (printf "%s-key" (include "spegel-gossip.fullname" .)) .Values.cluster.key.existingSecret }}
 {{- end }}
 
-{{/* With plaintext and a key, both are understood: the stage between the two. */}}
+{{/* A cluster that is migrating has both plaintext and a key. */}}
 {{- define "spegel-gossip.hasKey" -}}
 {{- if or (not .Values.cluster.plaintext) .Values.cluster.key.existingSecret }}yes{{ end }}
+{{- end }}
+
+{{/* The key of the startup taint, or nothing if the feature is off. */}}
+{{- define "spegel-gossip.startupTaint" -}}
+{{- if (.Values.startupTaint).enabled }}
+{{- .Values.startupTaint.key | default "startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip" }}
+{{- end }}
+{{- end }}
+
+{{- define "spegel-gossip.usesApiServer" -}}
+{{- if or (eq .Values.discovery.kind "kubernetes") .Values.zoneFromNode (include "spegel-gossip.startupTaint" .) }}yes{{ end }}
+{{- end }}
+
+{{/* The name of cluster-scoped objects, which must differ between namespaces. */}}
+{{- define "spegel-gossip.clusterScopedName" -}}
+{{- printf "%s-%s" (include "spegel-gossip.namespace" .) (include "spegel-gossip.fullname" .) }}
+{{- end }}
+
+{{/* The spec of a ResourceQuota that admits the priority class, or nothing if none is needed. */}}
+{{- define "spegel-gossip.priorityQuotaSpec" -}}
+{{- $enabled := .Values.priorityClassQuota }}
+{{- if kindIs "invalid" $enabled }}{{ $enabled = contains "-gke" .Capabilities.KubeVersion.Version }}{{ end }}
+{{- if and $enabled .Values.priorityClassName -}}
+# The quota only has to exist. It is not meant as a limit.
+hard:
+  pods: 1M
+scopeSelector:
+  matchExpressions:
+    - scopeName: PriorityClass
+      operator: In
+      values: [{{ .Values.priorityClassName | quote }}]
+{{- end }}
+{{- end }}
+
+{{- define "spegel-gossip.nodeEnv" -}}
+- name: NODE_NAME
+  valueFrom:
+    fieldRef:
+      fieldPath: spec.nodeName
+- name: ADDRESS
+  valueFrom:
+    fieldRef:
+      fieldPath: status.{{ .Values.hostNetwork | ternary "hostIP" "podIP" }}
+{{- end }}
+
+{{/* For containers that touch nothing on the node. */}}
+{{- define "spegel-gossip.nonRootSecurityContext" -}}
+{{- merge (dict "runAsUser" 65532 "runAsGroup" 65532 "runAsNonRoot" true) .Values.securityContext | toYaml }}
+{{- end }}
+
+{{/* The nodes on which the mirror runs. Hook pods must run on the same ones. */}}
+{{- define "spegel-gossip.placement" -}}
+{{- $tolerations := .Values.tolerations | default list }}
+{{- with include "spegel-gossip.startupTaint" . }}
+{{- $tolerations = append $tolerations (dict "key" . "operator" "Exists") }}
+{{- end -}}
+nodeSelector:
+  {{- toYaml .Values.nodeSelector | nindent 2 }}
+{{- with $tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.affinity }}
+affinity:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{- define "spegel-gossip.securityContext" -}}
@@ -73,17 +139,17 @@ changes. GIVEN, the user's for this object, wins over commonLabels, and these ov
 {{- toYaml $context }}
 {{- end }}
 
-{{/* The address of the peers and of the status page, and how it is written in front of a port. */}}
+{{/* The pod's address, bracketed so that IPv6 works in front of a port. */}}
 {{- define "spegel-gossip.address" -}}
 [$(ADDRESS)]
 {{- end }}
 
-{{/* The kubelet puts variables in the place of $(NAME), also where a regular expression says so. */}}
+{{/* Escape $(NAME), which the kubelet would expand even inside a regular expression. */}}
 {{- define "spegel-gossip.literal" -}}
 {{- replace "$(" "$$(" . }}
 {{- end }}
 
-{{/* What `hosts write`, `hosts remove` and `run` must agree on. */}}
+{{/* Arguments shared by `hosts write`, `run` and `cleanup node`. */}}
 {{- define "spegel-gossip.hostsArgs" -}}
 - {{ printf "--hosts-dir=%s" .Values.spegelGossip.containerdRegistryConfigPath | quote }}
 {{- if .Values.hostNetwork }}
@@ -97,7 +163,7 @@ changes. GIVEN, the user's for this object, wins over commonLabels, and these ov
 {{- end }}
 {{- end }}
 
-{{/* config_path may be a list with colons between; each directory is mounted where it is on the node. */}}
+{{/* config_path may be a colon-separated list. Each directory is mounted at its host path. */}}
 {{- define "spegel-gossip.hostsMounts" -}}
 {{- range $number, $directory := splitList ":" .Values.spegelGossip.containerdRegistryConfigPath }}
 - name: hosts{{ if $number }}-{{ $number }}{{ end }}
@@ -106,17 +172,17 @@ changes. GIVEN, the user's for this object, wins over commonLabels, and these ov
 {{- end }}
 
 {{/*
-The directory around the first of them has containerd's own configuration, which says whether hosts.toml is read. It is
-mounted beneath /host, where it hides nothing, and not at all if it is a directory of the whole system.
+The parent of the first hosts directory holds containerd's configuration. It is mounted under /host, where it hides
+nothing in the image. A top-level directory such as /etc is never mounted.
 */}}
 {{- define "spegel-gossip.configDirectory" -}}
 {{- $directory := splitList ":" .Values.spegelGossip.containerdRegistryConfigPath | first | dir }}
 {{- if regexMatch "^/[^/]+/." $directory }}{{ $directory }}{{ end }}
 {{- end }}
 
-{{/* What it takes to tell whether containerd reads hosts.toml. */}}
+{{/* Mounts for containerd's socket and configuration. */}}
 {{- define "spegel-gossip.containerdMounts" -}}
-# The directory, not the socket: a containerd that is restarted makes a new one.
+# Mount the directory, because containerd recreates its socket on restart.
 - name: containerd
   mountPath: {{ dir .Values.spegelGossip.containerdSock | quote }}
 {{- if and .Values.spegelGossip.containerdMirrorAdd (include "spegel-gossip.configDirectory" .) }}

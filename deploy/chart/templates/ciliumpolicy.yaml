@@ -1,6 +1,6 @@
 {{- if .Values.networkPolicy.cilium.enabled }}
 {{- if not .Values.hostNetwork }}
-{{- fail "networkPolicy.cilium.enabled is for hostNetwork: without it, networkPolicy.enabled governs the pods." }}
+{{- fail "networkPolicy.cilium.enabled is for hostNetwork: on the pod network, use networkPolicy.enabled." }}
 {{- end }}
 apiVersion: cilium.io/v2
 kind: CiliumClusterwideNetworkPolicy
@@ -9,14 +9,14 @@ metadata:
   labels:
     {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
 spec:
-  description: What spegel-gossip needs between nodes, where the host firewall denies by default.
-  # All nodes: Cilium's host endpoints have none of the labels under kubernetes.io, so a selector by them matches nothing.
+  description: Allows spegel-gossip's traffic through a default-deny host firewall.
+  # Select all nodes. Cilium's host endpoints lack the kubernetes.io labels, so the chart's nodeSelector would match none.
   nodeSelector: {}
-  # It opens what is needed and closes nothing: a host policy that denied by default would cut off the kubelet and SSH.
+  # Allow only. A default-deny host policy would cut off the kubelet and SSH.
   enableDefaultDeny:
     ingress: false
     egress: false
-  # Port {{ .Values.service.registry.port }}, the registry, is in no rule: it listens on loopback, which no policy governs.
+  # Port {{ .Values.service.registry.port }}, the registry, needs no rule: policies do not apply to loopback.
   ingress:
     # {{ .Values.service.router.port }}: gossip and directory (UDP), transfers between nodes (TCP); from nodes, never from pods.
     - fromEntities: [remote-node]
@@ -37,7 +37,7 @@ spec:
     - fromEndpoints:
         {{- range . }}
         {{- if or .ipBlock (dig "namespaceSelector" "matchExpressions" list .) (dig "podSelector" "matchExpressions" list .) }}
-        {{- fail "networkPolicy.metricsFrom takes matchLabels alone with networkPolicy.cilium.enabled: a Cilium policy would let everybody in." }}
+        {{- fail "networkPolicy.metricsFrom supports only matchLabels with networkPolicy.cilium.enabled: other selectors would let everybody in." }}
         {{- end }}
         - matchLabels:
             {{- with .namespaceSelector }}
@@ -57,15 +57,15 @@ spec:
               protocol: TCP
     {{- end }}
   egress:
-    # To nobody, and never to be removed: Cilium before 1.16 does not know enableDefaultDeny and would deny everything else.
-    # Neither does it take a group of addresses here, so it refuses the policy as a whole.
+    # Do not remove this rule, although it matches nothing. Cilium before 1.16 ignores enableDefaultDeny and would deny all
+    # other traffic. Those versions do not support cidrGroupRef in egress either, so they reject the whole policy.
     - toCIDRSet:
         - cidrGroupRef: spegel-gossip-needs-cilium-1.16
       toPorts:
         - ports:
             - port: {{ .Values.service.router.port | quote }}
               protocol: TCP
-    # {{ .Values.service.router.port }}: the other nodes' end of the same.
+    # {{ .Values.service.router.port }}: the same traffic, outbound.
     - toEntities: [remote-node]
       toPorts:
         - ports:
@@ -73,13 +73,13 @@ spec:
               protocol: UDP
             - port: {{ .Values.service.router.port | quote }}
               protocol: TCP
-    # 53: the name of the headless Service.
+    # 53: DNS.
     - toEntities: [cluster]
       toPorts:
         - ports:
             - port: "53"
               protocol: ANY
-    {{- if eq .Values.discovery.kind "kubernetes" }}
+    {{- if include "spegel-gossip.usesApiServer" . }}
     # 443 and 6443: the API server.
     - toEntities: [kube-apiserver]
       toPorts:

@@ -2,8 +2,25 @@
 {{- $name := printf "%s-cleanup" (include "spegel-gossip.fullname" .) }}
 {{- $namespace := include "spegel-gossip.namespace" . }}
 {{- $labels := include "spegel-gossip.cleanupLabels" . | fromYaml | merge (dict "app.kubernetes.io/component" "cleanup") }}
-# After the release is gone, so that no running mirror puts back what is taken out. Helm waits for the Job only, and the Job
-# for the pods of the DaemonSet: no access to the API server is needed for that.
+{{- with include "spegel-gossip.priorityQuotaSpec" . }}
+# The release's own quota is already deleted when the hooks run.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: {{ $name | quote }}
+  namespace: {{ $namespace | quote }}
+  labels:
+    {{- include "spegel-gossip.labels" (list $ $labels dict) | nindent 4 }}
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  {{- . | nindent 2 }}
+---
+{{- end }}
+# These hooks run after the release is deleted, so that no mirror restores its entries. Helm waits for the Job, and the
+# Job waits for the DaemonSet's pods through this Service, without API access.
 apiVersion: v1
 kind: Service
 metadata:
@@ -103,16 +120,7 @@ spec:
             path: {{ .Values.spegelGossip.persistence.hostPath | quote }}
             type: DirectoryOrCreate
         {{- end }}
-      nodeSelector:
-        {{- toYaml .Values.nodeSelector | nindent 8 }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.affinity }}
-      affinity:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "spegel-gossip.placement" . | nindent 6 }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -152,10 +160,7 @@ spec:
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
-            runAsUser: 65532
-            runAsGroup: 65532
-            runAsNonRoot: true
-            {{- include "spegel-gossip.securityContext" (dict "Values" (dict "securityContext" (omit .Values.securityContext "runAsUser" "runAsGroup" "runAsNonRoot") "seLinuxOptions" dict)) | nindent 12 }}
+            {{- include "spegel-gossip.nonRootSecurityContext" . | nindent 12 }}
       nodeSelector:
         {{- toYaml .Values.nodeSelector | nindent 8 }}
       {{- with .Values.tolerations }}

@@ -37,11 +37,11 @@ spec:
     spec:
       {{- if .Values.hostNetwork }}
       hostNetwork: true
-      # Else a pod of the node's network asks the node's resolver, which does not know the Service.
+      # Otherwise a hostNetwork pod uses the node's resolver, which does not know the Service.
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
       serviceAccountName: {{ include "spegel-gossip.serviceAccountName" . | quote }}
-      automountServiceAccountToken: {{ or (eq .Values.discovery.kind "kubernetes") .Values.zoneFromNode }}
+      automountServiceAccountToken: {{ include "spegel-gossip.usesApiServer" . | empty | not }}
       enableServiceLinks: false
       priorityClassName: {{ .Values.priorityClassName | quote }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
@@ -62,14 +62,14 @@ spec:
         - name: hosts
           image: {{ include "spegel-gossip.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
-          # --lenient: one file that nobody can read must not keep the node from its mirror for the others.
+          # --lenient: one unreadable file must not disable the mirror for other registries.
           args:
             - hosts
             - write
             - --lenient
             {{- include "spegel-gossip.hostsArgs" . | nindent 12 }}
           env:
-            # Not an argument: an older image does not know it here, and would refuse it.
+            # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: {{ $settings.containerdSock | quote }}
             {{- if not .Values.hostNetwork }}
@@ -147,7 +147,7 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           env:
-            # For commands that `kubectl exec` runs: they find the node and its files as the flags say.
+            # These let commands run by `kubectl exec` find the mirror and its files.
             - name: SPEGEL_GOSSIP_STATE_DIR
               value: {{ $settings.persistence.hostPath | quote }}
             - name: SPEGEL_GOSSIP_HOSTS_DIR
@@ -160,14 +160,10 @@ spec:
             - name: SPEGEL_GOSSIP_MIRROR_REGISTRY
               value: {{ join "," . | quote }}
             {{- end }}
-            - name: NODE_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: spec.nodeName
-            - name: ADDRESS
-              valueFrom:
-                fieldRef:
-                  fieldPath: status.{{ .Values.hostNetwork | ternary "hostIP" "podIP" }}
+            # For `kubectl port-forward`.
+            - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
+              value: "true"
+            {{- include "spegel-gossip.nodeEnv" . | nindent 12 }}
             {{- if not .Values.zone }}
             - name: ZONE
               valueFrom:
@@ -178,20 +174,19 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
+            {{- /* With hostNetwork, declaring PyTorch's default port would make the scheduler preempt training pods. */}}
+            {{- if not .Values.hostNetwork }}
             - name: registry
               containerPort: {{ .Values.service.registry.port }}
               protocol: TCP
-              {{- if not .Values.hostNetwork }}
               hostPort: {{ .Values.service.registry.port }}
-              # For this node's containerd alone.
+              # Reachable only by this node's containerd.
               hostIP: 127.0.0.1
-              {{- end }}
+            {{- end }}
+            # Peers also use TCP on this port. Helm 3 and kubectl apply cannot patch two entries with one number.
             - name: peers-udp
               containerPort: {{ .Values.service.router.port }}
               protocol: UDP
-            - name: peers-tcp
-              containerPort: {{ .Values.service.router.port }}
-              protocol: TCP
             - name: status
               containerPort: {{ .Values.service.metrics.port }}
               protocol: TCP
@@ -206,7 +201,7 @@ spec:
             httpGet:
               path: /livez
               port: status
-            # Two minutes of silence: a node under load must not be taken from the others.
+            # Allow two minutes, so that a busy mirror is not restarted.
             initialDelaySeconds: 15
             periodSeconds: 20
             timeoutSeconds: 10
@@ -227,7 +222,7 @@ spec:
             {{- include "spegel-gossip.hostsMounts" . | nindent 12 }}
             {{- end }}
             {{- if include "spegel-gossip.hasKey" . }}
-            # The directory, not the file, so that a changed key is seen.
+            # Mount the directory, because the kubelet does not update single-file mounts.
             - name: key
               mountPath: /etc/spegel-gossip
               readOnly: true
@@ -235,6 +230,29 @@ spec:
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+        {{- if include "spegel-gossip.startupTaint" . }}
+        - name: untaint
+          image: {{ include "spegel-gossip.image" . | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
+          args:
+            - untaint
+            - --node-name=$(NODE_NAME)
+            - --status-listen={{ include "spegel-gossip.address" . }}:{{ .Values.service.metrics.port }}
+            - {{ printf "--taint=%s" (include "spegel-gossip.startupTaint" .) | quote }}
+            {{- with .Values.startupTaint.timeoutSeconds }}
+            - --timeout={{ int . }}
+            {{- end }}
+            - --keep-running
+          env:
+            {{- include "spegel-gossip.nodeEnv" . | nindent 12 }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          resources:
+            {{- .Values.startupTaint.resources | default .Values.resources | toYaml | nindent 12 }}
+          securityContext:
+            {{- include "spegel-gossip.nonRootSecurityContext" . | nindent 12 }}
+        {{- end }}
       volumes:
         - name: state
           hostPath:
@@ -247,7 +265,7 @@ spec:
         - name: content
           hostPath:
             path: {{ $content | quote }}
-            # Of a new node that has not pulled anything yet.
+            # A new node may not have pulled anything yet.
             type: DirectoryOrCreate
         {{- if $settings.containerdMirrorAdd }}
         {{- include "spegel-gossip.hostsVolumes" . | nindent 8 }}
@@ -270,13 +288,4 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      nodeSelector:
-        {{- toYaml .Values.nodeSelector | nindent 8 }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.affinity }}
-      affinity:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "spegel-gossip.placement" . | nindent 6 }}

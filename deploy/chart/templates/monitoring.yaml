@@ -17,7 +17,7 @@ spec:
       interval: {{ .Values.serviceMonitor.interval | quote }}
       scrapeTimeout: {{ .Values.serviceMonitor.scrapeTimeout | quote }}
       relabelings:
-        # The node's name, which every panel and alert speaks of.
+        # The dashboard and the alerts use the `node` label.
         - sourceLabels: [__meta_kubernetes_pod_node_name]
           targetLabel: node
         {{- with .Values.serviceMonitor.relabelings }}

@@ -1,6 +1,6 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- if .Values.hostNetwork }}
-{{- fail "networkPolicy.enabled has no effect with hostNetwork: a NetworkPolicy does not govern pods of the node's network. Set networkPolicy.cilium.enabled for Cilium's host firewall, or hostNetwork: false." }}
+{{- fail "networkPolicy.enabled has no effect with hostNetwork: a NetworkPolicy does not apply to hostNetwork pods. Set networkPolicy.cilium.enabled for Cilium's host firewall, or hostNetwork: false." }}
 {{- end }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -14,7 +14,7 @@ spec:
     matchLabels:
       {{- include "spegel-gossip.selectorLabels" . | nindent 6 }}
   policyTypes: [Ingress, Egress]
-  # Port {{ .Values.service.registry.port }}, the registry, is in no rule: only its own node reaches it, which no policy governs.
+  # Port {{ .Values.service.registry.port }}, the registry, needs no rule: traffic from the pod's own node is always allowed.
   ingress:
     # {{ .Values.service.router.port }}: gossip and directory (UDP), transfers between nodes (TCP).
     - from:
@@ -35,7 +35,7 @@ spec:
           protocol: TCP
     {{- end }}
   egress:
-    # {{ .Values.service.router.port }}: the other nodes' end of the same.
+    # {{ .Values.service.router.port }}: the same traffic, outbound.
     - to:
         - podSelector:
             matchLabels:
@@ -45,13 +45,13 @@ spec:
           protocol: UDP
         - port: {{ .Values.service.router.port }}
           protocol: TCP
-    # 53: the name of the headless Service.
+    # 53: DNS.
     - ports:
         - port: 53
           protocol: UDP
         - port: 53
           protocol: TCP
-    {{- if eq .Values.discovery.kind "kubernetes" }}
+    {{- if include "spegel-gossip.usesApiServer" . }}
     # 443 and 6443: the API server, which has no selector.
     - ports:
         - port: 443

@@ -27,30 +27,30 @@ subjects:
     name: {{ include "spegel-gossip.serviceAccountName" . | quote }}
     namespace: {{ include "spegel-gossip.namespace" . | quote }}
 {{- end }}
-{{- if .Values.zoneFromNode }}
+{{- if or .Values.zoneFromNode (include "spegel-gossip.startupTaint" .) }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ printf "%s-%s" (include "spegel-gossip.namespace" .) (include "spegel-gossip.fullname" .) | quote }}
+  name: {{ include "spegel-gossip.clusterScopedName" . | quote }}
   labels:
     {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
 rules:
-  # Its own alone cannot be said in a rule.
+  # RBAC cannot restrict a pod to its own Node.
   - apiGroups: [""]
     resources: [nodes]
-    verbs: [get]
+    verbs: [get{{ if include "spegel-gossip.startupTaint" . }}, patch{{ end }}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: {{ printf "%s-%s" (include "spegel-gossip.namespace" .) (include "spegel-gossip.fullname" .) | quote }}
+  name: {{ include "spegel-gossip.clusterScopedName" . | quote }}
   labels:
     {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
-  name: {{ printf "%s-%s" (include "spegel-gossip.namespace" .) (include "spegel-gossip.fullname" .) | quote }}
+  name: {{ include "spegel-gossip.clusterScopedName" . | quote }}
 subjects:
   - kind: ServiceAccount
     name: {{ include "spegel-gossip.serviceAccountName" . | quote }}

@@ -1,9 +1,9 @@
 {{- if not (or .Values.cluster.plaintext .Values.cluster.key.existingSecret) }}
 {{- $namespace := include "spegel-gossip.namespace" . }}
 {{- $name := include "spegel-gossip.secretName" . }}
-{{- /* Every cluster has this Namespace; where it is not found, nothing is, and a new key would part the cluster at each render. */}}
+{{- /* If kube-system is not found, lookups are unavailable. Each render would then generate a new key and split the cluster. */}}
 {{- if not (lookup "v1" "Namespace" "" "kube-system") }}
-{{- fail "cluster.key.existingSecret is empty, and there is no cluster to ask whether a key was made before (helm template, Argo CD, --dry-run=client). Make one with `spegel-gossip keyring new`, put it into a Secret, and set cluster.key.existingSecret to its name." }}
+{{- fail "cluster.key.existingSecret is empty, and the chart cannot look for an existing key without cluster access (helm template, Argo CD, --dry-run=client). Generate a key with `spegel-gossip keyring new`, store it in a Secret, and set cluster.key.existingSecret to its name." }}
 {{- end }}
 {{- $existing := lookup "v1" "Secret" $namespace $name }}
 apiVersion: v1
@@ -15,7 +15,7 @@ metadata:
     {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
   {{- if not .Values.cleanup.removeKey }}
   annotations:
-    # Nodes that run on with it, and a new installation, find each other.
+    # Keep the key, so that a new installation can join nodes that still use it.
     helm.sh/resource-policy: keep
   {{- end }}
 type: Opaque

@@ -1,7 +1,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  # Its name resolves to the pods: the seeds through which a node joins.
+  # This name resolves to all mirror pods, which are the seeds for a joining node.
   name: {{ printf "%s-bootstrap" (include "spegel-gossip.fullname" .) | quote }}
   namespace: {{ include "spegel-gossip.namespace" . | quote }}
   labels:
@@ -12,19 +12,16 @@ metadata:
   {{- end }}
 spec:
   clusterIP: None
-  # A node must find the others before it is ready.
+  # A node must find its peers before it is ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "spegel-gossip.selectorLabels" . | nindent 4 }}
   ports:
+    # Used only for SRV records. Peers connect to each other directly, over UDP and TCP.
     - name: peers-udp
       port: {{ .Values.service.router.port }}
       targetPort: peers-udp
       protocol: UDP
-    - name: peers-tcp
-      port: {{ .Values.service.router.port }}
-      targetPort: peers-tcp
-      protocol: TCP
 ---
 apiVersion: v1
 kind: Service

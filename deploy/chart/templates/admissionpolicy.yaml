@@ -1,0 +1,42 @@
+{{- $taint := include "spegel-gossip.startupTaint" . }}
+{{- if and $taint (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
+{{- $name := include "spegel-gossip.clusterScopedName" . }}
+{{- $user := printf "system:serviceaccount:%s:%s" (include "spegel-gossip.namespace" .) (include "spegel-gossip.serviceAccountName" .) }}
+# RBAC can only grant `patch` on whole Nodes. This policy narrows it to removing the startup taint.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $name | quote }}
+  labels:
+    {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [nodes]
+  matchConditions:
+    - name: from-the-mirror
+      expression: {{ printf "request.userInfo.username == %q" $user | quote }}
+  validations:
+    - message: spegel-gossip may only remove its startup taint
+      expression: >-
+        object.spec.?taints.orValue([]) == oldObject.spec.?taints.orValue([]).filter(taint, taint.key != {{ $taint | quote }})
+        {{- range list "labels" "annotations" "finalizers" "ownerReferences" }}
+        && object.metadata.?{{ . }} == oldObject.metadata.?{{ . }}
+        {{- end }}
+        {{- range list "unschedulable" "podCIDRs" "providerID" "configSource" }}
+        && object.spec.?{{ . }} == oldObject.spec.?{{ . }}
+        {{- end }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $name | quote }}
+  labels:
+    {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
+spec:
+  policyName: {{ $name | quote }}
+  validationActions: [Deny]
+{{- end }}
