@@ -19,7 +19,8 @@ jobs:
       image: golang:1.26-bookworm # Debian 12 with Python 3.11, and the Go that containerd 2.x needs
       options: --privileged # network namespaces, overlay mounts and a containerd of its own
       volumes:
-        - /mnt:/tmp # the runner's own disk: an overlay cannot lie on the container's
+        - /mnt:/tmp # the runner's own disk: overlayfs cannot be stacked on the container's
     steps:
+      - run: chmod 1777 /tmp # apt drops its privileges, and fails unless /tmp is world-writable
       - uses: actions/checkout@v4
       - run: sh ${{ github.event_name == 'schedule' && 'scripts/test-all' || '.ci/run' }}
