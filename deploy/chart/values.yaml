@@ -88,6 +88,15 @@ spegelGossip:
   containerdRoot: /var/lib/containerd
   # -- Add the mirror to hosts.toml, and restore the entry if another program removes it.
   containerdMirrorAdd: true
+  # -- Make containerd 2.2 and later read hosts.toml with their default config_path, through a symbolic link. Mounts the
+  # parent of the hosts directory read-write in the init container (docs/installation.md#which-configuration-containerd-reads).
+  containerdConfigPathLink: false
+  # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them. On by default.
+  keepLayers: null
+  # -- The most disk space that kept layers may use, such as 50GiB.
+  keepLayersBudget: null
+  # -- Release kept layers when free disk space falls below this, such as 25% or 10GiB.
+  minFreeSpace: null
   persistence:
     hostPath: /var/lib/spegel-gossip
   # -- Additional arguments for `spegel-gossip run`.
@@ -178,6 +187,9 @@ networkPolicy:
   enabled: false
   # -- NetworkPolicy peers that may scrape metrics. Empty means none.
   metricsFrom: []
+  # -- Egress rules for the mirror's probes of your registries, their token services or your proxy. Empty allows all
+  # outbound TCP, because a blocked probe can be mistaken for a registry outage.
+  registryEgress: []
   cilium:
     # -- Create an allow-only policy for Cilium's host firewall, which applies to hostNetwork pods. Cilium before 1.16
     # rejects the policy, with no other effect.

@@ -78,7 +78,13 @@ spec:
             - --answer=[$(ADDRESS)]:29503
             - "--hosts-dir=/var/snap/microk8s/current/args/certs.d"
             - --registry-listen=127.0.0.1:29500
+            - "--state-dir=/var/lib/spegel-gossip"
           env:
+            # Set by environment, because older images reject flags that they do not know.
+            - name: SPEGEL_GOSSIP_REMOVE_CONTENT
+              value: "true"
+            - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
+              value: "/var/snap/microk8s/common/run/containerd.sock"
             - name: ADDRESS
               valueFrom:
                 fieldRef:
@@ -103,11 +109,31 @@ spec:
             
             - name: hosts
               mountPath: "/var/snap/microk8s/current/args/certs.d"
+            # Mount the directory, because containerd recreates its socket on restart.
+            - name: containerd
+              mountPath: "/var/snap/microk8s/common/run"
+            - name: containerd-config
+              mountPath: "/host/var/snap/microk8s/current/args"
+              readOnly: true
+            - name: state
+              mountPath: "/var/lib/spegel-gossip"
       volumes:
-        
+        - name: state
+          hostPath:
+            path: "/var/lib/spegel-gossip"
+            type: DirectoryOrCreate
         - name: hosts
           hostPath:
             path: "/var/snap/microk8s/current/args/certs.d"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/var/snap/microk8s/current/args"
+            type: DirectoryOrCreate
+        - name: containerd
+          hostPath:
+            path: "/var/snap/microk8s/common/run"
+            # A release that was installed with the wrong socket path must still uninstall.
             type: DirectoryOrCreate
       nodeSelector:
         kubernetes.io/os: linux

@@ -78,7 +78,13 @@ spec:
             - --answer=[$(ADDRESS)]:29503
             - "--hosts-dir=/etc/cri/conf.d/hosts"
             - --registry-listen=127.0.0.1:29500
+            - "--state-dir=/var/lib/spegel-gossip"
           env:
+            # Set by environment, because older images reject flags that they do not know.
+            - name: SPEGEL_GOSSIP_REMOVE_CONTENT
+              value: "true"
+            - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
+              value: "/run/containerd/containerd.sock"
             - name: ADDRESS
               valueFrom:
                 fieldRef:
@@ -103,11 +109,31 @@ spec:
             
             - name: hosts
               mountPath: "/etc/cri/conf.d/hosts"
+            # Mount the directory, because containerd recreates its socket on restart.
+            - name: containerd
+              mountPath: "/run/containerd"
+            - name: containerd-config
+              mountPath: "/host/etc/cri/conf.d"
+              readOnly: true
+            - name: state
+              mountPath: "/var/lib/spegel-gossip"
       volumes:
-        
+        - name: state
+          hostPath:
+            path: "/var/lib/spegel-gossip"
+            type: DirectoryOrCreate
         - name: hosts
           hostPath:
             path: "/etc/cri/conf.d/hosts"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/etc/cri/conf.d"
+            type: DirectoryOrCreate
+        - name: containerd
+          hostPath:
+            path: "/run/containerd"
+            # A release that was installed with the wrong socket path must still uninstall.
             type: DirectoryOrCreate
       nodeSelector:
         kubernetes.io/os: linux

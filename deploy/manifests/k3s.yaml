@@ -275,6 +275,14 @@ spec:
           hostPath:
             path: "/var/lib/spegel-gossip"
             type: DirectoryOrCreate
+        - name: hosts
+          hostPath:
+            path: "/var/lib/rancher/k3s/agent/etc/containerd/certs.d"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/var/lib/rancher/k3s/agent/etc/containerd"
+            type: DirectoryOrCreate
         - name: containerd
           hostPath:
             path: "/run/k3s/containerd"
@@ -283,15 +291,6 @@ spec:
           hostPath:
             path: "/var/lib/rancher/k3s/agent/containerd/io.containerd.content.v1.content"
             # A new node may not have pulled anything yet.
-            type: DirectoryOrCreate
-        
-        - name: hosts
-          hostPath:
-            path: "/var/lib/rancher/k3s/agent/etc/containerd/certs.d"
-            type: DirectoryOrCreate
-        - name: containerd-config
-          hostPath:
-            path: "/var/lib/rancher/k3s/agent/etc/containerd"
             type: DirectoryOrCreate
         - name: key
           secret:

@@ -316,6 +316,14 @@ spec:
           hostPath:
             path: "/var/lib/spegel-gossip"
             type: DirectoryOrCreate
+        - name: hosts
+          hostPath:
+            path: "/etc/containerd/certs.d"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/etc/containerd"
+            type: DirectoryOrCreate
         - name: containerd
           hostPath:
             path: "/run/containerd"
@@ -324,15 +332,6 @@ spec:
           hostPath:
             path: "/var/lib/containerd/io.containerd.content.v1.content"
             # A new node may not have pulled anything yet.
-            type: DirectoryOrCreate
-        
-        - name: hosts
-          hostPath:
-            path: "/etc/containerd/certs.d"
-            type: DirectoryOrCreate
-        - name: containerd-config
-          hostPath:
-            path: "/etc/containerd"
             type: DirectoryOrCreate
         - name: key
           secret:

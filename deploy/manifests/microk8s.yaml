@@ -275,6 +275,14 @@ spec:
           hostPath:
             path: "/var/lib/spegel-gossip"
             type: DirectoryOrCreate
+        - name: hosts
+          hostPath:
+            path: "/var/snap/microk8s/current/args/certs.d"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/var/snap/microk8s/current/args"
+            type: DirectoryOrCreate
         - name: containerd
           hostPath:
             path: "/var/snap/microk8s/common/run"
@@ -283,15 +291,6 @@ spec:
           hostPath:
             path: "/var/snap/microk8s/common/var/lib/containerd/io.containerd.content.v1.content"
             # A new node may not have pulled anything yet.
-            type: DirectoryOrCreate
-        
-        - name: hosts
-          hostPath:
-            path: "/var/snap/microk8s/current/args/certs.d"
-            type: DirectoryOrCreate
-        - name: containerd-config
-          hostPath:
-            path: "/var/snap/microk8s/current/args"
             type: DirectoryOrCreate
         - name: key
           secret:

@@ -61,6 +61,9 @@ spec:
           protocol: UDP
         - port: 29501
           protocol: TCP
+    # Probes that tell whether a registry is down.
+    - ports:
+        - protocol: TCP
     # 53: DNS.
     - ports:
         - port: 53
@@ -335,6 +338,14 @@ spec:
           hostPath:
             path: "/var/lib/spegel-gossip"
             type: DirectoryOrCreate
+        - name: hosts
+          hostPath:
+            path: "/etc/containerd/certs.d"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/etc/containerd"
+            type: DirectoryOrCreate
         - name: containerd
           hostPath:
             path: "/run/containerd"
@@ -343,15 +354,6 @@ spec:
           hostPath:
             path: "/var/lib/containerd/io.containerd.content.v1.content"
             # A new node may not have pulled anything yet.
-            type: DirectoryOrCreate
-        
-        - name: hosts
-          hostPath:
-            path: "/etc/containerd/certs.d"
-            type: DirectoryOrCreate
-        - name: containerd-config
-          hostPath:
-            path: "/etc/containerd"
             type: DirectoryOrCreate
         - name: key
           secret:

@@ -275,6 +275,14 @@ spec:
           hostPath:
             path: "/var/lib/spegel-gossip"
             type: DirectoryOrCreate
+        - name: hosts
+          hostPath:
+            path: "/etc/cri/conf.d/hosts"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/etc/cri/conf.d"
+            type: DirectoryOrCreate
         - name: containerd
           hostPath:
             path: "/run/containerd"
@@ -283,15 +291,6 @@ spec:
           hostPath:
             path: "/var/lib/containerd/io.containerd.content.v1.content"
             # A new node may not have pulled anything yet.
-            type: DirectoryOrCreate
-        
-        - name: hosts
-          hostPath:
-            path: "/etc/cri/conf.d/hosts"
-            type: DirectoryOrCreate
-        - name: containerd-config
-          hostPath:
-            path: "/etc/cri/conf.d"
             type: DirectoryOrCreate
         - name: key
           secret:

@@ -1,10 +1,10 @@
 # Amazon EKS with Bottlerocket.
 #
-# The trap: its containerd is configured by the settings of the node alone. They name the mirror, in the node's user data:
+# Bottlerocket generates containerd's configuration from the node's settings. Add the mirror to the user data:
 #
 #   [settings.container-registry.mirrors]
 #   "*" = ["http://127.0.0.1:29500"]
 #
-# Bottlerocket keeps layers. The security group of the nodes must let UDP and TCP 29501 through between them.
+# The nodes' security group must allow UDP and TCP 29501 between them.
 spegelGossip:
   containerdMirrorAdd: false

@@ -1,7 +1,7 @@
 # Google Kubernetes Engine.
 #
-# The traps: its containerd is configured by the settings of the cluster or node pool alone. They name the mirror in the
-# runtime configuration file, with one entry for each registry (25 at most):
+# GKE generates containerd's configuration from the cluster's or node pool's runtime configuration file. Add the mirror
+# there, with one entry per registry (at most 25):
 #
 #   registryHosts:
 #     - server: registry.example.com
@@ -9,7 +9,7 @@
 #         - host: http://127.0.0.1:29500
 #           capabilities: [HOST_CAPABILITY_PULL, HOST_CAPABILITY_RESOLVE]
 #
-# And it throws layers away after unpacking them. Nodes then share an image only while it arrives at one of them.
+# The mirror keeps the layers that containerd would discard.
 priorityClassQuota: true
 spegelGossip:
   containerdMirrorAdd: false

@@ -1,7 +1,7 @@
 # k3s.
 #
-# The trap: k3s rewrites everything in its certs.d at each start of its service. The mirror puts itself back within a
-# second. And its own embedded mirror (--embedded-registry) does the same job: do not switch on both.
+# k3s rewrites certs.d whenever its service starts. The mirror restores its entries within a second.
+# Do not also enable the embedded mirror (--embedded-registry).
 spegelGossip:
   containerdSock: /run/k3s/containerd/containerd.sock
   containerdRegistryConfigPath: /var/lib/rancher/k3s/agent/etc/containerd/certs.d

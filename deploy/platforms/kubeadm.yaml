@@ -1,11 +1,12 @@
-# kubeadm, and every containerd that was installed from packages.
+# kubeadm, and any containerd installed from packages.
 #
-# The trap: as it ships, containerd does not read hosts.toml. On every node, in /etc/containerd/config.toml, and then
-# `systemctl restart containerd`:
+# By default, containerd ignores hosts.toml. On 2.2 and later, the link enabled below fixes that without a restart.
+# On older releases, add this to /etc/containerd/config.toml on every node, then run `systemctl restart containerd`:
 #
-#   [plugins."io.containerd.cri.v1.images".registry]        # containerd 2.x; 1.x: plugins."io.containerd.grpc.v1.cri".registry
+#   [plugins."io.containerd.cri.v1.images".registry]        # 1.x: plugins."io.containerd.grpc.v1.cri".registry
 #     config_path = "/etc/containerd/certs.d"
 #
-# `spegel-gossip hosts write` and `doctor` name the line for this node's file, and what has to go first.
+# `spegel-gossip doctor` prints the exact edit for a node, including any settings to remove first.
 spegelGossip:
   containerdRegistryConfigPath: /etc/containerd/certs.d
+  containerdConfigPathLink: true

@@ -1,7 +1,7 @@
 # MicroK8s.
 #
-# The trap: everything lives below the snap, and `current` is a link to the snap's revision: after a refresh, the pod must
-# be restarted (kubectl rollout restart daemonset) so that the new revision's directory is mounted.
+# `current` is a link to the snap's revision. After a snap refresh, run `kubectl rollout restart daemonset` so that the
+# pods mount the new revision's directory.
 spegelGossip:
   containerdSock: /var/snap/microk8s/common/run/containerd.sock
   containerdRegistryConfigPath: /var/snap/microk8s/current/args/certs.d

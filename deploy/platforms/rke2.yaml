@@ -1,7 +1,7 @@
 # RKE2.
 #
-# The trap: as k3s does, RKE2 rewrites its certs.d at each start of its service. The mirror puts itself back within a second.
-# And its own embedded mirror (embedded-registry: true) does the same job: do not switch on both.
+# RKE2 rewrites certs.d whenever its service starts. The mirror restores its entries within a second.
+# Do not also enable the embedded mirror (embedded-registry: true).
 spegelGossip:
   containerdSock: /run/k3s/containerd/containerd.sock
   containerdRegistryConfigPath: /var/lib/rancher/rke2/agent/etc/containerd/certs.d

@@ -41,6 +41,8 @@ def pod_specs(objects: Objects) -> Iterator[dict[str, Any]]:
     for one in objects:
         if one["kind"] in {"DaemonSet", "Job"}:
             yield one["spec"]["template"]["spec"]
+        elif one["kind"] == "Pod":
+            yield one["spec"]
 
 
 def arguments_of(objects: Objects, node: dict[str, str], container: str = "mirror") -> list[str]:
@@ -197,7 +199,7 @@ def test_the_network_policy_allows_the_api_server_when_it_is_used(render: Render
     ("arguments", "hooks"),
     [
         ([], []),
-        (["--values=deploy/platforms/gke.yaml", "--set=cleanup.removeState=true"], [None, "post-delete"]),
+        (["--values=deploy/platforms/gke.yaml"], [None, "post-delete"]),
         (["--kube-version=v1.34.1-gke.100"], [None, "post-delete"]),
         (["--kube-version=v1.34.1-gke.100", "--set=priorityClassQuota=false"], []),
         (["--set=priorityClassQuota=true,priorityClassName="], []),
@@ -207,6 +209,34 @@ def test_on_gke_the_mirror_and_its_cleanup_each_get_a_quota(render: Render, argu
     quotas = [one["metadata"] for one in render(*arguments) if one["kind"] == "ResourceQuota"]
 
     assert [one.get("annotations", {}).get("helm.sh/hook") for one in quotas] == hooks
+
+
+def test_only_the_containers_that_manage_the_link_can_write_containerds_directory(render: Render) -> None:
+    def writers(objects: Objects) -> set[str]:
+        return {
+            container["name"]
+            for spec in pod_specs(objects)
+            for container in [*spec["containers"], *spec.get("initContainers", [])]
+            for mount in container.get("volumeMounts", [])
+            if mount["name"] == "containerd-config" and not mount["readOnly"]
+        }
+
+    assert writers(render()) == set()
+    assert writers(render("--values=deploy/platforms/kubeadm.yaml")) == {"hosts", "cleanup"}
+
+
+@pytest.mark.parametrize(
+    ("value", "setting"),
+    [
+        ("keepLayers=false", "keep_layers"),
+        ("keepLayersBudget=50GiB", "keep_layers_budget"),
+        ("minFreeSpace=10%", "min_free_space"),
+    ],
+)
+def test_a_value_reaches_its_setting(render: Render, value: str, setting: str) -> None:
+    config = config_of(render("--set", f"spegelGossip.{value}"), NODES[0])
+
+    assert getattr(config, setting) != default_of(setting)
 
 
 def test_the_seeds_are_behind_a_name_that_exists(objects: Objects) -> None:
@@ -221,8 +251,9 @@ def test_the_seeds_are_behind_a_name_that_exists(objects: Objects) -> None:
         assert config.kubernetes_service == "images/mirror-spegel-gossip-bootstrap"
 
 
-def test_no_service_takes_the_cleaning_pods_for_mirrors(objects: Objects) -> None:
+def test_no_service_selects_both_mirror_and_hook_pods(objects: Objects) -> None:
     labels = [one["spec"]["template"]["metadata"]["labels"] for one in objects if one["kind"] == "DaemonSet"]
+    labels += [one["metadata"]["labels"] for one in objects if one["kind"] == "Pod"]
     for service in (one for one in objects if one["kind"] == "Service"):
         selector = service["spec"]["selector"].items()
         assert sum(selector <= each.items() for each in labels) == 1
@@ -233,7 +264,7 @@ def test_the_state_goes_when_asked_whoever_writes_the_hosts_files(render: Render
     cleaning = named(render("--set", settings), "DaemonSet", "mirror-spegel-gossip-cleanup")
     spec = cleaning["spec"]["template"]["spec"]
 
-    assert [volume["name"] for volume in spec["volumes"]] == ["state"]
+    assert [volume["name"] for volume in spec["volumes"]] == ["state", "containerd"]
     assert spec["containers"][0]["args"] == [
         *("cleanup", "node", "--answer=[$(ADDRESS)]:29503", "--keep-hosts"),
         *("--state-dir=/var/lib/spegel-gossip", "--remove-state"),

@@ -180,23 +180,38 @@ nothing in the image. A top-level directory such as /etc is never mounted.
 {{- if regexMatch "^/[^/]+/." $directory }}{{ $directory }}{{ end }}
 {{- end }}
 
-{{/* Mounts for containerd's socket and configuration. */}}
+{{/* Mounts for containerd's socket and configuration. Takes (list ROOT CONFIG_IS_WRITABLE). */}}
 {{- define "spegel-gossip.containerdMounts" -}}
+{{- $root := index . 0 -}}
 # Mount the directory, because containerd recreates its socket on restart.
 - name: containerd
-  mountPath: {{ dir .Values.spegelGossip.containerdSock | quote }}
-{{- if and .Values.spegelGossip.containerdMirrorAdd (include "spegel-gossip.configDirectory" .) }}
+  mountPath: {{ dir $root.Values.spegelGossip.containerdSock | quote }}
+{{- if and $root.Values.spegelGossip.containerdMirrorAdd (include "spegel-gossip.configDirectory" $root) }}
 - name: containerd-config
-  mountPath: {{ printf "/host%s" (include "spegel-gossip.configDirectory" .) | quote }}
-  readOnly: true
+  mountPath: {{ printf "/host%s" (include "spegel-gossip.configDirectory" $root) | quote }}
+  readOnly: {{ not (index . 1) }}
 {{- end }}
 {{- end }}
 
-{{- define "spegel-gossip.hostsVolumes" -}}
-{{- range $number, $directory := splitList ":" .Values.spegelGossip.containerdRegistryConfigPath }}
+{{/* The host directories that the mirror and the clean-up hook share. */}}
+{{- define "spegel-gossip.nodeVolumes" -}}
+{{- $settings := .Values.spegelGossip -}}
+- name: state
+  hostPath:
+    path: {{ $settings.persistence.hostPath | quote }}
+    type: DirectoryOrCreate
+{{- if $settings.containerdMirrorAdd }}
+{{- range $number, $directory := splitList ":" $settings.containerdRegistryConfigPath }}
 - name: hosts{{ if $number }}-{{ $number }}{{ end }}
   hostPath:
     path: {{ $directory | quote }}
     type: DirectoryOrCreate
+{{- end }}
+{{- with include "spegel-gossip.configDirectory" . }}
+- name: containerd-config
+  hostPath:
+    path: {{ . | quote }}
+    type: DirectoryOrCreate
+{{- end }}
 {{- end }}
 {{- end }}

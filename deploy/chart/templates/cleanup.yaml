@@ -1,4 +1,4 @@
-{{- if and .Values.cleanup.enabled (or .Values.spegelGossip.containerdMirrorAdd .Values.cleanup.removeState) }}
+{{- if .Values.cleanup.enabled }}
 {{- $name := printf "%s-cleanup" (include "spegel-gossip.fullname" .) }}
 {{- $namespace := include "spegel-gossip.namespace" . }}
 {{- $labels := include "spegel-gossip.cleanupLabels" . | fromYaml | merge (dict "app.kubernetes.io/component" "cleanup") }}
@@ -89,11 +89,20 @@ spec:
             {{- else }}
             - --keep-hosts
             {{- end }}
-            {{- if .Values.cleanup.removeState }}
             - {{ printf "--state-dir=%s" .Values.spegelGossip.persistence.hostPath | quote }}
+            {{- if .Values.cleanup.removeState }}
             - --remove-state
             {{- end }}
           env:
+            # Set by environment, because older images reject flags that they do not know.
+            - name: SPEGEL_GOSSIP_REMOVE_CONTENT
+              value: "true"
+            - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
+              value: {{ .Values.spegelGossip.containerdSock | quote }}
+            {{- with .Values.spegelGossip.containerdNamespace }}
+            - name: SPEGEL_GOSSIP_CONTAINERD_NAMESPACE
+              value: {{ . | quote }}
+            {{- end }}
             - name: ADDRESS
               valueFrom:
                 fieldRef:
@@ -106,20 +115,16 @@ spec:
             {{- if .Values.spegelGossip.containerdMirrorAdd }}
             {{- include "spegel-gossip.hostsMounts" . | nindent 12 }}
             {{- end }}
-            {{- if .Values.cleanup.removeState }}
+            {{- include "spegel-gossip.containerdMounts" (list . .Values.spegelGossip.containerdConfigPathLink) | nindent 12 }}
             - name: state
               mountPath: {{ .Values.spegelGossip.persistence.hostPath | quote }}
-            {{- end }}
       volumes:
-        {{- if .Values.spegelGossip.containerdMirrorAdd }}
-        {{- include "spegel-gossip.hostsVolumes" . | nindent 8 }}
-        {{- end }}
-        {{- if .Values.cleanup.removeState }}
-        - name: state
+        {{- include "spegel-gossip.nodeVolumes" . | nindent 8 }}
+        - name: containerd
           hostPath:
-            path: {{ .Values.spegelGossip.persistence.hostPath | quote }}
+            path: {{ dir .Values.spegelGossip.containerdSock | quote }}
+            # A release that was installed with the wrong socket path must still uninstall.
             type: DirectoryOrCreate
-        {{- end }}
       {{- include "spegel-gossip.placement" . | nindent 6 }}
 ---
 apiVersion: batch/v1

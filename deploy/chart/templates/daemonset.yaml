@@ -72,6 +72,10 @@ spec:
             # Set by environment, because older images reject flags that they do not know.
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: {{ $settings.containerdSock | quote }}
+            {{- if $settings.containerdConfigPathLink }}
+            - name: SPEGEL_GOSSIP_HOSTS_LINK
+              value: "true"
+            {{- end }}
             {{- if not .Values.hostNetwork }}
             - name: ADDRESS
               valueFrom:
@@ -84,7 +88,7 @@ spec:
             {{- include "spegel-gossip.securityContext" . | nindent 12 }}
           volumeMounts:
             {{- include "spegel-gossip.hostsMounts" . | nindent 12 }}
-            {{- include "spegel-gossip.containerdMounts" . | nindent 12 }}
+            {{- include "spegel-gossip.containerdMounts" (list . $settings.containerdConfigPathLink) | nindent 12 }}
         {{- end }}
       {{- end }}
       containers:
@@ -137,6 +141,15 @@ spec:
             - {{ printf "--tag-policy=%s" (include "spegel-gossip.literal" .) | quote }}
             {{- end }}
             - --{{ if not $settings.containerdMirrorAdd }}no-{{ end }}write-hosts
+            {{- if kindIs "bool" $settings.keepLayers }}
+            - --{{ if not $settings.keepLayers }}no-{{ end }}keep-layers
+            {{- end }}
+            {{- with $settings.keepLayersBudget }}
+            - {{ printf "--keep-layers-budget=%s" . | quote }}
+            {{- end }}
+            {{- with $settings.minFreeSpace }}
+            - {{ printf "--min-free-space=%s" . | quote }}
+            {{- end }}
             {{- with $settings.logLevel }}
             - {{ printf "--log-level=%s" . | quote }}
             {{- end }}
@@ -214,7 +227,7 @@ spec:
           volumeMounts:
             - name: state
               mountPath: {{ $settings.persistence.hostPath | quote }}
-            {{- include "spegel-gossip.containerdMounts" . | nindent 12 }}
+            {{- include "spegel-gossip.containerdMounts" (list . false) | nindent 12 }}
             - name: content
               mountPath: {{ $content | quote }}
               readOnly: true
@@ -254,10 +267,7 @@ spec:
             {{- include "spegel-gossip.nonRootSecurityContext" . | nindent 12 }}
         {{- end }}
       volumes:
-        - name: state
-          hostPath:
-            path: {{ $settings.persistence.hostPath | quote }}
-            type: DirectoryOrCreate
+        {{- include "spegel-gossip.nodeVolumes" . | nindent 8 }}
         - name: containerd
           hostPath:
             path: {{ $socketDir | quote }}
@@ -267,15 +277,6 @@ spec:
             path: {{ $content | quote }}
             # A new node may not have pulled anything yet.
             type: DirectoryOrCreate
-        {{- if $settings.containerdMirrorAdd }}
-        {{- include "spegel-gossip.hostsVolumes" . | nindent 8 }}
-        {{- with include "spegel-gossip.configDirectory" . }}
-        - name: containerd-config
-          hostPath:
-            path: {{ . | quote }}
-            type: DirectoryOrCreate
-        {{- end }}
-        {{- end }}
         {{- if include "spegel-gossip.hasKey" . }}
         - name: key
           secret:

@@ -45,6 +45,13 @@ spec:
           protocol: UDP
         - port: {{ .Values.service.router.port }}
           protocol: TCP
+    # Probes that tell whether a registry is down.
+    {{- with .Values.networkPolicy.registryEgress }}
+    {{- toYaml . | nindent 4 }}
+    {{- else }}
+    - ports:
+        - protocol: TCP
+    {{- end }}
     # 53: DNS.
     - ports:
         - port: 53

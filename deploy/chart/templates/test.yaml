@@ -1,0 +1,45 @@
+# `helm test` asks the mirror on one node, through its admin socket, to check the whole cluster.
+{{- $stateDir := .Values.spegelGossip.persistence.hostPath }}
+{{- /* A name of its own keeps this pod out of the mirror's Services and DaemonSet. */}}
+{{- $labels := dict "app.kubernetes.io/name" (printf "%s-test" (include "spegel-gossip.name" .)) "app.kubernetes.io/component" "test" }}
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ printf "%s-test" (include "spegel-gossip.fullname" .) | quote }}
+  namespace: {{ include "spegel-gossip.namespace" . | quote }}
+  labels:
+    {{- include "spegel-gossip.labels" (list . $labels dict) | nindent 4 }}
+  annotations:
+    helm.sh/hook: test
+    # `helm test --logs` needs the pod after it has finished.
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  {{- with .Values.imagePullSecrets }}
+  imagePullSecrets:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+  containers:
+    - name: doctor
+      image: {{ include "spegel-gossip.image" . | quote }}
+      imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
+      args: [status]
+      env:
+        - name: SPEGEL_GOSSIP_STATE_DIR
+          value: {{ $stateDir | quote }}
+      resources:
+        {{- toYaml .Values.resources | nindent 8 }}
+      securityContext:
+        {{- include "spegel-gossip.securityContext" . | nindent 8 }}
+      volumeMounts:
+        - name: state
+          mountPath: {{ $stateDir | quote }}
+          readOnly: true
+  volumes:
+    - name: state
+      hostPath:
+        path: {{ $stateDir | quote }}
+        type: DirectoryOrCreate
+  {{- include "spegel-gossip.placement" . | nindent 2 }}
