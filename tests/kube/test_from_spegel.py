@@ -35,7 +35,7 @@ def wait_ours(nodes: list[KubeNode]) -> None:
 
 def without_its_hook() -> str:
     """What the documentation says to do on a node whose Spegel went without its hook."""
-    commands = DOCS.read_text().partition("went without its hook")[2]
+    commands = DOCS.read_text().partition("removed without its hook")[2]
     return commands.partition("```sh\n")[2].partition("```")[0]
 
 
