@@ -1,6 +1,5 @@
-"""Where the addresses of seeds come from.
+"""Seed discovery, and the rest of the Kubernetes API access.
 
-A seed is an address at which a member may be found to join through. Each source
-answers with what it knows now and is asked again for ever, so that two halves of a
-cluster always find each other. Remembered members are not here: `gossip` keeps them.
+A seed is the address of a member through which a node can join. Sources are polled for as long
+as the node runs, so a partitioned cluster always heals. `gossip` stores previously seen members.
 """

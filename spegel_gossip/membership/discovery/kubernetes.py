@@ -1,17 +1,13 @@
-"""What the API server of Kubernetes is asked: seeds, and the zone of this node.
+"""Seeds and the node's zone from the Kubernetes API.
 
-`--discovery kubernetes` takes seeds from the EndpointSlices of a Service. They are watched
-from a thread of its own, so the API server may be away, slow or behind a policy that drops
-its packets, and nothing here waits for it: what it said last is what is known. What it says
-is read with distrust: it may be a proxy's error page, another version's idea of a slice, or
-a list without end. Whatever makes no sense is passed over or ends the conversation, and the
-addresses known so far stay.
+`--discovery kubernetes` watches a Service's EndpointSlices in a background thread, so a slow or
+unreachable API server blocks nothing. Responses are untrusted: malformed entries are skipped,
+a malformed response restarts the watch, and the last known addresses stay in use.
 
-`--zone-from-node` reads the node's zone once at the start, from its label. Kubernetes gives
-a pod its node's zone from 1.35 on; before that only the Node object says it.
+`--zone-from-node` reads the Node's zone label once at startup. Pods carry that label only from
+Kubernetes 1.35 on.
 
-This module is imported only where it is chosen; the client alone takes more memory than
-the rest of a node.
+Import this module lazily. The Kubernetes client uses more memory than the rest of a node.
 """
 
 from __future__ import annotations
@@ -37,13 +33,13 @@ from spegel_gossip.swim.address import Address
 log = structlog.get_logger(__name__)
 
 ZONE_TIMEOUT: Final = 2.0
-"""Seconds to connect, and again to be answered: a zone is a preference, and nobody waits long for it."""
+"""Connect and read timeout. It is short because the zone is only a preference."""
 
 MAX_NODE_BYTES: Final = 4 * 1024 * 1024
 _LABEL: Final = "topology.kubernetes.io/zone"
 
 MAX_SLICES: Final = 256
-"""Slices of one Service, 100 endpoints each by default: five times the largest cluster there is."""
+"""At 100 endpoints per slice, five times the largest supported cluster."""
 
 MAX_ADDRESSES: Final = 10_000
 CONNECT_TIMEOUT: Final = 5.0
@@ -53,13 +49,13 @@ WATCH_LENGTH: Final = 240.0
 """Seconds after which the API server is asked to end a watch; a list follows."""
 
 WATCH_SLACK: Final = 10.0
-"""Seconds over its length after which a watch that says nothing is given up: its packets are dropped."""
+"""Extra seconds after which a silent watch is considered broken."""
 
 FIRST_BACK_OFF: Final = 1.0
 LONGEST_BACK_OFF: Final = 60.0
 
-FIRST_ANSWER_PATIENCE: Final = 1.5
-"""Seconds for which the first question waits for the first answer."""
+FIRST_LIST_TIMEOUT: Final = 1.5
+"""Seconds for which `find` waits for the initial list."""
 
 MAX_LIST_BYTES: Final = 16 * 1024 * 1024
 
@@ -72,17 +68,17 @@ _NAMESPACE_FILE: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/nam
 
 
 def configure_in_cluster(configuration: Configuration) -> None:
-    """Take the pod's own account.
+    """Load the pod's ServiceAccount credentials.
 
     Raises:
-        ConfigException: there is none, as outside of a pod.
+        ConfigException: there are none, for example outside a pod.
     """
     load_incluster_config(configuration)  # type: ignore[no-untyped-call]  # ships no types
     use_environments_proxy(configuration)
 
 
 def use_environments_proxy(configuration: Configuration) -> None:
-    """Go through a proxy where Go's clients would: the Python client knows no ranges in NO_PROXY."""
+    """Choose the proxy as Go clients do. The Python client ignores CIDR ranges in NO_PROXY."""
     configuration.proxy = Proxies().proxy_of(configuration.host)
     configuration.no_proxy = ""
 
@@ -101,16 +97,16 @@ class KubernetesSeeds:
         watch_length: float = WATCH_LENGTH,
         watch_slack: float = WATCH_SLACK,
     ) -> None:
-        """Take what to watch; nothing is asked before the first `find`.
+        """Configure the watch, which starts at the first `find`.
 
         Args:
-            service: `NAME`, or `NAMESPACE/NAME`; without a namespace, the pod's own
-            port: every member's
-            rng: spreads the questions of many nodes
-            configure: says where the API server is and who we are; by default, as a pod is told
-            first_back_off: seconds after the first failure, doubled with each further one
-            watch_length: seconds of one watch
-            watch_slack: seconds after which one that did not end is given up
+            service: `NAMESPACE/NAME`, or `NAME` in the pod's own namespace
+            port: the peer port of every member
+            rng: adds jitter to retries
+            configure: sets the API server's address and the credentials
+            first_back_off: seconds before the first retry, doubled after each failure
+            watch_length: seconds that one watch lasts
+            watch_slack: extra seconds before a silent watch is abandoned
         """
         self._service = service
         self._rng = rng
@@ -121,7 +117,7 @@ class KubernetesSeeds:
         self._slices = EndpointSlices(port=port)
         self._known: tuple[Address, ...] | None = None
         self._problem = "no answer from the API server yet"
-        self._asked = threading.Event()
+        self._attempted = threading.Event()
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -131,23 +127,23 @@ class KubernetesSeeds:
         return f"--kubernetes-service {self._service}"
 
     async def find(self) -> Sequence[Address]:
-        """Return what the API server said last, however long ago; the first call begins to watch.
+        """Return the last known addresses, however old. The first call starts the watch.
 
         Raises:
-            DiscoveryError: it has not said anything yet.
+            DiscoveryError: the API server has not responded yet.
         """
         if self._thread is None:
             # A daemon: a read that hangs must not keep the process from ending.
             self._thread = threading.Thread(target=self._run, name="endpoint-slices", daemon=True)
             self._thread.start()
-        if not self._asked.is_set():
-            await trio.to_thread.run_sync(self._asked.wait, FIRST_ANSWER_PATIENCE, abandon_on_cancel=True)
+        if not self._attempted.is_set():
+            await trio.to_thread.run_sync(self._attempted.wait, FIRST_LIST_TIMEOUT, abandon_on_cancel=True)
         if self._known is None:
             raise DiscoveryError(self._problem)
         return self._known
 
     def close(self) -> None:
-        """Let the thread end after what it is waiting for."""
+        """Stop the thread after its current request."""
         self._closing.set()
 
     def _run(self) -> None:
@@ -159,31 +155,31 @@ class KubernetesSeeds:
                 self._follow()
                 back_off, was_failing = self._first_back_off, False
             except _FAILURES as exc:
-                self._problem = f"the API server cannot be asked: {_words(exc)}"
+                self._problem = f"cannot query the API server: {_describe(exc)}"
                 if self._known is not before:
-                    # It did answer; that a watch breaks is what watches do.
+                    # The list succeeded, and watches break routinely.
                     back_off, was_failing = self._first_back_off, False
                 elif not was_failing and self._known is not None:
                     was_failing = True
                     log.warning(
-                        "EndpointSlices are not watched now, going on with those known",
+                        "EndpointSlice watch failed, using the last known addresses",
                         service=self._service,
                         problem=self._problem,
                     )
-            self._asked.set()
+            self._attempted.set()
             self._closing.wait(back_off * self._rng.uniform(0.5, 1.5))
             back_off = min(2 * back_off, LONGEST_BACK_OFF)
 
     def _follow(self) -> None:
         """List once, then apply changes until the watch ends."""
         configuration = Configuration()
-        # Ours are the tries; urllib3's own three would hide a black hole for as many timeouts.
+        # We retry ourselves. urllib3's retries would triple the time to notice dropped packets.
         configuration.retries = False
         self._configure(configuration)
         with ApiClient(configuration) as client:
             api = DiscoveryV1Api(client)
             version = self._list(api)
-            self._asked.set()
+            self._attempted.set()
             for line in self._changes(api, version):
                 self._slices.read_change_untrusted(line)
                 self._known = self._slices.addresses
@@ -191,7 +187,7 @@ class KubernetesSeeds:
                     return
 
     def _list(self, api: DiscoveryV1Api) -> str:
-        response = self._ask(api, LIST_TIMEOUT)
+        response = self._query(api, LIST_TIMEOUT)
         try:
             body = response.read(MAX_LIST_BYTES + 1, decode_content=True)
         finally:
@@ -203,7 +199,7 @@ class KubernetesSeeds:
         return version
 
     def _changes(self, api: DiscoveryV1Api, version: str) -> Iterator[bytes]:
-        response = self._ask(
+        response = self._query(
             api,
             self._watch_length + self._watch_slack,
             watch=True,
@@ -221,15 +217,15 @@ class KubernetesSeeds:
         finally:
             response.close()
 
-    def _ask(self, api: DiscoveryV1Api, read_timeout: float, **further: Any) -> urllib3.HTTPResponse:  # noqa: ANN401
+    def _query(self, api: DiscoveryV1Api, read_timeout: float, **options: Any) -> urllib3.HTTPResponse:  # noqa: ANN401
         namespace, _, name = self._service.rpartition("/")
-        ask: Any = api.list_namespaced_endpoint_slice  # not preloading, it returns what urllib3 does
-        response: urllib3.HTTPResponse = ask(
+        call: Any = api.list_namespaced_endpoint_slice  # returns a urllib3 response without preloading
+        response: urllib3.HTTPResponse = call(
             namespace or _own_namespace(),
             label_selector=f"kubernetes.io/service-name={name}",
             _preload_content=False,
             _request_timeout=(CONNECT_TIMEOUT, read_timeout),
-            **further,
+            **options,
         )
         return response
 
@@ -243,10 +239,10 @@ def _own_namespace() -> str:
         ) from exc
 
 
-def _words(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     if isinstance(error, ApiException):
         remedy = ": its Role must allow get, list and watch of EndpointSlices" if error.status == 403 else ""
-        return f"it answered {error.status} {error.reason}{remedy}"
+        return f"it returned {error.status} {error.reason}{remedy}"
     return str(error) or type(error).__name__
 
 
@@ -254,26 +250,25 @@ class EndpointSlices:
     """The addresses of one Service, kept up to date by lists and changes."""
 
     def __init__(self, *, port: int) -> None:
-        """Take the port on which every endpoint is a member."""
         self._port = port
         self._slices: dict[str, tuple[Address, ...]] = {}
 
     @property
     def addresses(self) -> tuple[Address, ...]:
-        """All of them, without repetition."""
+        """The unique addresses of all slices."""
         found = dict.fromkeys(address for each in self._slices.values() for address in each)
         return tuple(found)[:MAX_ADDRESSES]
 
     def read_list_untrusted(self, body: bytes) -> str:
-        """Replace everything by a list; return the version of it from which changes can be asked for.
+        """Replace all slices, and return the resource version to watch from.
 
         Raises:
-            DiscoveryError: it is no list of slices; nothing has changed.
+            DiscoveryError: the body is not an EndpointSliceList; nothing has changed.
         """
         document = _object(body)
         items, metadata = document.get("items"), document.get("metadata")
         if document.get("kind") != "EndpointSliceList" or not isinstance(items, list | None):
-            raise DiscoveryError("the API server's answer is no list of EndpointSlices")
+            raise DiscoveryError("the API server's response is not an EndpointSliceList")
         slices = {}
         for item in (items or [])[:MAX_SLICES]:
             if (name := _name_of(item)) is not None:
@@ -282,10 +277,10 @@ class EndpointSlices:
         return _text(metadata, "resourceVersion")
 
     def read_change_untrusted(self, line: bytes) -> None:
-        """Apply one line of a watch.
+        """Apply one watch event.
 
         Raises:
-            DiscoveryError: the watch is over, or was never one: list again.
+            DiscoveryError: the watch has ended or is malformed; list again.
         """
         document = _object(line)
         item: Any = document.get("object")
@@ -304,7 +299,7 @@ class EndpointSlices:
     def _addresses_of(self, item: dict[str, Any]) -> tuple[Address, ...]:
         found: list[Address] = []
         endpoints = item.get("endpoints")
-        # Ready or not: a node must find the others before it is ready, and they it.
+        # Include unready endpoints: a node must find its peers before it is ready.
         for endpoint in endpoints if isinstance(endpoints, list) else ():
             texts = endpoint.get("addresses") if isinstance(endpoint, dict) else None
             for text in texts if isinstance(texts, list) else ():
@@ -317,7 +312,7 @@ class EndpointSlices:
         try:
             return Address.make(str(text), self._port)
         except ConfigError:
-            # A slice of the address type FQDN, or nonsense.
+            # A slice of the address type FQDN, or a malformed address.
             return None
 
 
@@ -325,9 +320,9 @@ def _object(body: bytes) -> dict[str, Any]:
     try:
         document = json.loads(body)
     except (ValueError, RecursionError) as exc:
-        raise DiscoveryError("the API server's answer is not JSON") from exc
+        raise DiscoveryError("the API server's response is not JSON") from exc
     if not isinstance(document, dict):
-        raise DiscoveryError("the API server's answer is no JSON object")
+        raise DiscoveryError("the API server's response is not a JSON object")
     return document
 
 
@@ -345,10 +340,10 @@ def _text(holder: object, key: str) -> str:
 async def read_node_zone(
     node: str, *, configure: Callable[[Configuration], None] = configure_in_cluster
 ) -> str:
-    """Return the zone that a node's label names, "" if it has none.
+    """Return the Node's zone label, or "" if it has none.
 
     Raises:
-        DiscoveryError: the API server did not say, in time.
+        DiscoveryError: the request failed or timed out.
     """
     return await trio.to_thread.run_sync(_read_zone, node, configure, abandon_on_cancel=True)
 
@@ -359,12 +354,12 @@ def _read_zone(node: str, configure: Callable[[Configuration], None]) -> str:
     try:
         configure(configuration)
         with ApiClient(configuration) as client:
-            ask: Any = CoreV1Api(client).read_node  # not preloading, it returns what urllib3 does
-            response = ask(node, _preload_content=False, _request_timeout=(ZONE_TIMEOUT, ZONE_TIMEOUT))
+            call: Any = CoreV1Api(client).read_node  # returns a urllib3 response without preloading
+            response = call(node, _preload_content=False, _request_timeout=(ZONE_TIMEOUT, ZONE_TIMEOUT))
             document = json.loads(response.read(MAX_NODE_BYTES))
         zone = document["metadata"].get("labels", {}).get(_LABEL, "")
     except (urllib3.exceptions.HTTPError, ApiException, ConfigException, OSError) as exc:
         raise DiscoveryError(f"the zone of {node} cannot be read: {str(exc) or type(exc).__name__}") from exc
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
-        raise DiscoveryError(f"the zone of {node} cannot be read: the answer is no Node") from exc
+        raise DiscoveryError(f"the zone of {node} cannot be read: the response is not a Node") from exc
     return zone if isinstance(zone, str) else ""

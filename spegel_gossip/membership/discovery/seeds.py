@@ -1,4 +1,4 @@
-"""Seeds: what a source of them is, names that resolve to them, and all sources as one."""
+"""The seed source interface, the DNS source, and the union of all sources."""
 
 from __future__ import annotations
 
@@ -15,38 +15,34 @@ from prometheus_client import Counter, Gauge
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.swim.address import Address
 
-SEEDS = Gauge("spegel_gossip_discovery_seeds", "Seed addresses found when last looked for.")
-FAILURES = Counter("spegel_gossip_discovery_failures", "Times that a source of seeds gave no answer.")
+SEEDS = Gauge("spegel_gossip_discovery_seeds", "Seed addresses found by the latest discovery round.")
+FAILURES = Counter("spegel_gossip_discovery_failures", "Failed queries to a seed source.")
 
 log = structlog.get_logger(__name__)
 
 FIRST_TIMEOUT = 2.0
-"""Seconds for a source at first: one that hangs must not keep the others' seeds from being joined."""
+"""Initial timeout per source. A hanging source must not delay the seeds of the others."""
 
 LONGEST_TIMEOUT = 20.0
-"""What the time for a source grows to, doubled each time that it ran out. A resolver whose first
-server drops packets answers after 5 s (resolv.conf(5)), and after that much it is waited for."""
+"""The timeout doubles up to this. A resolver takes 5 s if its first server drops packets."""
 
 
 class DiscoveryError(SpegelGossipError):
-    """A source could not say where seeds are; asking again later may help."""
+    """A source failed. A retry may succeed."""
 
 
 class SeedSource(Protocol):
-    """Knows where members may be found: a list of names, a DNS name, an API.
-
-    Anything that can list addresses fits; one class each, put together by `Seeds`.
-    """
+    """Lists addresses at which members may be found."""
 
     @property
     def name(self) -> str:
-        """What to call it in logs: the flag and its value."""
+        """The source's name in logs: its flag and value."""
 
     async def find(self) -> Sequence[Address]:
-        """Return the addresses as they are now; none is an answer too.
+        """Return the current addresses, which may be none.
 
         Raises:
-            DiscoveryError: it could not be asked.
+            DiscoveryError: the source is unavailable.
         """
 
 
@@ -84,7 +80,6 @@ class NamedSeeds:
     """
 
     def __init__(self, flag: str, host: str, port: int) -> None:
-        """Take what an operator gave, and by which flag."""
         self._flag = flag
         self._seed = SeedName(host, port)
 
@@ -94,16 +89,16 @@ class NamedSeeds:
         return f"{self._flag} {self._seed}"
 
     async def find(self) -> Sequence[Address]:
-        """Resolve it, anew each time.
+        """Resolve the name, without caching.
 
         Raises:
-            DiscoveryError: the name does not resolve now.
+            DiscoveryError: the name does not resolve.
         """
         return await resolve(self._seed)
 
 
 class Seeds:
-    """Asks all sources at once. No failure is fatal: a node alone is a whole cluster."""
+    """Queries all sources concurrently. No failure is fatal, because a node also works alone."""
 
     def __init__(self, sources: Sequence[SeedSource]) -> None:
         self._sources = tuple(sources)
@@ -112,27 +107,26 @@ class Seeds:
 
     @property
     def failures(self) -> dict[str, str]:
-        """What went wrong when last asked, by source."""
+        """The latest error of each failing source."""
         return dict(self._failures)
 
     async def __call__(self, *, within: float = inf) -> Sequence[Address]:
-        """Return what the sources know now, without repetition, in the order of the sources.
+        """Return the unique addresses of all sources, in source order.
 
         Args:
-            within: seconds after which those that have not answered are left out; it says
-                nothing about them, for the patience with a source is its own
+            within: seconds after which slower sources are skipped, without counting as failed
         """
         found: dict[str, Sequence[Address]] = {}
         with trio.move_on_after(within):
             async with trio.open_nursery() as nursery:
                 for source in self._sources:
-                    nursery.start_soon(self._ask, source, found)
+                    nursery.start_soon(self._query, source, found)
         addresses = [one for source in self._sources for one in found.get(source.name, ())]
         unique = tuple(dict.fromkeys(addresses))
         SEEDS.set(len(unique))
         return unique
 
-    async def _ask(self, source: SeedSource, found: dict[str, Sequence[Address]]) -> None:
+    async def _query(self, source: SeedSource, found: dict[str, Sequence[Address]]) -> None:
         timeout = self._timeouts[source.name]
         problem = ""
         with trio.move_on_after(timeout) as scope:
@@ -145,15 +139,15 @@ class Seeds:
             self._timeouts[source.name] = min(2 * timeout, LONGEST_TIMEOUT)
         if problem:
             FAILURES.inc()
-        self._note(source.name, problem)
+        self._record(source.name, problem)
 
-    def _note(self, name: str, problem: str) -> None:
-        """Remember how it went; log a change, since seeds are looked for for as long as we run."""
+    def _record(self, name: str, problem: str) -> None:
+        """Record the result. Log only changes, because polling never stops."""
         was_failing = name in self._failures
         if problem:
             self._failures[name] = problem
             if not was_failing:
-                log.warning("seeds not found, trying again", source=name, problem=problem)
+                log.warning("seed discovery failed, retrying", source=name, problem=problem)
         elif was_failing:
             del self._failures[name]
-            log.info("seeds found again", source=name)
+            log.info("seed discovery recovered", source=name)

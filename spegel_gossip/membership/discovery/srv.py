@@ -1,7 +1,6 @@
-"""Seeds behind the SRV records of a name: `--seed-dns _peers._udp.NAME`.
+"""Seeds from SRV records: `--seed-dns _peers._udp.NAME`.
 
-SRV records carry ports, so members need not share one. The C library's resolver, which does
-everything else here, cannot be asked for them.
+SRV records carry ports, so members can use different ones. getaddrinfo cannot query them.
 """
 
 from __future__ import annotations
@@ -19,20 +18,20 @@ if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
 
 MAX_TARGETS: Final = 16
-"""Targets resolved each time, chosen anew: any member will do as a seed."""
+"""Size of the random sample of targets to resolve. Any member works as a seed."""
 
 SERVER_TIMEOUT: Final = 1.5
 """Seconds for one name server."""
 
 LIFETIME: Final = 5.0
-"""Seconds for all of them, and for second questions; within the time that a source is given."""
+"""Seconds for the whole query, including retries."""
 
 
 class SrvSeeds:
     """The targets of one name's SRV records."""
 
     def __init__(self, name: str, *, rng: random.Random, servers: Sequence[Address] = ()) -> None:
-        """Take the name; `servers` are those of /etc/resolv.conf if none, read anew each time."""
+        """Without `servers`, /etc/resolv.conf is read for every query."""
         self._name = name
         self._rng = rng
         self._servers = servers
@@ -67,7 +66,7 @@ class SrvSeeds:
         return sorted(found)
 
     async def _targets(self) -> Sequence[SeedName]:
-        # Only here: most nodes find their seeds without SRV records.
+        # Imported lazily, because most nodes use no SRV records.
         from dns.exception import DNSException
         from dns.resolver import NXDOMAIN, NoAnswer
 

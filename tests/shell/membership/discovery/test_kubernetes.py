@@ -127,7 +127,7 @@ async def test_a_server_that_is_away_is_an_error_until_it_has_answered_once(
         nobody = f"http://127.0.0.1:{sock.getsockname()[1]}"
         seeds = watch(url=nobody)
 
-        with pytest.raises(DiscoveryError, match="cannot be asked"):
+        with pytest.raises(DiscoveryError, match="cannot query"):
             await seeds.find()
 
 
@@ -168,9 +168,9 @@ async def test_a_watch_whose_packets_are_dropped_is_given_up(
     ("lie", "words"),
     [
         (api.body({"kind": "Status", "code": 403}, 403), "403.*its Role must allow"),
-        (api.body({"kind": "PodList", "items": []}), "no list of EndpointSlices"),
-        (api.body({"kind": "EndpointSliceList", "items": "many"}), "no list of EndpointSlices"),
-        (api.body([1, 2]), "no JSON object"),
+        (api.body({"kind": "PodList", "items": []}), "not an EndpointSliceList"),
+        (api.body({"kind": "EndpointSliceList", "items": "many"}), "not an EndpointSliceList"),
+        (api.body([1, 2]), "not a JSON object"),
         (api.raw(b"<html>maintenance</html>"), "not JSON"),
         (api.raw(b"[" * 100_000), "not JSON"),
         (api.raw(b"\xff\xfe"), "not JSON"),
@@ -224,7 +224,7 @@ async def test_an_empty_service_is_an_answer(
 async def test_outside_of_a_pod_it_says_what_is_missing() -> None:
     seeds = KubernetesSeeds("mirror/peers", port=PORT, rng=random.Random(1))
 
-    with pytest.raises(DiscoveryError, match="cannot be asked"):
+    with pytest.raises(DiscoveryError, match="cannot query"):
         await seeds.find()
     seeds.close()
 
