@@ -77,6 +77,8 @@ spegelGossip:
   mirroredRegistries: []
   # -- Regular expressions; matching images are neither served nor advertised.
   registryFilters: []
+  # -- REGEX=fallback|registry|cluster: who resolves image names (docs/resolution.md). The first match wins.
+  resolvePolicies: []
   # -- REGEX=never|cluster|fresh:TTL; the first match wins.
   tagPolicies: []
   defaultRegistry: null

@@ -228,6 +228,7 @@ def test_only_the_containers_that_manage_the_link_can_write_containerds_director
 @pytest.mark.parametrize(
     ("value", "setting"),
     [
+        ("resolvePolicies={.*=registry}", "resolve_policies"),
         ("keepLayers=false", "keep_layers"),
         ("keepLayersBudget=50GiB", "keep_layers_budget"),
         ("minFreeSpace=10%", "min_free_space"),

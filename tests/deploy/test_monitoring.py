@@ -98,6 +98,10 @@ SERIES = {
         ("spegel_gossip_wire_requests_refused_total", "0+60x300", A),
         ("spegel_gossip_wire_requests_refused_total", "0+1x300", B),
     ],
+    "SpegelGossipRegistryFallback": [
+        ("spegel_gossip_registry_fallbacks_total", "0+1x300", {**A, "reason": "outage"}),
+        ("spegel_gossip_registry_fallbacks_total", "0+1x300", {**B, "reason": "import", "job": "other"}),
+    ],
     "SpegelGossipSlow": [
         ("spegel_gossip_loop_lateness_seconds_bucket", "0+9x300", {**A, "le": "0.5"}),
         ("spegel_gossip_loop_lateness_seconds_bucket", "0+20x300", {**A, "le": "2"}),
@@ -107,6 +111,7 @@ SERIES = {
     ],
 }
 LABELS = {
+    "SpegelGossipRegistryFallback": {},
     "SpegelGossipSplit": {"node": "a"},
     "SpegelGossipMemberDead": {"member": "c"},
     "SpegelGossipStrangers": {"node": "a"},

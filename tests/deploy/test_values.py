@@ -76,6 +76,8 @@ def test_a_text_stays_the_text_that_it_was_in_every_object(render: Render, tmp_p
         odd = f'{number}: "it\'s" #{number} {{{{x}}}} \\d'
         if pattern.endswith("fresh:.+)$"):
             return f"{odd}=never"
+        if pattern.endswith("cluster)$"):
+            return f"{odd}=registry"
         return {"": odd, "^/": f"/{odd}"}.get(pattern, "")
 
     values, used = values_of(text)

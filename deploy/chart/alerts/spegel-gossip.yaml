@@ -184,3 +184,14 @@ groups:
           description: >-
             The protocol tolerates skew, but tag records are compared by age. Synchronize the clocks with NTP.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#clock
+      - alert: SpegelGossipRegistryFallback
+        expr: sum by (job) (increase(spegel_gossip_registry_fallbacks_total{reason="outage"}[15m])) > 0
+        for: 5m
+        labels:
+          severity: info
+        annotations:
+          summary: "The cluster is resolving image names because a registry appears to be down."
+          description: >-
+            Tags may be stale, and pull credentials are not checked. `spegel-gossip doctor` names the registry. If it is up,
+            allow the mirror's pods to reach it.
+          runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#registry

@@ -137,6 +137,9 @@ spec:
             {{- range $settings.registryFilters }}
             - {{ printf "--registry-filter=%s" (include "spegel-gossip.literal" .) | quote }}
             {{- end }}
+            {{- range $settings.resolvePolicies }}
+            - {{ printf "--resolve-policy=%s" (include "spegel-gossip.literal" .) | quote }}
+            {{- end }}
             {{- range $settings.tagPolicies }}
             - {{ printf "--tag-policy=%s" (include "spegel-gossip.literal" .) | quote }}
             {{- end }}
