@@ -121,6 +121,9 @@ class ImageChanged:
     digest: Digest
     updated_at: float
 
+    is_imported: bool = False
+    """Whether the record itself shows that it came from an archive."""
+
 
 @dataclass(frozen=True, slots=True)
 class ImageRemoved:

@@ -146,7 +146,9 @@ class Images:
     def _publish_image(self, reference: Reference) -> None:
         if records := self._aliases[reference]:
             newest = _newest(records.values())
-            self._inventory.set_image(ImageChanged(reference, newest.target.digest, newest.updated_at))
+            self._inventory.set_image(
+                ImageChanged(reference, newest.target.digest, newest.updated_at, newest.is_imported)
+            )
         else:
             del self._aliases[reference]
             self._inventory.remove_image(reference)

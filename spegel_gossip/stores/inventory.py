@@ -47,6 +47,8 @@ class ImageRecord:
     updated_at: float
     """Unix seconds, by the store's clock."""
 
+    is_imported: bool = field(default=False, kw_only=True)
+
     reference: Reference | None = field(init=False)
 
     def __post_init__(self) -> None:

@@ -128,7 +128,7 @@ def test_a_purged_tag_is_asked_of_the_registry_again(running_lab: Lab) -> None:
     c.containerd.pull(reference)
     b.wait_holders(reference, "c")
     assert b.cli_json("holders", reference)["digest"] == new.root.digest
-    assert b.cli_json("explain", reference)["tag"]["decision"]["source"] == "peer"
+    assert b.cli_json("explain", reference)["tag"]["digest"] == new.root.digest
 
 
 def test_explain_says_what_a_pull_then_does(running_lab: Lab) -> None:

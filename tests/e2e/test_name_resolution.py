@@ -160,6 +160,16 @@ def test_an_import_is_shared_until_the_registry_confirms_the_tag(scene):
     assert scene.compare("v2") == result(real)
 
 
+def test_an_import_that_is_labelled_as_k3s_labels_it_is_shared(scene):
+    image = images.image(next(SEEDS))
+    scene.holder.containerd.ingest(image.root)
+    label = f"containerd.io/distribution.source.{HOST}={scene.repository}"
+    scene.holder.containerd.ctr("content", "label", image.root.digest, label)
+    scene.import_image("v1", image)
+
+    assert pull(scene.puller, scene.name("v1")) == result(image)
+
+
 def test_a_private_digest_is_not_served_under_a_made_up_registry(scene):
     image = scene.hold("v1")
     folder = scene.puller.hosts / "made-up.lab"

@@ -116,6 +116,8 @@ class Catalog:
 
     async def origin_in_store(self, image: ImageChanged) -> Origin:
         """Return the origin as the store records it. To the store, a copy of a peer's import was pulled."""
+        if image.is_imported:
+            return Origin.IMPORTED  # k3s labels the content of its imports as if it had been pulled
         if self.pull_sources is None:
             return Origin.PULLED if self._observed_at_ms(image) else Origin.IMPORTED
         try:

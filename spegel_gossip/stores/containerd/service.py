@@ -67,6 +67,9 @@ GC_REFERENCE = "containerd.io/gc.ref.content."
 LEASE_LIFETIME = timedelta(hours=6)
 """After this, containerd drops a lease that a crash of ours left behind."""
 
+_ARCHIVE_NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
+"""Annotations that name an image in an archive. An import keeps them on the target; a pull sets none."""
+
 T = TypeVar("T")
 
 _CHANNEL_OPTIONS = (
@@ -341,7 +344,8 @@ def _image(image: Any) -> ImageRecord | None:  # noqa: ANN401  # generated messa
         return None
     target = Descriptor(digest, int(image.target.size), str(image.target.media_type))
     updated_at = image.updated_at.seconds + image.updated_at.nanos / 1e9
-    return ImageRecord(str(image.name), target, float(updated_at))
+    is_imported = any(key in image.target.annotations for key in _ARCHIVE_NAMES)
+    return ImageRecord(str(image.name), target, float(updated_at), is_imported=is_imported)
 
 
 def _news(topic: str, event: bytes) -> News | None:
