@@ -9,6 +9,7 @@ import spegel_gossip
 
 ROOT = Path(spegel_gossip.__file__).parent
 CORE = ["oci", "swim", "ring", "routing/directory", "routing/swarm", "util/health.py", "util/findings.py"]
+CORE += ["registry/resolve/decision.py", "registry/resolve/pulls.py"]
 PORTS = ["stores/content.py", "routing/interface.py", "transfer/interface.py"]
 IMPURE = {
     *("asyncio", "datetime", "logging", "os", "secrets", "select", "selectors"),

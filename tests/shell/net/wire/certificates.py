@@ -1,6 +1,7 @@
 """Certificates of a test's own authority."""
 
 import datetime
+from ipaddress import ip_address
 from pathlib import Path
 
 from cryptography import x509
@@ -27,7 +28,9 @@ class Authority:
     def issue(self, name: str) -> TlsFiles:
         """Make a key and a certificate; the files of a name issued before are replaced."""
         key = ec.generate_private_key(ec.SECP256R1())
-        certificate = _builder(_name(name), self._name, key.public_key()).sign(self._key, hashes.SHA256())
+        loopback = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
+        builder = _builder(_name(name), self._name, key.public_key())
+        certificate = builder.add_extension(loopback, critical=False).sign(self._key, hashes.SHA256())
         files = TlsFiles(self._directory / f"{name}.pem", self._directory / f"{name}.key", self.path)
         files.certificate.write_bytes(_pem(certificate))
         files.key.write_bytes(

@@ -1,0 +1,298 @@
+"""Mirrors on a real directory, with a scripted registry probe."""
+
+import itertools
+import time
+from contextlib import AsyncExitStack, ExitStack
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from fakes.http_client import HttpClient
+from fakes.memory_store import MemoryStore
+from lab import images
+from shell.net.wire.endpoints import make_keyring
+from shell.routing.lookup.nodes import Nodes, until_true
+from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.node.listeners import listen
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.manifest import Platform
+from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.resolve_policy import ResolvePolicies
+from spegel_gossip.oci.tag_policy import TagPolicies
+from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.registry.resolve.resolver import Resolver
+from spegel_gossip.registry.rules import RegistryConfig
+from spegel_gossip.registry.server import RegistryServer
+from spegel_gossip.stores.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
+from spegel_gossip.swim.address import Address
+
+NAME = Reference.parse("registry.test:5000/team/app:v1")
+SOURCE = "registry.test/team/app"
+OLD, NEW = images.image(1), images.image(2)
+ARM = images.image(3, architecture="arm64")
+
+
+class Mirror:
+    def __init__(self, node, fetcher, clock, config):
+        self.node, self.store, self._fetcher, self._clock = node, MemoryStore(), fetcher, clock
+        self.outcome, self.server_outcome, self.probes, self.gate = Outcome.DENIED, None, 0, trio.Lock()
+        self._sources = {}
+        shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
+        self.resolver = Resolver(
+            facts=node.lookup.facts,
+            probe=self._probe,
+            pull_sources=self._pull_sources,
+            is_legacy=lambda name: name == "legacy",
+            platform=Platform("linux", "amd64"),
+            wall_clock=clock,
+            **shared,
+        )
+        listener = listen("--registry-listen", Address("127.0.0.1", 0))
+        self.port = listener.getsockname()[1]
+        self.server = RegistryServer(
+            listener,
+            fetcher=fetcher,
+            health=None,
+            pump=Pump(),
+            reach=Reach(),
+            resolver=self.resolver,
+            **shared,
+        )
+
+    async def _probe(self, name):
+        self.probes += 1
+        async with self.gate:
+            return ProbeResult(self.outcome, "test", ProbeResult(self.server_outcome or self.outcome, "test"))
+
+    async def _pull_sources(self, digest):
+        return self._sources[digest]
+
+    async def request(self, method, path, *, repository="team/app", agent="containerd/2.4.3"):
+        target = f"/v2/{repository}/{path}?ns={NAME.registry}"
+        return await self.client.ask(target, method=method, headers=[("User-Agent", agent)])
+
+    async def resolve(self, reference="v1", **options):
+        """Return the digest with which the mirror responds, or else the status."""
+        reply = await self.request("HEAD", f"manifests/{reference}", **options)
+        return reply.headers.get("docker-content-digest", reply.status)
+
+    async def eventually_resolves(self, expected, reference="v1"):
+        with trio.fail_after(20):
+            while await self.resolve(reference) != expected:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+
+    async def add(self, image, *sources):
+        root = Digest.parse(image.root.digest)
+        self._sources[root] = sources
+        events = []
+        for blob in (*image.manifests, *image.blobs):
+            self._fetcher.add_blob(blob.head)
+            events.append(BlobAdded(self.store.add_blob(blob.head), blob.size))
+        target = Descriptor(root, image.root.size, image.root.media_type)
+        self.store.tag(NAME.tag_name, target)
+        for event in (*events, ImageChanged(NAME, root, self._clock()), TagChanged(NAME.tag_name, target, 0)):
+            if self.node.name != "legacy":
+                await self.resolver.on_content(event)
+            await self.node.lookup.on_content(event)
+
+    async def pull(self, image):
+        await self.resolve()
+        await self.request("GET", f"manifests/{image.root.digest}")
+        await self.add(image, SOURCE)
+
+
+@pytest.fixture
+async def start(fetcher):
+    ticks, mirrors = itertools.count(time.time() - 3600, 0.01), []
+    with ExitStack() as stack:
+        async with AsyncExitStack() as clients, trio.open_nursery() as nursery:
+            nodes = Nodes(nursery, stack, make_keyring())
+
+            async def start(name="a", *, state_dir=None, **config):
+                node = await nodes.make(name, state_dir=state_dir)
+                node.meets(*(one.node for one in mirrors if not one.node.scope.cancel_called))
+                mirror = Mirror(node, fetcher, ticks.__next__, RegistryConfig(**config))
+                nursery.start_soon(mirror.resolver.run)
+                await nursery.start(mirror.server.run)
+                mirror.client = await HttpClient.connect(mirror.port)
+                clients.push_async_callback(mirror.client.aclose)
+                mirrors.append(mirror)
+                return mirror
+
+            yield start
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("outcome", Outcome)
+async def test_only_an_outage_unlocks_a_private_image(start, outcome):
+    mirror = await start()
+    await mirror.pull(OLD)
+    mirror.outcome = outcome
+    expected = OLD.root.digest if outcome in {Outcome.FAILED, Outcome.UNREACHABLE} else 404
+
+    assert await mirror.resolve() == await mirror.resolve(OLD.root.digest) == expected
+    assert (await mirror.request("HEAD", f"blobs/{OLD.root.digest}")).status == 404
+
+
+async def test_a_rate_limit_unlocks_a_repository_only_while_it_is_public(start):
+    mirror = await start()
+    for visibility, expected in ((Outcome.FOUND, OLD.root.digest), (Outcome.DENIED, 404)):
+        mirror.outcome = visibility
+        await mirror.pull(OLD)
+        mirror.outcome = Outcome.THROTTLED
+        assert await mirror.resolve() == expected
+
+
+async def test_a_manifest_stays_in_its_repository_and_a_layer_does_not(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    mirror.outcome = Outcome.FAILED
+    paths = f"manifests/{OLD.root.digest}", f"blobs/{OLD.root.digest}", f"blobs/{OLD.blobs[1].digest}"
+
+    async def statuses(**options):
+        return [(await mirror.request("GET", path, **options)).status for path in paths]
+
+    assert await statuses() == await statuses(repository="other", agent="curl/8") == [200, 200, 200]
+    assert await statuses(repository="other") == [404, 404, 200]
+    assert await mirror.resolve(OLD.root.digest, repository="other") == 503
+
+
+@pytest.mark.parametrize(
+    ("resolve", "tags", "while_up", "in_outage"),
+    [
+        ([r"team/app$=registry"], [".=cluster"], False, False),
+        ([".*=cluster"], [], True, True),
+        (["other=registry"], [":v2$=never"], False, True),
+        ([], [":v1$=cluster"], True, True),
+        ([], [":v1$=never"], False, False),
+    ],
+)
+async def test_policies_replace_the_default(start, resolve, tags, while_up, in_outage):
+    mirror = await start(
+        resolve_policies=ResolvePolicies.parse(resolve), tag_policies=TagPolicies.parse(tags)
+    )
+    await mirror.pull(OLD)
+
+    for mirror.outcome, is_served in ((Outcome.DENIED, while_up), (Outcome.FAILED, in_outage)):
+        assert await mirror.resolve() == (OLD.root.digest if is_served else 404)
+
+
+async def test_other_programs_get_the_clusters_image_without_a_probe(start):
+    mirror = await start()
+    await mirror.add(OLD, SOURCE)
+
+    assert (await mirror.resolve(agent="curl/8"), mirror.probes) == (OLD.root.digest, 0)
+
+
+async def test_with_repository_scope_a_deferred_tag_is_still_fetched_from_the_cluster(start):
+    mirror = await start(repository_scope=True)
+    await mirror.add(OLD, SOURCE)
+
+    assert await mirror.resolve() == 404
+    assert (await mirror.request("GET", f"manifests/{OLD.root.digest}")).status == 200
+
+
+async def test_a_local_tag_does_not_replace_the_confirmed_digest_until_a_purge(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    await mirror.add(NEW, SOURCE)
+    mirror.outcome = Outcome.FAILED
+    assert await mirror.resolve() == OLD.root.digest
+
+    await mirror.node.lookup.purge(NAME.tag_name)
+    assert await mirror.resolve() == 503
+
+
+async def test_tagging_an_image_during_an_outage_does_not_end_the_fallback(start):
+    mirror = await start()
+    mirror.outcome = Outcome.FAILED
+    assert await mirror.resolve() == 503
+    await mirror.add(OLD, SOURCE)
+
+    assert await mirror.resolve() == OLD.root.digest
+
+
+async def test_a_copy_of_an_import_is_an_import_and_a_newer_import_wins(start):
+    a, b = await start("a"), await start("b")
+    await a.add(OLD)
+    await b.eventually_resolves(OLD.root.digest)
+    await b.pull(OLD)
+    await a.resolver.on_content(ImageRemoved(NAME))
+    await a.add(ARM)
+    await a.eventually_resolves(OLD.root.digest)
+
+    await a.add(NEW)
+    await b.eventually_resolves(NEW.root.digest)
+
+
+async def test_an_import_for_another_platform_is_not_served_even_in_an_outage(start):
+    mirror = await start()
+    await mirror.add(ARM)
+    mirror.outcome = Outcome.FAILED
+
+    assert await mirror.resolve() == 503
+
+
+async def test_new_and_restarted_nodes_know_that_probes_are_blocked(start, tmp_path):
+    first = await start("a", state_dir=tmp_path)
+    first.outcome = Outcome.FAILED
+    await first.pull(OLD)
+    first.node.scope.cancel()
+    await until_true((tmp_path / "facts.json").exists)
+
+    restarted, new = await start("a", state_dir=tmp_path), await start("b")
+    restarted.outcome = new.outcome = Outcome.FAILED
+    assert await restarted.resolve() == 404
+    await new.eventually_resolves(404)
+
+    new.outcome = Outcome.DENIED
+    await new.resolve()
+    await wait_all_tasks_blocked()
+    new.outcome = Outcome.FAILED
+    await new.eventually_resolves(OLD.root.digest)
+
+
+@pytest.mark.parametrize("content", ["", "[]", '{"facts": [["public", 1, 2, 3]]}', '{"facts": [[]]}'])
+async def test_a_damaged_state_file_is_ignored(start, tmp_path, content):
+    (tmp_path / "facts.json").write_text(content)
+
+    assert await (await start(state_dir=tmp_path)).resolve() == 404
+
+
+@pytest.mark.parametrize(("before", "expected"), [(Outcome.FOUND, OLD.root.digest), (Outcome.FAILED, 404)])
+async def test_a_caches_404_counts_only_if_the_registry_behind_it_was_never_reached(start, before, expected):
+    mirror = await start()
+    mirror.outcome, mirror.server_outcome = Outcome.FOUND, before
+    await mirror.pull(OLD)
+    mirror.outcome, mirror.server_outcome = Outcome.NOT_FOUND, Outcome.FAILED
+
+    assert await mirror.resolve() == expected
+
+
+async def test_images_of_an_older_release_are_served_in_an_outage(start):
+    legacy, mirror = await start("legacy"), await start()
+    await legacy.pull(OLD)
+    mirror.outcome = Outcome.FAILED
+    await mirror.eventually_resolves(OLD.root.digest)
+    await mirror.eventually_resolves(OLD.root.digest, OLD.root.digest)
+
+    mirror.outcome = Outcome.NOT_FOUND
+    assert await mirror.resolve() == 404
+
+
+async def test_concurrent_pulls_of_a_repository_share_one_probe(start):
+    mirror = await start()
+
+    async def assess(tag):
+        await mirror.resolver.upstreams.assess(Reference.parse(f"{SOURCE}:{tag}"), is_exact=False)
+
+    async with trio.open_nursery() as nursery, mirror.gate:
+        for tag in range(20):
+            nursery.start_soon(assess, tag)
+        await wait_all_tasks_blocked()
+
+    assert mirror.probes == 1
