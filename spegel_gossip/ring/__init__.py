@@ -1,1 +1,1 @@
-"""The consistent-hash ring: which members own a token. Integers only; keys become tokens in `directory`."""
+"""The consistent-hash ring, which maps integer tokens to owners. The directory maps keys to tokens."""

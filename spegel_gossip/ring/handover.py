@@ -14,14 +14,14 @@ class Handover:
 
     token: int
     gained: tuple[str, ...]
-    """Who owns it now and did not before."""
+    """Members that became owners of the token."""
 
     lost: tuple[str, ...]
-    """Who owned it before and does not now."""
+    """Members that no longer own the token."""
 
 
 def handovers(before: Ring, after: Ring, tokens: Iterable[int]) -> Iterator[Handover]:
-    """Yield what changes hands of `tokens`; 3 microseconds a token."""
+    """Yield a `Handover` for each token whose owners changed. Takes about 3 microseconds per token."""
     for token in tokens:
         old, new = before.preference_list(token), after.preference_list(token)
         gained = tuple(name for name in new if name not in old)

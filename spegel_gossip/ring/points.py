@@ -1,7 +1,7 @@
-"""Where a member's virtual nodes stand, and one number for a whole member set.
+"""Computes virtual node positions and the ring's epoch.
 
-Both are functions of names and zones alone, so that all members who agree on the
-membership agree on the ring without a word about it.
+Both depend only on names and zones, so members that agree on the membership build the same ring without
+coordination.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ TOKEN_SPACE = 1 << TOKEN_BITS
 """Tokens are 0 .. TOKEN_SPACE - 1."""
 
 VIRTUAL_NODES = 128
-"""Virtual nodes a member: the shares of 1,000 members then have a cv of 9 %."""
+"""Virtual nodes per member. With 1,000 members, shares have a coefficient of variation of 9 %."""
 
 LARGE_CLUSTER = 2_000
-"""Above this many members, half the virtual nodes keep a change under 20 ms."""
+"""Cluster size above which virtual nodes are halved, to keep a ring update under 20 ms."""
 
 VIRTUAL_NODES_LARGE = 64
 
@@ -27,14 +27,14 @@ _POINTS_PER_HASH = 8
 
 
 def virtual_nodes(members: int) -> int:
-    """Return how many virtual nodes each of `members` members has."""
+    """Return the number of virtual nodes per member for a cluster size."""
     return VIRTUAL_NODES if members <= LARGE_CLUSTER else VIRTUAL_NODES_LARGE
 
 
 def points_of(name: str, count: int) -> list[int]:
-    """Return the first `count` tokens of a member, a multiple of eight.
+    """Return a member's first `count` tokens. `count` must be a multiple of eight.
 
-    One 64-byte blake2b gives eight of them: 16 hashes a member, not 128.
+    Each 64-byte BLAKE2b hash yields eight tokens.
     """
     points: list[int] = []
     for index in range(count // _POINTS_PER_HASH):

@@ -1,9 +1,8 @@
-"""The ring itself: sorted tokens of the virtual nodes, and whose they are.
+"""The ring: the sorted tokens of all virtual nodes, and the member of each.
 
-Two flat arrays hold it (10 bytes a virtual node), and a member is put in or taken
-out in place: 2 ms at 1,000 members, where a rebuild takes 300 ms. The ring is a
-function of its member set, whatever the order of the changes; ties between equal
-tokens go to the smaller name so that this holds for them too.
+It is stored in two flat arrays, at 10 bytes per virtual node. With 1,000 members, adding or removing one in
+place takes 2 ms, against 300 ms for a rebuild. The result depends only on the member set, not on the order of
+changes. For that reason, equal tokens are ordered by member name.
 """
 
 from __future__ import annotations
@@ -16,24 +15,24 @@ from typing import Self
 from spegel_gossip.ring.points import TOKEN_SPACE, epoch_of, points_of, virtual_nodes
 
 OWNERS = 3
-"""Owners of a key: two may fail at once, and a lookup still has somebody to ask."""
+"""Owners per key. Lookups still work when two fail at once."""
 
 ZONE_WALK = 16
-"""Distinct members looked at for owners in distinct zones.
+"""Maximum number of members examined when looking for owners in distinct zones.
 
-Without an end to the walk, a zone of one node would own a third of every key of a
-cluster of three zones. With it, such a node has at most 16/3 of the usual share.
+Without this limit, the only node in one of three zones would be an owner of every key. With it, that node has
+at most 16/3 of the usual share.
 """
 
 MAX_MEMBERS = 0xFFFF
-"""Members the 16-bit slots can tell apart."""
+"""Members are indexed by 16-bit slot numbers."""
 
 REBUILD_CHANGES = 32
-"""Changed members from which building anew beats changing in place."""
+"""Number of changed members at which a rebuild is faster than in-place updates."""
 
 
 class Ring:
-    """The members by token. Owned by whoever changes it; hand out a `copy`."""
+    """A mutable consistent-hash ring. Use `copy` to share a snapshot."""
 
     def __init__(self) -> None:
         self._tokens = array("Q")
@@ -48,7 +47,7 @@ class Ring:
 
     @classmethod
     def of(cls, zones: Mapping[str, str]) -> Self:
-        """Build the ring of these members, name to zone. 0.3 s for 1,000: use a thread.
+        """Build a ring from a name-to-zone mapping. Use a thread: 1,000 members take 0.3 s.
 
         Raises:
             ValueError: for more than MAX_MEMBERS members.
@@ -70,7 +69,7 @@ class Ring:
         return ring
 
     def copy(self) -> Self:
-        """Return a ring that later changes of this one do not reach; two memcpys."""
+        """Return an independent copy of the ring."""
         ring = type(self)()
         ring._tokens = self._tokens[:]
         ring._slots = self._slots[:]
@@ -82,12 +81,12 @@ class Ring:
         return ring
 
     def changes_to(self, zones: Mapping[str, str]) -> int:
-        """Return how many members would have to be put in, taken out or moved."""
+        """Return how many members must be added, removed or moved to match `zones`."""
         gone = sum(name not in zones for name in self._zones)
         return gone + sum(self._zones.get(name) != zone for name, zone in zones.items())
 
     def changed_to(self, zones: Mapping[str, str]) -> Self:
-        """Return the ring of `zones`, made from this one where that is quicker."""
+        """Return the ring for `zones`, derived from this one if that is faster than a rebuild."""
         if self.changes_to(zones) > REBUILD_CHANGES:
             return self.of(zones)
         ring = self.copy()
@@ -98,7 +97,7 @@ class Ring:
         return ring
 
     def add(self, name: str, zone: str) -> None:
-        """Put a member in, or move it to another zone.
+        """Add a member, or move it to another zone.
 
         Raises:
             ValueError: if the ring is full.
@@ -126,7 +125,7 @@ class Ring:
         self._changed()
 
     def remove(self, name: str) -> None:
-        """Take a member out; one that is not on the ring is no error."""
+        """Remove a member if it is on the ring."""
         if name not in self._zones:
             return
         count = virtual_nodes(len(self._zones))
@@ -145,7 +144,7 @@ class Ring:
 
     @property
     def zones(self) -> Mapping[str, str]:
-        """The members, name to zone; a live view."""
+        """A live mapping of member names to zones."""
         return self._zones
 
     @property
@@ -156,11 +155,10 @@ class Ring:
         return self._epoch
 
     def preference_list(self, token: int) -> tuple[str, ...]:
-        """Return the owners of a token, the first in front; all members where there are fewer than three.
+        """Return a token's owners in order of preference, or all members if there are fewer than three.
 
-        They are the first distinct members clockwise. Of the first ZONE_WALK
-        members, one of a zone that is not in the list yet goes before one of a zone
-        that is, so that the loss of a zone leaves somebody to ask.
+        The owners are the first distinct members clockwise. Among the first ZONE_WALK members, those from a
+        zone not yet in the list come first, so that an owner survives the loss of a zone.
         """
         wanted = min(OWNERS, len(self._zones))
         distinct = min(wanted, self._zone_count())
@@ -169,7 +167,7 @@ class Ring:
         return self._spread_members(token, wanted, distinct)
 
     def shares(self) -> dict[str, float]:
-        """Return for each member which part of all tokens it is the first owner of."""
+        """Return the fraction of the token space for which each member is the first owner."""
         lengths = dict.fromkeys(self._zones, 0)
         before = self._tokens[-1] if self._tokens else 0
         for token, slot in zip(self._tokens, self._slots, strict=True):
@@ -178,10 +176,9 @@ class Ring:
         return {name: length / TOKEN_SPACE for name, length in lengths.items()}
 
     def _first_members(self, token: int, wanted: int) -> tuple[str, ...]:
-        """Return the first distinct members from a token on; zones aside, that is all there is to it.
+        """Return the first distinct members clockwise from a token, ignoring zones.
 
-        Without a generator, as every key held and owned passes here at each change of
-        the ring: 1 microsecond instead of 3.
+        This runs for every key on each ring change. A plain loop is three times faster than a generator.
         """
         slots, size = self._slots, len(self._slots)
         at = bisect_left(self._tokens, token)
@@ -194,7 +191,7 @@ class Ring:
         return tuple([self._names[slot] for slot in found])
 
     def _spread_members(self, token: int, wanted: int, distinct: int) -> tuple[str, ...]:
-        """Return the first members from a token on, new zones first; as quick, for the same reason."""
+        """Like `_first_members`, but prefer members from zones not yet chosen."""
         slots, size, zone_of = self._slots, len(self._slots), self._zones_by_slot()
         walk = min(ZONE_WALK, len(self._zones))
         at = bisect_left(self._tokens, token)

@@ -1,4 +1,4 @@
-"""A socket address of a member, as data."""
+"""A member's socket address."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Address:
 
     @classmethod
     def make(cls, host: str, port: int) -> Self:
-        """Check and canonicalise; a v4 address mapped into v6 becomes the v4 one.
+        """Validate and normalise an address. IPv4-mapped IPv6 addresses become IPv4.
 
         Raises:
             ConfigError: if `host` is not an IP address or `port` not a port.

@@ -1,4 +1,4 @@
-"""Hashes of parts of a membership table, so that push-pull sends only what differs."""
+"""Hashes the membership table in buckets, so that push-pull sends only the buckets that differ."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from spegel_gossip.swim.names import name_hash
 
 MIN_BUCKETS = 16
 MEMBERS_A_BUCKET = 8
-"""Members that share a bucket in a table larger than the least number of buckets."""
+"""Target number of members per bucket."""
 
 CACHED_HASHES = 4096
 
 
 def bucket_count(members: int) -> int:
-    """Return how many buckets a table of that size is cut into: a power of two."""
+    """Return the number of buckets for a table of this size, always a power of two."""
     wanted = max(MIN_BUCKETS, members // MEMBERS_A_BUCKET)
     return min(MAX_BUCKETS, 1 << (wanted - 1).bit_length())
 
@@ -29,7 +29,7 @@ def bucket_of(name: str, count: int) -> int:
 
 
 def bucket_hashes(claims: Iterable[tuple[int, int]], count: int) -> tuple[int, ...]:
-    """Return one hash for each bucket: the xor over its claims, given as hashes of name and claim."""
+    """Return the XOR of the claim hashes in each bucket. `claims` holds (name hash, claim hash) pairs."""
     hashes = [0] * count
     mask = count - 1
     for name, claim in claims:
@@ -38,10 +38,10 @@ def bucket_hashes(claims: Iterable[tuple[int, int]], count: int) -> tuple[int, .
 
 
 def hash_of_claim(claim: Claim) -> int:
-    """Return a claim's hash: over name, incarnation, state and boot.
+    """Hash a claim's name, incarnation, state and boot.
 
-    The incarnation stands for the rest of the record, and fields that a later release
-    appends do not make two releases differ for ever.
+    Any other change raises the incarnation. Leaving the other fields out keeps the hash equal across releases
+    that append fields.
     """
     return _hash(claim.name, claim.incarnation, claim.state.value, claim.record.boot)
 

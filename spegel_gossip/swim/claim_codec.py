@@ -1,9 +1,8 @@
-"""Claims as bytes, in datagrams and in push-pull bodies alike.
+"""Encodes and decodes claims, for both datagrams and push-pull bodies.
 
-A claim is eleven fields in a row: name, incarnation, state, boot, addresses, zone,
-version, oldest and newest wire version, accuser, age. What a later release appends
-is kept as it came and passed on: a claim reaches most members through others, and a
-field must not be lost because one of those is older.
+A claim has eleven fields: name, incarnation, state, boot, addresses, zone, version, oldest and newest wire
+version, accuser, age. Fields appended by a newer release are forwarded unchanged, because a claim may reach a
+new member through an old one.
 """
 
 from __future__ import annotations
@@ -25,21 +24,21 @@ from spegel_gossip.swim.names import MAX_NAME_BYTES
 MAX_TEXT_BYTES: Final = 128
 """Longest zone or version; a Kubernetes label value has at most 63."""
 MAX_ADDRESSES: Final = 8
-"""Addresses of one member."""
+"""Maximum number of addresses per member."""
 MAX_AGE: Final = 1 << 32
-"""Largest age of a tombstone in seconds; those that old are dropped anyway."""
+"""Maximum tombstone age on the wire, in seconds."""
 MAX_APPENDED_FIELDS: Final = 16
 MAX_APPENDED_BYTES: Final = 256
-"""Fields of a later release that are kept for others; more of them are skipped."""
+"""Maximum size of the unknown trailing fields that are forwarded."""
 DECODE_FAILURES: Final = (ValueError, TypeError, msgpack.exceptions.UnpackException)
 MAX_ITEMS: Final = 64
-"""Longest array or map inside a message; fields that are not known count as well."""
+"""Maximum length of an array or map in a message, including unknown fields."""
 
 CLAIM_FIELDS: Final = 11
 CACHED_CLAIMS: Final = 2048
-"""Claims that are remembered decoded: gossip brings each some ten times."""
+"""Size of the cache of decoded claims. Gossip delivers each claim about ten times."""
 CACHED_CLAIM_BYTES: Final = 512
-"""Longest claim that is remembered; a usual one has a hundred bytes."""
+"""Largest claim that is cached. A typical claim has 100 bytes."""
 CACHED_ADDRESSES: Final = 4096
 
 _PORT = struct.Struct("!H")
@@ -51,10 +50,10 @@ _SHORT_ARRAY_LIMIT = 16
 
 
 def check_record(record: MemberRecord) -> None:
-    """Refuse a record of our own that others would refuse.
+    """Validate the local record with the same rules that peers apply.
 
     Raises:
-        ConfigError: with what is wrong.
+        ConfigError: peers would reject the record.
     """
     try:
         packed = pack_claim(Claim(record, record.boot, MemberState.ALIVE))
@@ -64,7 +63,7 @@ def check_record(record: MemberRecord) -> None:
 
 
 class PackedClaim:
-    """A claim as it stands on the wire but for its age, which passes."""
+    """A pre-encoded claim. The age changes over time, so it is encoded on each use."""
 
     __slots__ = ("count", "head", "tail")
 
@@ -72,7 +71,7 @@ class PackedClaim:
         self.head = head
         self.tail = tail
         self.count = count
-        """Fields, the age among them."""
+        """Number of fields, including the age."""
 
     def fields(self, age: float) -> bytes:
         """Return all fields, without the array's header."""
@@ -80,26 +79,26 @@ class PackedClaim:
 
 
 def pack_claim(claim: Claim) -> PackedClaim:
-    """Return a claim packed; a table packs once what it tells often."""
+    """Pre-encode a claim that will be sent many times."""
     record = claim.record
     head = (
         record.name, claim.incarnation, claim.state.value, record.boot,
         [encode_address(one) for one in record.addresses],
         record.zone, record.version, record.wire_min, record.wire_max, claim.accuser,
     )  # fmt: skip
-    # One call for the row, and its header taken away: ten calls take three times as long.
+    # Packing one array and stripping its header is three times faster than packing ten fields.
     return PackedClaim(pack(head)[1:], b"".join(record.appended), CLAIM_FIELDS + len(record.appended))
 
 
 def array_header(count: int) -> bytes:
-    """Return the bytes that begin an array."""
+    """Return the msgpack header of an array of `count` items."""
     if count < _SHORT_ARRAY_LIMIT:
         return bytes((_SHORT_ARRAY | count,))
     return b"\xdc" + count.to_bytes(2, "big") if count < 1 << 16 else b"\xdd" + count.to_bytes(4, "big")
 
 
 def claim_untrusted(data: bytes) -> Claim | None:
-    """Parse a claim that came as an array of its fields; None for a state of a later release."""
+    """Decode a claim from a msgpack array. Return None if its state is unknown to this release."""
     return _cached_claim(data) if len(data) <= CACHED_CLAIM_BYTES else _parse_claim(data)
 
 
@@ -107,7 +106,7 @@ def _parse_claim(data: bytes) -> Claim | None:
     try:
         fields = listed(msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS))
     except DECODE_FAILURES as exc:
-        raise DecodeError(f"not a claim: {exc}") from exc
+        raise DecodeError(f"malformed claim: {exc}") from exc
     return claim_of_fields_untrusted(fields)
 
 
@@ -115,9 +114,9 @@ _cached_claim = lru_cache(maxsize=CACHED_CLAIMS)(_parse_claim)
 
 
 def claim_of_fields_untrusted(fields: list[object]) -> Claim | None:
-    """Return the claim that is made of these fields; None for one of a state of a later release."""
+    """Build a claim from unpacked fields. Return None if its state is unknown to this release."""
     if len(fields) < CLAIM_FIELDS:
-        raise DecodeError(f"a claim of {len(fields)} fields")
+        raise DecodeError(f"claim has only {len(fields)} fields")
     (name, incarnation, state, boot, addresses, zone, version, wire_min, wire_max, accuser, age) = fields[
         :CLAIM_FIELDS
     ]
@@ -146,38 +145,36 @@ def _appended(fields: list[object]) -> tuple[bytes, ...]:
     try:
         packed = tuple(pack(one) for one in fields[:MAX_APPENDED_FIELDS])
     except (ValueError, RecursionError):
-        # Nested deeper than msgpack writes, in some of its releases: far longer than is kept.
+        # Some msgpack versions read deeper nesting than they write. Such fields exceed the size limit anyway.
         return ()
     return packed if sum(map(len, packed)) <= MAX_APPENDED_BYTES else ()
 
 
 @lru_cache(maxsize=CACHED_ADDRESSES)
 def encode_address(address: Address) -> bytes:
-    """Return an address as it stands on the wire."""
     return ipaddress.ip_address(address.host).packed + _PORT.pack(address.port)
 
 
 def addresses_untrusted(raw: object) -> tuple[Address, ...]:
-    """Return a member's addresses: one at least, and not too many."""
+    """Decode a list of 1 to MAX_ADDRESSES addresses."""
     packed = listed(raw)
     if not 0 < len(packed) <= MAX_ADDRESSES:
-        raise DecodeError(f"a member with {len(packed)} addresses")
+        raise DecodeError(f"invalid number of member addresses: {len(packed)}")
     return tuple(_address_untrusted(binary(one)) for one in packed)
 
 
 @lru_cache(maxsize=CACHED_ADDRESSES)
 def _address_untrusted(packed: bytes) -> Address:
     if len(packed) not in _ADDRESS_SIZES:
-        raise DecodeError(f"an address of {len(packed)} bytes")
+        raise DecodeError(f"invalid address length: {len(packed)} bytes")
     (port,) = _PORT.unpack(packed[-_PORT.size :])
     host = ipaddress.ip_address(packed[: -_PORT.size])
     if port == 0 or getattr(host, "ipv4_mapped", None) is not None:
-        # One address, one spelling: a mapped one would be another key in the table.
-        raise DecodeError(f"the address {host} port {port}")
+        # An IPv4-mapped address would be a second table key for the same host.
+        raise DecodeError(f"invalid address: {host} port {port}")
     return Address(str(host), port)
 
 
 def pack(value: object) -> bytes:
-    """Return a value as msgpack."""
     packed: bytes = msgpack.packb(value)
     return packed

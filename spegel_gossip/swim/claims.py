@@ -1,8 +1,7 @@
-"""What is said about a member, and which of two statements wins.
+"""Claims about a member's state, and their order of precedence.
 
-Every claim carries the member's whole record. It costs some seventy bytes, and it
-makes the merge of claims order-free: two members that heard the same claims, in any
-order and any number of times, hold the same table.
+Every claim carries the member's full record. That costs about 70 bytes and makes merging commutative and
+idempotent: members that receive the same claims end up with the same table.
 """
 
 from __future__ import annotations
@@ -12,41 +11,38 @@ from dataclasses import dataclass
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
 INCARNATION_LIMIT = 1 << 62
-"""Incarnations and boots from here on are refused: nobody could ever refute one."""
+"""Exclusive upper bound of incarnation and boot numbers. A claim above it could never be refuted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """One statement: this member, at this incarnation, is in this state."""
+    """A statement that a member is in a given state at a given incarnation."""
 
     record: MemberRecord
     incarnation: int
     state: MemberState
     accuser: str = ""
-    """Who suspects the member, or whose suspicion ran out; empty for ALIVE and LEFT."""
+    """The member that raised the suspicion or declared the death. Empty for ALIVE and LEFT."""
 
     age: float = 0.0
-    """Seconds since the member died or left, so that a tombstone ages across members."""
+    """Seconds since the member died or left, so that forwarding a tombstone does not reset its age."""
 
     @property
     def name(self) -> str:
-        """The member that the claim is about."""
         return self.record.name
 
 
 def supersedes(new: Claim | Member, old: Claim | Member) -> bool:
     """Return whether `new` replaces `old` in the membership table.
 
-    An entry of the table is compared as it is: gossip brings each claim some ten times,
-    and a claim need not be made of what is held to see that it says nothing new.
+    A higher incarnation wins. At the same incarnation the more severe state wins (departure 1). Only the
+    member itself raises its incarnation, so only it can refute a suspicion or change its record. The
+    remaining tie-breakers matter only when two processes share a name.
 
-    A higher incarnation wins; at the same incarnation the more severe state wins
-    (departure 1). Only the member itself raises its incarnation, so only it can
-    lift a suspicion, and only it can change its record: what remains of the order
-    matters only where two processes share a name.
+    SWIM section 4.2 lets Confirm (our DEAD) beat every incarnation. We do not: a DaemonSet pod comes back
+    under its old name and must be able to rejoin.
 
-    SWIM section 4.2 lets Confirm (our DEAD) beat every incarnation. We do not: a
-    DaemonSet pod comes back under its old name and must be able to rejoin.
+    A `Member` is accepted so that the many duplicates in gossip can be discarded without building a claim.
     """
     if new.incarnation != old.incarnation:
         return new.incarnation > old.incarnation

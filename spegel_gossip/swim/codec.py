@@ -1,8 +1,8 @@
-"""Messages as bytes: msgpack arrays of small integers and strings.
+"""Encodes and decodes SWIM datagrams.
 
-A datagram body is a row of arrays, each one message, its kind in front. Numbers are
-only ever appended; unknown trailing fields and unknown kinds are skipped, because a
-DaemonSet rolls node by node and two releases always talk.
+A datagram body is a sequence of msgpack arrays, one per message, each starting with its kind. Kinds and
+fields are append-only, and unknown ones are skipped, because two releases share a cluster during a rolling
+update.
 """
 
 from __future__ import annotations
@@ -39,20 +39,19 @@ from spegel_gossip.swim.messages import (
 from spegel_gossip.swim.names import MAX_NAME_BYTES
 
 MAX_BODY_BYTES: Final = 65_507
-"""Longest datagram body looked at: the longest UDP payload there is."""
+"""Maximum size of a UDP payload."""
 MAX_MESSAGES: Final = 512
-"""Messages in one datagram."""
+"""Maximum number of messages per datagram."""
 SEQ_LIMIT: Final = 1 << 32
-"""Numbers of pings start again here."""
+"""Ping sequence numbers wrap around at this value."""
 TIME_LIMIT: Final = 1 << 53
-"""Times in milliseconds end here: what a float still holds exactly."""
+"""Upper bound of millisecond timestamps. A float represents every smaller integer exactly."""
 
 _CLAIM_KIND = pack(MessageKind.CLAIM.value)
 _SHORT_ARRAY, _SHORT_ARRAY_LIMIT = 0x90, 0xA0
 
 
 def encode(message: Message) -> bytes:
-    """Return a message as it stands in a datagram."""
     match message:
         case Ping(seq, incarnation, note):
             return pack([MessageKind.PING.value, seq, incarnation, note])
@@ -69,19 +68,18 @@ def encode(message: Message) -> bytes:
 
 
 def encode_packed_claim(claim: PackedClaim, age: float) -> bytes:
-    """Return a claim that is packed already as it stands in a datagram."""
+    """Encode a pre-encoded claim as a datagram message."""
     return array_header(1 + claim.count) + _CLAIM_KIND + claim.fields(age)
 
 
 def decode_datagram_untrusted(data: bytes) -> Iterator[Message]:
-    """Yield the messages of a datagram, those of unknown kinds left out.
+    """Yield the messages in a datagram, skipping unknown kinds.
 
     Raises:
-        DecodeError: for every malformed input, and nothing else; messages before
-            the fault were yielded.
+        DecodeError: the input is malformed. Messages before the error have already been yielded.
     """
     if not data or len(data) > MAX_BODY_BYTES:
-        raise DecodeError(f"a datagram body of {len(data)} bytes")
+        raise DecodeError(f"invalid datagram body size: {len(data)} bytes")
     unpacker = msgpack.Unpacker(
         max_buffer_size=MAX_BODY_BYTES, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS
     )
@@ -93,10 +91,10 @@ def decode_datagram_untrusted(data: bytes) -> Iterator[Message]:
             unpacker.skip()
         except msgpack.exceptions.OutOfData:
             if end != len(data):
-                raise DecodeError("a datagram that ends inside a message") from None
+                raise DecodeError("truncated message in datagram") from None
             return
         except DECODE_FAILURES as exc:
-            raise DecodeError(f"not a row of messages: {exc}") from exc
+            raise DecodeError(f"malformed datagram: {exc}") from exc
         end = unpacker.tell()
         message = _message_untrusted(data[start:end])
         if message is not None:
@@ -106,12 +104,12 @@ def decode_datagram_untrusted(data: bytes) -> Iterator[Message]:
 
 def _message_untrusted(data: bytes) -> Message | None:
     if _SHORT_ARRAY < data[0] < _SHORT_ARRAY_LIMIT and data[1] == MessageKind.CLAIM:
-        # The common claim, of which gossip brings many copies: decoded once.
+        # Gossip delivers many copies of each claim, so use the cached decoder.
         return claim_untrusted(array_header((data[0] & 0x0F) - 1) + data[2:])
     try:
         fields = listed(msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS))
     except DECODE_FAILURES as exc:
-        raise DecodeError(f"not a message: {exc}") from exc
+        raise DecodeError(f"malformed message: {exc}") from exc
     match field(fields, 0):
         case MessageKind.PING:
             return Ping(
@@ -124,7 +122,7 @@ def _message_untrusted(data: bytes) -> Message | None:
                 integer(field(fields, 1), SEQ_LIMIT),
                 integer(field(fields, 2), INCARNATION_LIMIT),
                 _note(field(fields, 3)),
-                # Appended: the first release did not send it.
+                # Optional field: older senders omit it.
                 integer(fields[4], TIME_LIMIT) if len(fields) > 4 else 0,
             )
         case MessageKind.NACK:
@@ -144,5 +142,5 @@ def _message_untrusted(data: bytes) -> Message | None:
 def _note(raw: object) -> bytes:
     note = binary(raw)
     if len(note) > MAX_NOTE_BYTES:
-        raise DecodeError(f"a note of {len(note)} bytes")
+        raise DecodeError(f"note too long: {len(note)} bytes")
     return note

@@ -1,4 +1,4 @@
-"""Every number of the membership protocol, with where its default comes from."""
+"""Parameters of the membership protocol."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ MIN_DATAGRAM_BYTES = 256
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SwimConfig:
-    """How SWIM and Lifeguard run; the defaults are memberlist's for a LAN unless said otherwise."""
+    """SWIM and Lifeguard parameters. Unless noted, the defaults are memberlist's LAN defaults."""
 
     probe_interval: float = 1.0
-    """Seconds between probe rounds (SWIM's protocol period), before local health stretches them."""
+    """Seconds between probe rounds (SWIM's protocol period), before the local health multiplier."""
 
     probe_timeout: float = 0.5
-    """Seconds to wait for an ack before others are asked to try; never stretched (departure 6)."""
+    """Seconds to wait for a direct ack before probing indirectly. Not scaled by local health."""
 
     indirect_probes: int = 3
-    """Members asked to ping one that did not answer (SWIM's k)."""
+    """Number of relays per indirect probe (SWIM's k)."""
 
     suspicion_alpha: float = 4.0
     """Shortest suspicion in units of log10(n) probe intervals."""
@@ -29,58 +29,57 @@ class SwimConfig:
     """Longest suspicion in units of the shortest; 1 makes its length fixed, as in plain SWIM."""
 
     confirmations_wanted: int = 3
-    """Independent accusers that bring a suspicion to its shortest (Lifeguard's K, departure 7)."""
+    """Confirmations that reduce a suspicion to its minimum length (Lifeguard's K, departure 7)."""
 
     max_local_health: int = 8
-    """Largest factor by which local health stretches a probe round; 1 turns it off."""
+    """Maximum local health multiplier. 1 disables it."""
 
     has_buddy_system: bool = True
-    """Whether a member that is held suspect or dead is told so first in any datagram to it."""
+    """Whether every datagram to a suspect or dead member tells it so (Lifeguard's buddy system)."""
 
     distrusts_late_wakes: bool = True
-    """Whether a member that was not run for a probe interval forgives others their silence (departure 6)."""
+    """Whether to discount timeouts that expired while this process was paused (departure 6)."""
 
     gossip_interval: float = 0.2
     """Seconds between gossip rounds while there is something to disseminate."""
 
     gossip_fanout: int = 3
-    """Members that get each gossip round."""
+    """Number of members contacted per gossip round."""
 
     gossip_to_the_dead_timeout: float = 30.0
     """Seconds for which a member that died still gets gossip, so that it can refute."""
 
     transmit_multiplier: int = 4
-    """A claim is sent at most this often times ceil(log10(n + 1)) by each member."""
+    """Each member sends a claim at most transmit_multiplier * ceil(log10(n + 1)) times."""
 
     push_pull_interval: float = 30.0
     """Seconds between full exchanges with a random member; scaled above 32 members."""
 
     max_push_pulls: int = 4
-    """Push-pulls that this member has under way at once."""
+    """Maximum number of concurrent outgoing push-pulls."""
 
     ex_member_probe_interval: float = 30.0
-    """Seconds between pings to one of those who died (departure 4)."""
+    """Seconds between pings to a dead member (departure 4)."""
 
     tombstone_silent_age: float = 12 * 3600.0
-    """Seconds after which an ex-member is no longer told to others (departure 4)."""
+    """Age in seconds at which a tombstone is no longer sent to peers (departure 4)."""
 
     tombstone_drop_age: float = 24 * 3600.0
-    """Seconds after which an ex-member is forgotten (departure 4)."""
+    """Age in seconds at which a tombstone is deleted (departure 4)."""
 
     max_datagram_bytes: int = 1090
-    """Longest datagram body; what 1,200 bytes leave after the wire's envelope."""
+    """Maximum datagram body size: 1,200 bytes minus the envelope."""
 
     max_members: int = 16_384
-    """Entries of the membership table, ex-members included."""
+    """Capacity of the membership table, including ex-members."""
 
     max_seeds: int = 64
-    """Seed addresses kept from one call of join."""
+    """Maximum number of seed addresses kept from a call to `join`."""
 
     max_relays: int = 256
-    """Pings made for others that are under way at once."""
+    """Maximum number of ping-reqs relayed concurrently."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
         for name in (
             "probe_interval", "probe_timeout", "gossip_interval", "push_pull_interval",
             "ex_member_probe_interval", "suspicion_alpha",

@@ -1,4 +1,4 @@
-"""How datagrams leave: every one takes along as many claims as it has room for."""
+"""Builds outgoing datagrams."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from spegel_gossip.swim.view import View
 
 
 class Courier:
-    """Makes datagrams out of messages, with claims piggybacked."""
+    """Sends messages and fills the rest of each datagram with piggybacked claims."""
 
     def __init__(self, view: View, config: SwimConfig, outbox: Outbox, counters: SwimCounters) -> None:
         self._view = view
@@ -26,24 +26,24 @@ class Courier:
         self._counters = counters
         self._seq = 0
         self.clock_ahead: float | None = None
-        """Unix seconds less the seconds that every call is given as `now`; None while unknown."""
+        """Unix time minus the monotonic `now`, in seconds. None until the clock is set."""
 
     def ping(self, target: str, *, to: Address, now: float) -> int:
-        """Send a ping and return its number, which no other ping of ours has."""
+        """Send a ping and return its sequence number."""
         self._seq = (self._seq + 1) % codec.SEQ_LIMIT
         ping = Ping(self._seq, self._view.own.member.incarnation, self._note_for(target))
         self.send(ping, to=to, target=target, now=now)
         return self._seq
 
     def ack(self, seq: int, *, to: Address, target: str, now: float) -> None:
-        """Answer a ping, with the time by our clock (departure 5)."""
+        """Send an ack that carries the local wall-clock time (departure 5)."""
         time_ms = 0 if self.clock_ahead is None else max(0, round(1000 * (now + self.clock_ahead)))
         own = self._view.own.member
         ack = Ack(seq, own.incarnation, self._note_for(target), time_ms % codec.TIME_LIMIT)
         self.send(ack, to=to, target=target, now=now)
 
     def send(self, message: Message | None, *, to: Address, target: str, now: float) -> None:
-        """Send a message, or claims alone; nothing if there is neither."""
+        """Send a message with pending claims. If `message` is None, send only the claims, if any."""
         parts = [] if message is None else [codec.encode(message)]
         room = self._config.max_datagram_bytes - sum(map(len, parts))
         urgent = self._urgent(target, now)
@@ -65,7 +65,7 @@ class Courier:
         self._outbox.send(Datagram(data, to, target))
 
     def correct(self, claims: Sequence[Claim], *, to: Address, target: str) -> None:
-        """Tell a member what it missed; what does not fit one datagram is left to the next time."""
+        """Send a member the claims that it missed, as many as fit in one datagram."""
         room = self._config.max_datagram_bytes
         parts: list[bytes] = []
         for claim in claims:
@@ -76,17 +76,16 @@ class Courier:
         self._put(parts, to=to, target=target)
 
     def _note_for(self, name: str) -> bytes:
-        """Return what the layer above wants to tell a member (departure 5)."""
+        """Return the application data to attach for a member (departure 5)."""
         entry = self._view.table.get(name)
         return b"" if entry is None else entry.note
 
     def _urgent(self, target: str, now: float) -> bytes | None:
-        """Return the claim that this target must hear before any other.
+        """Return the claim that must come first in a datagram to this target.
 
-        Lifeguard's buddy system: who is held suspect is told so on first contact, and
-        can deny it at once. We tell the dead and the left as well, whether or not the
-        claim is still in the queue; that is how a healed partition becomes one
-        cluster (departure 4). Having left ourselves, we say that instead.
+        This is Lifeguard's buddy system: a suspect learns of the suspicion on first contact and can refute it
+        at once. Dead and departed members are told too, even if the claim is no longer queued, which merges a
+        healed partition (departure 4). If this member has left, its own LEFT claim is sent instead.
         """
         own = self._view.own
         if own.state is MemberState.LEFT and own.name not in self._view.queue:

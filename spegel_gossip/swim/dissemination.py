@@ -1,14 +1,14 @@
-"""The claims that still have to be spread, and how often each was sent."""
+"""The queue of claims waiting to be disseminated."""
 
 from __future__ import annotations
 
 import math
 
 SMALLEST_CLAIM_BYTES = 32
-"""Below this room no claim fits, so none is looked for."""
+"""No claim is smaller, so a datagram with less free space is full."""
 
 MAX_MISFITS = 16
-"""Claims too long for the room left that are passed over before a datagram is called full."""
+"""Number of claims to skip for lack of space before a datagram counts as full."""
 
 
 def transmit_limit(multiplier: int, n: int) -> int:
@@ -37,32 +37,31 @@ class DisseminationQueue:
         return name in self._transmits
 
     def add(self, name: str, data: bytes) -> None:
-        """Queue an encoded claim, replacing what was to be said about that member.
+        """Queue an encoded claim, replacing any queued claim about the same member.
 
-        One too long for a datagram is left to push-pull.
+        A claim too large for a datagram spreads by push-pull only.
         """
         self.discard(name)
         if len(data) <= self._max_claim_bytes:
             self._put(name, data, 0)
 
     def discard(self, name: str) -> None:
-        """Forget what was to be said about a member."""
+        """Remove the queued claim about a member."""
         transmits = self._transmits.pop(name, None)
         if transmits is not None:
             del self._tiers[transmits][name]
 
     def clear(self) -> None:
-        """Forget everything: there is nobody to tell."""
         self._transmits.clear()
         self._tiers.clear()
 
     def take(self, room: int, *, limit: int, omit: str = "") -> list[bytes]:
-        """Return encoded claims of at most `room` bytes together, and count them as sent.
+        """Return encoded claims totalling at most `room` bytes, and count them as sent.
 
-        One that was sent `limit` times is forgotten. The datagram says something about `omit` already.
+        A claim is dropped after `limit` transmissions. The claim about member `omit` is skipped.
         """
         if not self._transmits:
-            return []  # as nearly always: an idle cluster says nothing
+            return []  # the common case: the cluster is idle
         picked = self._pick(room, omit=omit)
         for name, data, transmits in picked:
             self.discard(name)

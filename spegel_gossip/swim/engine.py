@@ -1,15 +1,15 @@
-"""The engine: SWIM with Lifeguard as calls in, effects out.
+"""SWIM with Lifeguard as a state machine without I/O.
 
-It never awaits, knows no clock and no socket. One task owns it and drives it:
+A single task, the driver, owns the engine:
 
     engine.start(now); engine.join(seeds, now)
-    for ever: sleep until engine.next_timer_at() or a datagram;
-              engine.receive_datagram(...) or engine.handle_timer(now);
-              send engine.datagrams_to_send(), open engine.streams_to_open(),
-              tell engine.events()
+    loop:
+        wait for engine.next_timer_at() or a datagram
+        engine.receive_datagram(...) or engine.handle_timer(now)
+        process engine.datagrams_to_send(), engine.streams_to_open() and engine.events()
 
-A call from elsewhere can make `next_timer_at` earlier and queue effects, so the
-driver must be woken after each. Such methods say so.
+A call from another task can queue output or move `next_timer_at` earlier, so the caller must then wake the
+driver. Such methods are marked.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ T = TypeVar("T")
 class Swim:
     """One member's side of the membership protocol.
 
-    The incarnation starts at the record's boot. Nothing is told about ourselves:
-    events are about others, but `members` and `get` include us.
+    The incarnation starts at the record's boot number. Member events concern other members only, while
+    `members` and `get` include the local one.
     """
 
     def __init__(self, record: MemberRecord, config: SwimConfig, rng: random.Random) -> None:
-        """Make an engine that is alone until `join`.
+        """Create a single-member cluster. Call `join` to find other members.
 
         Raises:
-            ConfigError: the record cannot be put on the wire; the message says why.
+            ConfigError: the record is invalid.
         """
         check_record(record)
         self._config = config
@@ -66,26 +66,25 @@ class Swim:
         )
         self._gossiper = Gossiper(self._view, self._courier, config, rng)
 
-    # What the program wants. Each of these must wake the driver.
+    # Commands. Wake the driver after each.
 
     def start(self, now: float) -> None:
-        """Begin to probe and to push-pull."""
+        """Start periodic probing and push-pull."""
         self._view.own.since_at = now
         self._prober.start(now)
         self._exchanges.start(now)
 
     def join(self, addresses: Sequence[Address], now: float) -> None:
-        """Get to know the cluster through any of these addresses.
+        """Join the cluster through any of these seed addresses.
 
-        May be called at any time and as often as wanted: addresses of live members
-        and our own cost nothing. While we are alone those that fail are tried again,
-        after 1 s, and up to 15 s.
+        Safe to call repeatedly: addresses of live members, including this one, are skipped. While this member
+        is alone, failed seeds are retried with a backoff of 1 to 15 s.
         """
         if not self.is_leaving:
             self._exchanges.join(addresses, now)
 
     def leave(self, now: float) -> None:
-        """Tell the others that we go; go when `has_left`."""
+        """Announce that this member is leaving. Keep driving the engine until `has_left`."""
         if self.is_leaving:
             return
         self._prober.stop()
@@ -94,9 +93,9 @@ class Swim:
         self._gossiper.hurry(now)
 
     def set_note(self, name: str, note: bytes) -> None:
-        """Have pings and acks to a member bear a note; empty for none (departure 5).
+        """Attach application data to pings and acks for a member. An empty note clears it.
 
-        Needs no waking. A member that is unknown or dead has no notes.
+        Ignored for unknown or dead members. The driver need not be woken.
         """
         if len(note) > MAX_NOTE_BYTES:
             raise ValueError(f"a note has at most {MAX_NOTE_BYTES} bytes, got {len(note)}")
@@ -105,31 +104,31 @@ class Swim:
             entry.note = note
 
     def set_clock(self, unix_time: float, now: float) -> None:
-        """Say what time it is by this node's clock, which may have been set since (departure 5).
+        """Update the engine's wall-clock time (departure 5).
 
-        Needs no waking. Until it is called, acks say no time and others' clocks are not compared.
+        Until the first call, acks carry no time and clock skew is not measured. The driver need not be woken.
         """
         self._courier.clock_ahead = unix_time - now
 
     def change_record(self, record: MemberRecord, now: float) -> None:
-        """Tell the others of new addresses, another zone or version of ours.
+        """Announce a change to this member's addresses, zone or version.
 
         Raises:
-            ConfigError: the record cannot be put on the wire.
+            ConfigError: the record is invalid.
         """
         check_record(record)
         if record.name != self._view.name:
-            raise ValueError(f"a member keeps its name, {self._view.name!r}")
+            raise ValueError(f"cannot rename member {self._view.name!r}")
         self._view.change_record(record, now)
         self._gossiper.schedule(now)
 
-    # What the network says.
+    # Network input.
 
     def receive_datagram(self, data: bytes, sender: Address, sender_name: str, now: float) -> None:
-        """Take in a datagram body, opened. `sender_name` sealed it; acks go back to `sender`.
+        """Process a decrypted datagram body from `sender_name`. Acks are sent to `sender`.
 
         Raises:
-            DecodeError: it is malformed; what stood before the fault was taken in.
+            DecodeError: the body is malformed. Messages before the error have been processed.
         """
         self.counters.datagrams_received += 1
         try:
@@ -148,7 +147,7 @@ class Swim:
         return self._exchanges.hashes(now)
 
     def answer_push_pull(self, body: bytes, sender_name: str, now: float) -> bytes:
-        """Answer either request of another's push-pull; the driver must be woken.
+        """Respond to either request of a peer's push-pull. Wake the driver afterwards.
 
         Raises:
             DecodeError: the body is malformed.
@@ -156,36 +155,34 @@ class Swim:
         return at_once(self.answer_push_pull_in_turns(body, sender_name), now)
 
     def answer_push_pull_in_turns(self, body: bytes, sender_name: str) -> Turns[bytes]:
-        """Do the same in turns of a millisecond; the driver must be woken after each."""
+        """Run `answer_push_pull` in steps of about 1 ms. Wake the driver after each."""
         return self._gossip_after(self._exchanges.answer(body, sender_name))
 
     def push_pull_claims(self, answer: bytes, exchange: PushPull, now: float) -> bytes | None:
-        """Take in the answer to the first request; return the body of the second.
+        """Process the first response of a push-pull and return the body of the second request.
 
-        None means that the peer knows all we know, and the exchange is at its end.
+        Return None if the peer is up to date, which ends the exchange.
 
         Raises:
-            DecodeError: the answer is malformed; say `push_pull_failed`.
+            DecodeError: the response is malformed. Call `push_pull_failed`.
         """
         return at_once(self.push_pull_claims_in_turns(answer, exchange), now)
 
     def push_pull_claims_in_turns(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
-        """Do the same in turns of a millisecond; the driver must be woken after each."""
+        """Run `push_pull_claims` in steps of about 1 ms. Wake the driver after each."""
         return self._gossip_after(self._exchanges.claims(answer, exchange))
 
     def push_pull_done(self, exchange: PushPull, now: float) -> None:
-        """Take in that an exchange came to its end."""
         self._exchanges.done(exchange, now)
 
     def push_pull_failed(self, exchange: PushPull, now: float) -> None:
-        """Take in that an exchange did not."""
         self._exchanges.failed(exchange, now)
 
     def tcp_ping_answered(self, ping: TcpPing, now: float) -> None:
-        """Take in that a member answered over a stream what it did not over UDP."""
+        """Record that a member answered the fallback ping over TCP."""
         self._prober.tcp_answered(ping, now)
 
-    # Time.
+    # Timers.
 
     def next_timer_at(self) -> float | None:
         """Return when `handle_timer` is due next; None if nothing is to be done."""
@@ -199,7 +196,7 @@ class Swim:
         return min((at for at in times if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Do all that was due by `now`, however late `now` is."""
+        """Run every timer that is due at `now`, however overdue."""
         due_at = self.next_timer_at()
         if due_at is None or due_at > now:
             return
@@ -211,25 +208,25 @@ class Swim:
         self._exchanges.handle_timer(now)
         self._gossiper.handle_timer(now)
 
-    # Effects.
+    # Output.
 
     def datagrams_to_send(self) -> list[Datagram]:
-        """Return and forget the datagrams to send, in order."""
+        """Drain the queue of outgoing datagrams."""
         return self._outbox.take_datagrams()
 
     def streams_to_open(self) -> list[Stream]:
-        """Return and forget the streams to open."""
+        """Drain the queue of TCP exchanges to start."""
         return self._outbox.take_streams()
 
     def events(self) -> list[MembershipEvent]:
-        """Return and forget what happened, in order."""
+        """Drain the queue of membership events, oldest first."""
         return self._outbox.take_events()
 
-    # Reading.
+    # Queries.
 
     @property
     def own(self) -> Member:
-        """Ourselves, as the cluster is told."""
+        """The local member, as announced to the cluster."""
         return self._view.own.member
 
     @property
@@ -239,7 +236,7 @@ class Swim:
 
     @property
     def has_left(self) -> bool:
-        """Whether all was sent that tells the others that we go."""
+        """Whether the leave announcement has been fully sent."""
         return self.is_leaving and len(self._view.queue) == 0
 
     @property
@@ -248,35 +245,34 @@ class Swim:
         return self._view.table.n > 1 or self._exchanges.seeds_reached > 0
 
     def is_own(self, seed: Address) -> bool:
-        """Return whether a seed is this member itself, as far as is known."""
+        """Return whether a seed address is known to belong to this member."""
         return self._exchanges.is_own(seed)
 
     @property
     def n(self) -> int:
-        """How many members are ALIVE or SUSPECT, ourselves counted."""
+        """Number of ALIVE or SUSPECT members, including this one."""
         return self._view.table.n
 
     @property
     def local_health(self) -> int:
-        """Lifeguard's local health score; 0 is well."""
+        """Lifeguard's local health score. 0 is healthy."""
         return self._view.health.score
 
     @property
     def queue_length(self) -> int:
-        """Claims that wait to be disseminated."""
+        """Number of claims waiting to be disseminated."""
         return len(self._view.queue)
 
     @property
     def conflicts(self) -> tuple[NameConflict, ...]:
-        """Other processes that live under our name (departure 2)."""
+        """Other processes that use this member's name (departure 2)."""
         return self._view.conflicts
 
     def members(self) -> list[Member]:
-        """Return all members, ourselves and the ex-members included."""
+        """Return all members, including this one and ex-members."""
         return [entry.member for entry in self._view.table]
 
     def get(self, name: str) -> Member | None:
-        """Return one member; None if it is unknown."""
         entry = self._view.table.get(name)
         return None if entry is None else entry.member
 
@@ -286,16 +282,16 @@ class Swim:
         return entry is not None and entry.is_udp_blocked
 
     def detail(self, name: str, now: float) -> MemberDetail | None:
-        """Return all we know of one member; None if it is unknown."""
+        """Return diagnostic details of a member, or None if it is unknown."""
         entry = self._view.table.get(name)
         return None if entry is None else self._detail(entry, now)
 
     def details(self, now: float) -> list[MemberDetail]:
-        """Return all we know of everybody."""
+        """Return diagnostic details of every member."""
         return [self._detail(entry, now) for entry in self._view.table]
 
     def _gossip_after(self, turns: Turns[T]) -> Turns[T]:
-        """Pass turns on, each followed by a look whether there is something to spread."""
+        """Wrap an incremental task so that gossip is rescheduled after each step."""
         next(turns)
         while True:
             now = yield
@@ -308,10 +304,9 @@ class Swim:
                 self._gossiper.schedule(now)
 
     def _woke_late(self, seconds: float) -> None:
-        """Distrust what silence seemed to say while this member was not running.
+        """Abandon the current probe and extend all suspicions after this process was paused.
 
-        Acks and refutations of that time are still in the socket, or lost. The probe
-        under way is forgotten and suspicions are given the time again.
+        Acks and refutations sent during the pause are lost or still in the socket buffer.
         """
         self.counters.late_wakes += 1
         self._view.health.change(1)

@@ -1,4 +1,4 @@
-"""What the engine tells the program about the membership."""
+"""Membership events emitted by the engine."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from spegel_gossip.swim.member import Member
 
 @dataclass(frozen=True, slots=True)
 class MemberJoined:
-    """A member is ALIVE that was unknown, DEAD or LEFT before, or lives a new boot."""
+    """A new, dead or departed member became ALIVE, or a member restarted."""
 
     member: Member
 
@@ -39,21 +39,21 @@ class MemberRefuted:
 
 @dataclass(frozen=True, slots=True)
 class MemberDied:
-    """A suspicion ran out, or another member's did."""
+    """A member was declared dead, by this node or another."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class MemberLeft:
-    """A member went on purpose."""
+    """A member left the cluster gracefully."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class NoteReceived:
-    """A ping or ack brought the note of the layer above (at most 24 opaque bytes)."""
+    """A ping or ack carried application data (at most 24 opaque bytes)."""
 
     name: str
     note: bytes
@@ -61,7 +61,7 @@ class NoteReceived:
 
 @dataclass(frozen=True, slots=True)
 class NameConflicted:
-    """Somebody else lives under our own name, at another address, with another boot."""
+    """A process with a different address and boot number uses this member's name."""
 
     name: str
     address: Address
@@ -70,25 +70,25 @@ class NameConflicted:
 
 @dataclass(frozen=True, slots=True)
 class BootRaised:
-    """Our own boot was raised past one the cluster remembers: the clock went back between two lives."""
+    """The local boot number was raised above an earlier run's, because the clock went backwards."""
 
     boot: int
 
 
 @dataclass(frozen=True, slots=True)
 class UdpBlocked:
-    """A member answers over TCP only: UDP between it and us is blocked, one way at least."""
+    """A member answers over TCP only, so UDP is blocked in at least one direction."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class ClockDiffers:
-    """A member's clock is found to be off from ours, further off, or right again."""
+    """A member's clock skew appeared, changed or disappeared."""
 
     member: Member
     seconds: float
-    """By how much it is ahead."""
+    """How far the member's clock is ahead of the local one."""
 
 
 MembershipEvent = (

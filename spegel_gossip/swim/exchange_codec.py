@@ -1,7 +1,7 @@
-"""Bodies of push-pull as bytes.
+"""Encodes and decodes push-pull bodies.
 
-One array each: its kind in front, then what it bears. The claims of a large table
-are read one by one, so that its reader can let others have their turn in between.
+A body is one msgpack array that starts with its kind. Claims are decoded lazily, so that a large table does
+not block the event loop.
 """
 
 from __future__ import annotations
@@ -27,9 +27,7 @@ from spegel_gossip.swim.messages import BucketClaims, BucketHashes, PushPullKind
 from spegel_gossip.swim.names import MAX_NAME_BYTES
 
 MAX_BUCKETS: Final = 1024
-"""Buckets of a push-pull."""
 MAX_PUSH_PULL_CLAIMS: Final = 32_768
-"""Claims in one push-pull body."""
 MAX_PUSH_PULL_BYTES: Final = 16 << 20
 """Longest push-pull body; 16,384 members take some 1.5 MB."""
 
@@ -40,38 +38,38 @@ _CLAIMS_BODY_FIELDS = 5
 
 
 class ClaimReader:
-    """The claims of a push-pull body, parsed as they are asked for."""
+    """Lazily decodes the claims in a push-pull body."""
 
     def __init__(self, body: bytes, unpacker: msgpack.Unpacker) -> None:
-        """Parse what stands before the claims."""
+        """Decode the fields that precede the claims."""
         self._body = body
         self._unpacker = unpacker
         self.name = text(unpacker.unpack(), MAX_NAME_BYTES, least=1)
         self.bucket_count = integer(unpacker.unpack(), MAX_BUCKETS + 1)
         buckets = listed(unpacker.unpack())
         if len(buckets) > self.bucket_count or self.bucket_count & (self.bucket_count - 1):
-            raise DecodeError(f"{len(buckets)} buckets of {self.bucket_count}")
+            raise DecodeError(f"invalid bucket list: {len(buckets)} of {self.bucket_count}")
         self.buckets = tuple(integer(bucket, self.bucket_count) for bucket in buckets)
         self._count = unpacker.read_array_header()
         if self._count > MAX_PUSH_PULL_CLAIMS:
-            raise DecodeError(f"{self._count} claims in one body")
+            raise DecodeError(f"too many claims in push-pull body: {self._count}")
 
     def __iter__(self) -> Iterator[Claim]:
-        """Yield the claims, those of unknown states left out."""
+        """Yield the claims, skipping those with an unknown state."""
         unpacker, body = self._unpacker, self._body
         for _ in range(self._count):
             start = unpacker.tell()
             try:
                 unpacker.skip()
             except DECODE_FAILURES as exc:
-                raise DecodeError(f"not a row of claims: {exc}") from exc
+                raise DecodeError(f"malformed claim list: {exc}") from exc
             claim = claim_untrusted(body[start : unpacker.tell()])
             if claim is not None:
                 yield claim
 
 
 def encode_push_pull(body: PushPullBody) -> bytes:
-    """Return the body of one of a push-pull's requests, or of its answer."""
+    """Encode the body of a push-pull request or response."""
     match body:
         case BucketHashes(hashes):
             return pack([PushPullKind.HASHES.value, b"".join(map(_HASH.pack, hashes))])
@@ -86,7 +84,7 @@ def encode_push_pull(body: PushPullBody) -> bytes:
 def encode_bucket_claims(
     name: str, bucket_count: int, buckets: Sequence[int], claims: Sequence[bytes]
 ) -> bytes:
-    """Return a body of claims that are packed already."""
+    """Build a push-pull body from pre-encoded claims."""
     claims = claims[:MAX_PUSH_PULL_CLAIMS]
     head = (PushPullKind.CLAIMS.value, name, bucket_count, list(buckets))
     parts = [array_header(_CLAIMS_BODY_FIELDS), *map(pack, head), array_header(len(claims))]
@@ -94,7 +92,7 @@ def encode_bucket_claims(
 
 
 def decode_push_pull_untrusted(body: bytes) -> PushPullBody:
-    """Parse what `encode_push_pull` writes, all of it."""
+    """Decode a push-pull body, including all its claims."""
     read = read_push_pull_untrusted(body)
     if isinstance(read, BucketHashes):
         return read
@@ -102,9 +100,9 @@ def decode_push_pull_untrusted(body: bytes) -> PushPullBody:
 
 
 def read_push_pull_untrusted(body: bytes) -> BucketHashes | ClaimReader:
-    """Begin to parse a push-pull body; its claims are parsed when they are asked for."""
+    """Decode the header of a push-pull body. Its claims are decoded on iteration."""
     if len(body) > MAX_PUSH_PULL_BYTES:
-        raise DecodeError(f"a push-pull body of {len(body)} bytes")
+        raise DecodeError(f"push-pull body too large: {len(body)} bytes")
     unpacker = msgpack.Unpacker(
         max_buffer_size=MAX_PUSH_PULL_BYTES, max_array_len=MAX_BUCKETS, max_map_len=MAX_ITEMS
     )
@@ -112,19 +110,19 @@ def read_push_pull_untrusted(body: bytes) -> BucketHashes | ClaimReader:
     try:
         fields = unpacker.read_array_header()
         if fields < 1:
-            raise DecodeError("an empty push-pull body")
+            raise DecodeError("empty push-pull body")
         kind = unpacker.unpack()
         if kind == PushPullKind.HASHES and fields > 1:
             return _bucket_hashes_untrusted(binary(unpacker.unpack()))
         if kind == PushPullKind.CLAIMS and fields >= _CLAIMS_BODY_FIELDS:
             return ClaimReader(body, unpacker)
     except DECODE_FAILURES as exc:
-        raise DecodeError(f"not a push-pull body: {exc}") from exc
-    raise DecodeError(f"a push-pull body of {fields} fields and of no kind that is known")
+        raise DecodeError(f"malformed push-pull body: {exc}") from exc
+    raise DecodeError(f"unrecognised push-pull body with {fields} fields")
 
 
 def _bucket_hashes_untrusted(hashes: bytes) -> BucketHashes:
     count, rest = divmod(len(hashes), _HASH.size)
     if rest or not 0 < count <= MAX_BUCKETS or count & (count - 1):
-        raise DecodeError(f"bucket hashes of {len(hashes)} bytes")
+        raise DecodeError(f"invalid length of bucket hashes: {len(hashes)} bytes")
     return BucketHashes(tuple(one for (one,) in _HASH.iter_unpack(hashes)))

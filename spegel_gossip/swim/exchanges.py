@@ -1,4 +1,4 @@
-"""Push-pull, and joining through seeds, which is push-pull with somebody unknown."""
+"""Push-pull state exchange. Joining is a push-pull with a seed address."""
 
 from __future__ import annotations
 
@@ -31,36 +31,35 @@ from spegel_gossip.util.backoff import backoff
 T = TypeVar("T")
 
 SCALE_THRESHOLD = 32
-"""Members up to which the push-pull interval is not stretched (memberlist's pushPullScale)."""
+"""Cluster size above which the push-pull interval grows (memberlist's pushPullScale)."""
 
 JOIN_FANOUT = 3
-"""Seeds that are tried at once."""
+"""Number of seeds tried concurrently."""
 
 MAX_JOIN_BACKOFF = 15.0
-"""Longest wait in seconds before a seed that failed is tried again while we are alone."""
+"""Maximum delay in seconds before retrying a seed while this member is alone."""
 
 MEET_INTERVAL = 1.0
-"""Least seconds between two push-pulls with members that we did not know to be alive."""
+"""Minimum seconds between push-pulls triggered by a message from an unknown or dead member."""
 
 FOLLOW_UP_INTERVAL = 2.0
-"""Seconds, give or take half, between a push-pull that brought new members and the next."""
+"""Seconds (with 50 % jitter) until the next push-pull after one that found new members."""
 
 STREAM_TIMEOUT = 60.0
-"""Seconds after which a push-pull of which the driver says nothing is given up."""
+"""Seconds after which a push-pull is abandoned if the driver reports no result."""
 
 CLAIMS_A_TURN = 32
-"""Claims that are heard before others on the loop have their turn: a millisecond, and as much again
-for what the directory makes of so many newcomers."""
+"""Claims merged before yielding to the event loop: about 1 ms, plus 1 ms of directory updates."""
 
 ENTRIES_A_TURN = 512
-"""Entries of our own table that are compared and told in one turn, which is much less work."""
+"""Local table entries compared and encoded before yielding to the event loop."""
 
 Turns = Generator[None, float, T]
-"""Work in turns: `send` the time to have the next one done; the result comes with StopIteration."""
+"""An incremental task. `send` the current time to run one step. StopIteration carries the result."""
 
 
 def at_once(turns: Turns[T], now: float) -> T:
-    """Do all turns without a pause, and return the result."""
+    """Run an incremental task to completion and return its result."""
     try:
         next(turns)
         while True:
@@ -84,7 +83,7 @@ class _Seed:
 
 
 class Exchanges:
-    """Decides with whom to push-pull, and makes and takes in what is exchanged."""
+    """Schedules push-pulls, builds their bodies and merges the claims received."""
 
     def __init__(
         self, view: View, config: SwimConfig, rng: random.Random, outbox: Outbox, counters: SwimCounters
@@ -102,16 +101,15 @@ class Exchanges:
         self.seeds_reached = 0
 
     def start(self, now: float) -> None:
-        """Begin the periodic push-pull, the first within one interval at random."""
+        """Start periodic push-pull at a random time within the first interval."""
         self._push_pull_at = now + self._rng.random() * self._config.push_pull_interval
 
     def stop(self) -> None:
-        """Begin no more push-pulls: we are leaving."""
         self._push_pull_at = None
         self._seeds.clear()
 
     def join(self, addresses: Sequence[Address], now: float) -> None:
-        """Try these seeds in place of those given before; those we know cost nothing."""
+        """Replace the seed list. Addresses of live members are skipped."""
         wanted = [address for address in dict.fromkeys(addresses) if not self._is_known(address)]
         if len(wanted) > self._config.max_seeds:
             wanted = self._rng.sample(wanted, self._config.max_seeds)
@@ -121,13 +119,13 @@ class Exchanges:
         self._try_seeds(now)
 
     def meet(self, name: str, address: Address, now: float) -> None:
-        """Push-pull with one who speaks though we did not know it to be alive."""
+        """Start a push-pull with a sender whose table entry is missing or out of date."""
         if self._push_pull_at is not None and now >= self._meet_at:
             self._meet_at = now + MEET_INTERVAL
             self._open(PushPull(name, (address,)), now)
 
     def next_timer_at(self) -> float | None:
-        """Return when a push-pull or another try of a seed is due."""
+        """Return when the next push-pull or seed retry is due."""
         times = [] if self._push_pull_at is None else [self._push_pull_at]
         if self._joins_under_way() < JOIN_FANOUT:
             times.extend(seed.try_at for seed in self._seeds.values())
@@ -136,7 +134,7 @@ class Exchanges:
         return min(times, default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Open what is due."""
+        """Start the push-pulls that are due."""
         for exchange, started_at in list(self._under_way.items()):
             if now - started_at >= STREAM_TIMEOUT:
                 self.failed(exchange, now)
@@ -144,7 +142,7 @@ class Exchanges:
             interval = self._config.push_pull_interval * push_pull_scale(self._view.table.n)
             self._push_pull_at = now + interval
             for peer in self._view.table.sample(1, self._rng):
-                # The one in use in front.
+                # Try the current address first.
                 addresses = dict.fromkeys((peer.address, *peer.member.record.addresses))
                 self._open(PushPull(peer.name, tuple(addresses)), now)
         self._try_seeds(now)
@@ -170,15 +168,15 @@ class Exchanges:
         return encode_bucket_claims(self._view.name, count, differing, told)
 
     def claims(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
-        """Take in the answer to the first request; return the body of the second, None if needless."""
+        """Merge the first response. Return the second request's body, or None if it is not needed."""
         message = read_push_pull_untrusted(answer)
         now = yield
         if not isinstance(message, ClaimReader):
-            raise DecodeError("bucket hashes where claims belong")
+            raise DecodeError("expected claims, got bucket hashes")
         if not exchange.peer:
             self._reached(exchange, message.name)
-        # Also if it bears our own name: ourselves we tell nothing new, and another process
-        # under that name must hear of us, or nobody would show the conflict (departure 2).
+        # Continue even if the peer has our name. If it is this process, nothing changes. If it is another, it
+        # needs our claim to detect the conflict (departure 2).
         known = self._view.table.n
         theirs = yield from self._hear(message, message.name)
         if self._view.table.n > known:
@@ -192,7 +190,7 @@ class Exchanges:
         self, entries: Sequence[Entry], buckets: Container[int], count: int,
         theirs: Mapping[str, Claim] = MappingProxyType({}),
     ) -> Turns[list[bytes]]:  # fmt: skip
-        """Return as packed claims what is in these buckets and news to one who knows `theirs`."""
+        """Return the encoded claims in these buckets that add to or supersede `theirs`."""
         rows: list[bytes] = []
         mask = count - 1
         now = yield
@@ -204,7 +202,7 @@ class Exchanges:
         return rows
 
     def _hear(self, message: ClaimReader, peer: str) -> Turns[dict[str, Claim]]:
-        """Take in the claims of a body, and return them by name."""
+        """Merge the claims in a body, and return them by member name."""
         heard: dict[str, Claim] = {}
         spread = self._view.table.n > 1
         now = yield
@@ -216,12 +214,10 @@ class Exchanges:
         return heard
 
     def done(self, exchange: PushPull, now: float) -> None:
-        """Take in that a push-pull came to its end."""
         self._under_way.pop(exchange, None)
         self._try_seeds(now)
 
     def failed(self, exchange: PushPull, now: float) -> None:
-        """Take in that a push-pull did not come to its end."""
         if self._under_way.pop(exchange, None) is None:
             return
         self._counters.push_pulls_failed += 1
@@ -248,7 +244,7 @@ class Exchanges:
             if self._is_known(address):
                 del self._seeds[address]
             elif seed.try_at <= now and self._joins_under_way() < JOIN_FANOUT:
-                # Until its end is heard; a driver that forgets does not stop it for ever.
+                # Retry eventually even if the driver never reports a result.
                 seed.try_at = now + STREAM_TIMEOUT
                 if not self._open(PushPull("", (address,)), now):
                     seed.try_at = now + MEET_INTERVAL
@@ -258,7 +254,7 @@ class Exchanges:
         if seed is None:
             return
         if self._view.table.n > 1:
-            # We have company, so there is no hurry: the shell resolves seeds again soon.
+            # Already joined, so do not retry. The driver resolves the seeds again soon.
             del self._seeds[address]
             return
         pause = backoff(seed.failures, first=1.0, longest=MAX_JOIN_BACKOFF)
@@ -271,22 +267,21 @@ class Exchanges:
         if len(self._seed_names) < self._config.max_seeds:
             self._seed_names[address] = name
         if name == self._view.name:
-            return  # a DNS name that has ourselves among its addresses: nobody was reached
+            return  # the seed's DNS name resolved to this node, so no peer was reached
         self.seeds_reached += 1
 
     def _follow_up(self, now: float) -> None:
-        """Look again soon: what brought news once may do so again.
+        """Schedule an early push-pull after one that found new members.
 
-        Those who join in the same second miss some of each other, because the transmit
-        limit of a cluster that is still small is low; each further look doubles what is
-        known. Where all is known already, and gossip brings what is new, this is rare.
+        Members that join in the same second can miss each other, because a small cluster has a low transmit
+        limit. Each extra exchange doubles the known members. In a stable cluster this rarely triggers.
         """
         if self._push_pull_at is not None:
             soon = now + FOLLOW_UP_INTERVAL * (0.5 + self._rng.random())
             self._push_pull_at = min(self._push_pull_at, soon)
 
     def is_own(self, address: Address) -> bool:
-        """Return whether a seed is this member itself, by its record or by who answered there."""
+        """Return whether a seed address is in the local record, or was answered by this member."""
         own = self._view.own.member.record
         return address in own.addresses or self._seed_names.get(address) == own.name
 
@@ -307,6 +302,6 @@ def _is_news(ours: Entry, theirs: Claim | None) -> bool:
     if theirs is None:
         return True
     member = ours.member
-    # Most often both say the same of the same record, and nothing need be built to see it.
+    # Fast path: both sides usually hold the same claim.
     is_same = member.record is theirs.record and member.incarnation == theirs.incarnation
     return not (is_same and member.state is theirs.state) and supersedes(member, theirs)

@@ -1,7 +1,7 @@
-"""What a single field on the wire may be: each check takes what msgpack gave, and returns it typed or raises.
+"""Validators for unpacked msgpack fields. Each returns the typed value or raises `DecodeError`.
 
-A refusal, a `DecodeError`, names the type of what came and never shows it: msgpack takes arrays nested deeper
-than Python can print, and one such field would raise from its own refusal.
+Errors name the value's type and never include the value: msgpack accepts arrays that are nested too deeply
+for `repr`.
 """
 
 from __future__ import annotations
@@ -10,37 +10,34 @@ from spegel_gossip.errors import DecodeError
 
 
 def field(fields: list[object], index: int) -> object:
-    """Return one field of a message."""
     if index >= len(fields):
-        raise DecodeError(f"a message of {len(fields)} fields")
+        raise DecodeError(f"message has only {len(fields)} fields")
     return fields[index]
 
 
 def listed(raw: object) -> list[object]:
-    """Return an array."""
     if not isinstance(raw, list):
-        raise DecodeError(f"{type(raw).__name__} where an array belongs")
+        raise DecodeError(f"expected an array, got {type(raw).__name__}")
     return raw
 
 
 def binary(raw: object) -> bytes:
-    """Return bytes."""
     if not isinstance(raw, bytes):
-        raise DecodeError(f"{type(raw).__name__} where bytes belong")
+        raise DecodeError(f"expected bytes, got {type(raw).__name__}")
     return raw
 
 
 def integer(raw: object, limit: int) -> int:
-    """Return an integer from 0 to below `limit`."""
-    # bool is an int to Python, but not on this wire.
+    """Validate an integer in `range(limit)`."""
+    # bool is a subclass of int in Python, but a separate type in msgpack.
     if not isinstance(raw, int) or isinstance(raw, bool) or not 0 <= raw < limit:
-        raise DecodeError(f"{type(raw).__name__} where an integer below {limit} belongs")
+        raise DecodeError(f"expected an unsigned integer below {limit}, got {type(raw).__name__}")
     return raw
 
 
 def text(raw: object, most: int, *, least: int = 0) -> str:
-    """Return printable text of so many bytes."""
+    """Validate a printable string of `least` to `most` UTF-8 bytes."""
     if not isinstance(raw, str) or not least <= len(raw.encode()) <= most or not raw.isprintable():
         # Names go to terminals and logs: no control characters.
-        raise DecodeError(f"{type(raw).__name__} where printable text of {least}-{most} bytes belongs")
+        raise DecodeError(f"expected printable text of {least}-{most} bytes, got {type(raw).__name__}")
     return raw

@@ -1,4 +1,4 @@
-"""Gossip rounds: claims to a few random members, while there is something to spread."""
+"""Gossip rounds, which send queued claims to a few random members."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from spegel_gossip.swim.members import Entry
 from spegel_gossip.swim.view import View
 
 RECENTLY_DEAD = 16
-"""Ex-members among which those who died just now are looked for."""
+"""Number of most recent ex-members considered as gossip targets."""
 
 
 class Gossiper:
@@ -29,23 +29,22 @@ class Gossiper:
         return self._round_at
 
     def schedule(self, now: float) -> None:
-        """Look whether there is something to spread; to be called after whatever may have changed it."""
+        """Schedule a round if claims are queued. Call after anything that may change the queue."""
         if len(self._view.queue) == 0:
             self._round_at = None
         elif self._view.table.n == 1:
-            # Nobody to tell. Whoever comes learns all of it by push-pull.
+            # There are no peers. A member that joins later gets the state by push-pull.
             self._view.queue.clear()
             self._round_at = None
         elif self._round_at is None:
             self._round_at = now + self._config.gossip_interval
 
     def hurry(self, now: float) -> None:
-        """Have the next round at once: we are leaving."""
+        """Make the next round due immediately. Used when leaving."""
         self._round_at = now
         self.schedule(now)
 
     def handle_timer(self, now: float) -> None:
-        """Have a round if it is due."""
         self.schedule(now)
         if self._round_at is None or self._round_at > now:
             return
@@ -57,7 +56,7 @@ class Gossiper:
         self.schedule(now)
 
     def _targets(self, now: float) -> list[Entry]:
-        """Return whom to tell: live members, and those who died just now, so that they can deny it."""
+        """Choose gossip targets among live members and recently dead ones, which may still refute."""
         fanout = self._config.gossip_fanout
         live = self._next_live(fanout)
         since = now - self._config.gossip_to_the_dead_timeout
@@ -72,15 +71,14 @@ class Gossiper:
         return self._rng.sample(candidates, min(fanout, len(candidates)))
 
     def _next_live(self, count: int) -> list[Entry]:
-        """Return the next members of a walk through all of them in random order.
+        """Return the next live members in a shuffled round robin.
 
-        Independent choices leave each member out with probability e^-m after m
-        transmits by each, 2 % in a cluster of eight, where m is 4. A walk does not
-        tell one member twice while another waits, and costs no packet more.
+        Independent random choices miss a member with probability e^-m after m transmissions each: 2 % in a
+        cluster of eight, where m is 4. Round robin spreads the same number of packets evenly.
         """
         table = self._view.table
         chosen: dict[str, Entry] = {}
-        # Where one walk ends and the next begins, a name may come twice.
+        # A name can repeat across a reshuffle.
         for _ in range(2 * count):
             if len(chosen) == min(count, table.n - 1):
                 break

@@ -1,4 +1,4 @@
-"""What the engine shows of itself, read only: for the CLI, the page and the metrics."""
+"""Read-only engine state for the CLI, the status page and metrics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from spegel_gossip.swim.member import Member
 
 @dataclass(slots=True)
 class SwimCounters:
-    """Counts since the engine was made; each only grows."""
+    """Monotonic counters since the engine was created."""
 
     datagrams_sent: int = 0
     datagram_bytes_sent: int = 0
@@ -20,7 +20,7 @@ class SwimCounters:
     claims_accepted: int = 0
     probes: int = 0
     probes_acked: int = 0
-    """By the target itself; the outcomes of a probe are this, the next two, and failed."""
+    """Probes that the target acked directly over UDP."""
     probes_acked_by_relay: int = 0
     probes_acked_by_tcp: int = 0
     probes_failed: int = 0
@@ -34,26 +34,26 @@ class SwimCounters:
     suspicions: int = 0
     confirmations: int = 0
     refutations: int = 0
-    """Times that we had to deny something said about ourselves."""
+    """Claims about this member that it refuted."""
     deaths_declared: int = 0
-    """Suspicions that ran out here."""
+    """Suspicions that expired on this member."""
     name_conflicts: int = 0
     members_refused: int = 0
-    """Newcomers for whom the membership table had no room."""
+    """New members rejected because the table was full."""
     push_pulls: int = 0
     push_pulls_failed: int = 0
     push_pulls_answered: int = 0
     late_wakes: int = 0
-    """Times that this member was not run for longer than a probe interval."""
+    """Times this process was paused for longer than a probe interval."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberDetail:
-    """All that this member knows of another at one moment; times are ages in seconds."""
+    """A diagnostic snapshot of one member. Times are ages in seconds."""
 
     member: Member
     address: Address
-    """Where it is sent to at present."""
+    """The address currently used to reach the member."""
 
     state_age: float
     round_trip_time: float | None
@@ -62,24 +62,24 @@ class MemberDetail:
     last_probe_age: float | None
     last_ack_age: float | None
     accusers: tuple[str, ...]
-    """Who suspects it, the first accuser in front; for the dead, who declared it."""
+    """The members that suspect it, earliest first, or the member that declared it dead."""
 
     suspicion_left: float | None
     """Seconds until the suspicion becomes a death; None if it is not suspected."""
 
     is_udp_blocked: bool
-    """Whether it answers over TCP only."""
+    """Whether the member answers over TCP only."""
 
     clock_offset: float | None
-    """By how many seconds its clock is ahead of ours; None before the first ack that says."""
+    """Seconds that the member's clock is ahead of ours. None until an ack carries its time."""
 
     missed_acks: int = 0
-    """Pings in a row that it did not answer directly, however else it was found alive."""
+    """Consecutive pings without a direct ack, even if an indirect or TCP probe succeeded."""
 
 
 @dataclass(frozen=True, slots=True)
 class NameConflict:
-    """Another process that lives under our name."""
+    """Another process that uses this member's name."""
 
     address: Address
     boot: int

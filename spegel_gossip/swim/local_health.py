@@ -1,10 +1,10 @@
-"""Lifeguard's local health: how far this member distrusts its own judgement."""
+"""Lifeguard's local health score, an estimate of whether this member is itself the slow one."""
 
 from __future__ import annotations
 
 
 class LocalHealth:
-    """A score that saturates between 0 (well) and its maximum.
+    """A saturating counter, where 0 is healthy.
 
     Failed probes, missed nacks and refutations raise it, successful probes lower
     it. While it is above 0 this member probes more slowly, so that a sick member
@@ -17,7 +17,6 @@ class LocalHealth:
 
     @property
     def score(self) -> int:
-        """The present score; 0 is well."""
         return self._score
 
     @property

@@ -1,4 +1,4 @@
-"""A member: what it says of itself, and what the cluster thinks of it."""
+"""A member's self-reported record and its state in the cluster."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from spegel_gossip.swim.address import Address
 
 
 class MemberState(IntEnum):
-    """How a member stands; the order is that of severity at one incarnation.
+    """Member states, in order of precedence at equal incarnation.
 
-    The numbers are on the wire: only append.
+    The values are part of the wire format and are append-only.
     """
 
     ALIVE = 0
@@ -22,22 +22,22 @@ class MemberState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class MemberRecord:
-    """What a member says of itself; only the member itself changes it."""
+    """A member's identity and addresses. Only the member itself changes its record."""
 
     name: str
     """Unique in the cluster: the Kubernetes node's name."""
 
     boot: int
-    """One life of the process (u64). A new boot is a new owner and a new holder of everything."""
+    """Identifies one run of the process (u64). A new boot invalidates the member's directory state."""
 
     addresses: tuple[Address, ...]
-    """Where its peer port is reached, UDP and TCP alike; v4 and v6."""
+    """IPv4 and IPv6 addresses of the peer port, for both UDP and TCP."""
 
     zone: str = ""
     """Topology zone; empty if unknown."""
 
     version: str = ""
-    """The release it runs, for people."""
+    """The member's release, for display only."""
 
     wire_min: int = 1
     """The oldest wire version it understands."""
@@ -46,7 +46,7 @@ class MemberRecord:
     """The newest wire version it understands."""
 
     appended: tuple[bytes, ...] = ()
-    """Fields that a later release appended to its claims, each as it came, to be passed on."""
+    """Encoded fields from a newer release, forwarded unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,14 +56,13 @@ class Member:
     record: MemberRecord
     state: MemberState
     incarnation: int
-    """Version of everything said about the member; only the member raises it."""
+    """Version number of claims about the member. Only the member itself raises it."""
 
     @property
     def name(self) -> str:
-        """The member's name."""
         return self.record.name
 
     @property
     def is_live(self) -> bool:
-        """Whether it is on the ring: ALIVE and SUSPECT are; a suspicion moves nothing."""
+        """Whether the member is ALIVE or SUSPECT, and therefore on the ring."""
         return self.state in {MemberState.ALIVE, MemberState.SUSPECT}

@@ -1,4 +1,4 @@
-"""Whom to probe next, and whom to tell."""
+"""The order in which members are chosen for probes and gossip."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 
 MIN_LENGTH_TO_TIDY = 64
-"""Names that are kept before those of former candidates are looked for."""
+"""Minimum list length at which stale names are removed."""
 
 
 class MemberOrder:
@@ -29,7 +29,7 @@ class MemberOrder:
         return len(self._names)
 
     def insert(self, name: str) -> None:
-        """Add a member at a random place; one that is there already stays where it is."""
+        """Insert a member at a random position, unless it is already listed."""
         if name in self._known:
             return
         if len(self._names) >= self._tidy_at:
@@ -38,11 +38,11 @@ class MemberOrder:
         at = self._rng.randint(0, len(self._names))
         self._names.insert(at, name)
         if at < self._next:
-            # Nobody else may be skipped or come twice in this round because of it.
+            # Keep the cursor on the same member, so that none is skipped or repeated.
             self._next += 1
 
     def next_member(self) -> str | None:
-        """Return whose turn it is; None when there is nobody."""
+        """Return the next member, or None if there are no candidates."""
         for _ in range(2):
             while self._next < len(self._names):
                 name = self._names[self._next]
@@ -55,7 +55,7 @@ class MemberOrder:
         return None
 
     def _tidy(self) -> None:
-        """Forget former candidates, so that the list never grows beyond twice the candidates."""
+        """Remove stale names, keeping the list within twice the number of candidates."""
         had_turn = [name for name in self._names[: self._next] if self._is_candidate(name)]
         to_come = [name for name in self._names[self._next :] if self._is_candidate(name)]
         self._names, self._next = had_turn + to_come, len(had_turn)

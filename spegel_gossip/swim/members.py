@@ -1,4 +1,4 @@
-"""The membership table: every member we know, ourselves and the ex-members included."""
+"""The membership table, including the local member and ex-members."""
 
 from __future__ import annotations
 
@@ -15,71 +15,68 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 from spegel_gossip.swim.names import name_hash
 
 OTHER_FAMILY_AFTER = 2
-"""Direct acks missed in a row after which a member is tried at a family that this node does not advertise."""
+"""Consecutive missed acks before trying an address family that this node does not advertise."""
 
 _ROUND_TRIP_WEIGHT = 0.125  # of a new sample, as in TCP (RFC 6298)
 
 
 @dataclass(slots=True)
 class Entry:
-    """What we hold about one member; owned by the table."""
+    """The table's mutable state for one member."""
 
     member: Member
     since_at: float
-    """When it entered its state in this life; for ex-members corrected by the age they came with."""
+    """When the member entered its current state. Backdated by the age of a received tombstone."""
 
     address: Address
-    """Where it is sent to: an address of its record, the one it last spoke from if it has."""
+    """The advertised address in use, preferably the one that the member last sent from."""
 
     packed: PackedClaim
-    """What we tell others of it. Packed once: with 5,000 members a push-pull would take 20 ms to do it."""
+    """The cached encoding of the claim. Saves 20 ms per push-pull at 5,000 members."""
 
     claim_hash: int
-    """Its part of its bucket's hash."""
+    """This entry's contribution to its bucket's hash."""
 
     name_hash: int
-    """Which says the bucket."""
+    """Selects the entry's push-pull bucket."""
 
     accuser: str = ""
     note: bytes = b""
-    """What the layer above has to say to it with the next ping or ack."""
+    """Application data to attach to the next ping or ack."""
 
     round_trip_time: float | None = None
     last_probe_at: float | None = None
     last_ack_at: float | None = None
     missed_acks: int = 0
-    """Probes in a row without a direct ack, however else it answered."""
+    """Consecutive probes without a direct ack, even if an indirect or TCP probe succeeded."""
 
     is_udp_blocked: bool = False
 
     clock_offset: float | None = None
-    """By how many seconds its clock is ahead of ours; None before the first ack that says."""
+    """Seconds that the member's clock is ahead of ours. None until an ack carries its time."""
 
     clock_told: float = 0.0
-    """Of that, what the layer above knows."""
+    """The clock offset last reported in a `ClockDiffers` event."""
 
     @property
     def name(self) -> str:
-        """The member's name."""
         return self.member.record.name
 
     @property
     def state(self) -> MemberState:
-        """The member's state."""
         return self.member.state
 
     def claim(self, now: float) -> Claim:
-        """Return what we hold as a claim for others."""
         return Claim(
             self.member.record, self.member.incarnation, self.member.state, self.accuser, self.age(now)
         )
 
     def age(self, now: float) -> float:
-        """Return for how long it is dead or gone; 0 for the living."""
+        """Return the seconds since the member died or left, or 0 if it is live."""
         return 0.0 if self.member.is_live else max(0.0, now - self.since_at)
 
     def acked_directly(self, round_trip_time: float) -> None:
-        """Take in one direct ack, after so many seconds."""
+        """Record a direct ack and update the smoothed round-trip time."""
         self.missed_acks, self.is_udp_blocked = 0, False
         old = self.round_trip_time
         self.round_trip_time = (
@@ -87,15 +84,15 @@ class Entry:
         )
 
     def spoke_from(self, address: Address) -> None:
-        """Answer it where it speaks from, if it says that it lives there."""
+        """Switch to the address that the member sent from, if its record lists it."""
         if address != self.address and address in self.member.record.addresses:
             self.address = address
 
 
 class MemberTable:
-    """Entries by name, with the live others at hand for sampling.
+    """Entries by name, with an index of live peers for sampling.
 
-    Its owner sees to it that nobody enters when it is full.
+    The caller must check `is_full` before adding a member.
     """
 
     def __init__(self, own: Claim, *, max_members: int) -> None:
@@ -118,36 +115,34 @@ class MemberTable:
         return self._entries[name]
 
     def get(self, name: str) -> Entry | None:
-        """Return a member's entry; None if it is unknown."""
         return self._entries.get(name)
 
     @property
     def n(self) -> int:
-        """How many members are ALIVE or SUSPECT, ourselves counted."""
+        """Number of ALIVE or SUSPECT members, including this one."""
         return 1 + len(self._live)
 
     def told(self, now: float, *, silent_age: float) -> list[Entry]:
-        """Return whom others are told of: all but the tombstones of that age (departure 4)."""
+        """Return the entries to share with peers: all except tombstones older than `silent_age`."""
         entries = self._entries
         living = [self.own, *(entries[name] for name in self._live)]
         return living + [one for one in self.ex_members if now - one.since_at < silent_age]
 
     @property
     def ex_members(self) -> list[Entry]:
-        """Members that are DEAD or LEFT, in the order in which they became so."""
+        """DEAD and LEFT members, oldest first."""
         return [self._entries[name] for name in self._ex]
 
     def latest_ex_members(self, count: int) -> list[Entry]:
-        """Return the members that became DEAD or LEFT last; cheap."""
+        """Return the `count` most recent ex-members without scanning the table."""
         return [self._entries[name] for name in islice(reversed(self._ex), count)]
 
     @property
     def has_ex_members(self) -> bool:
-        """Whether anybody is DEAD or LEFT; cheap."""
         return bool(self._ex)
 
     def at_address(self, address: Address) -> Entry | None:
-        """Return the live other member that has this address."""
+        """Return the live peer with this address."""
         name = self._by_address.get(address)
         return None if name is None else self._entries[name]
 
@@ -157,11 +152,10 @@ class MemberTable:
 
     @property
     def is_full(self) -> bool:
-        """Whether there is no room for another member."""
         return len(self._entries) >= self._max_members
 
     def put(self, claim: Claim, now: float) -> Entry:
-        """Make the table say what `claim` says; return the entry."""
+        """Store a claim unconditionally and return the member's entry."""
         entry = self._entries.get(claim.name)
         member = Member(claim.record, claim.state, claim.incarnation)
         since_at = now if member.is_live else now - claim.age
@@ -185,13 +179,12 @@ class MemberTable:
         return entry
 
     def remove(self, name: str) -> None:
-        """Forget a member."""
         self._unindex(self._entries.pop(name))
 
     def sample(
         self, count: int, rng: random.Random, *, excluding: Callable[[Entry], bool] | None = None
     ) -> list[Entry]:
-        """Return up to `count` distinct live others, chosen at random."""
+        """Return up to `count` distinct live peers, chosen at random."""
         names = rng.sample(self._live, min(len(self._live), count + 8 if excluding else count))
         chosen = [self._entries[name] for name in names]
         if excluding is not None:
@@ -199,10 +192,10 @@ class MemberTable:
         return chosen[:count]
 
     def try_next_address(self, entry: Entry) -> None:
-        """Try another of a member's addresses next time; this one did not answer.
+        """Switch to the member's next address after a missed ack.
 
-        One lost datagram is no reason to try a family that this node does not advertise,
-        which would cost the next probe too; more are, for it may have it all the same.
+        An address family that this node does not advertise is tried only after repeated misses. It may work,
+        but will probably fail the next probe too.
         """
         addresses: Sequence[Address] = entry.member.record.addresses
         if entry.member.is_live and entry.missed_acks < OTHER_FAMILY_AFTER:
@@ -211,14 +204,14 @@ class MemberTable:
         entry.address = addresses[(at + 1) % len(addresses)]
 
     def best_address(self, addresses: Sequence[Address]) -> Address:
-        """Return the first address of a family that this node has; the first of all if there is none."""
+        """Return the first address in a family that this node has, falling back to the first address."""
         return self._reachable(addresses)[0]
 
     def _reachable(self, addresses: Sequence[Address]) -> Sequence[Address]:
         return [one for one in addresses if _family(one) in self._families] or addresses
 
     def _we_moved(self, record: MemberRecord) -> None:
-        """Reach others by the families that we have now."""
+        """Choose peer addresses again after the local address families changed."""
         self._families = _families(record)
         for entry in self._entries.values():
             if _family(entry.address) not in self._families:
@@ -252,7 +245,7 @@ class MemberTable:
 
 
 def _is_another_time(old: Member, new: Member) -> bool:
-    """Return whether the time in a state begins anew: a later life has its own, and its own death."""
+    """Return whether a change restarts the member's time in state, as a new state or boot does."""
     if old.state is not new.state:
         return True
     return old.record.boot != new.record.boot if new.is_live else old.incarnation != new.incarnation

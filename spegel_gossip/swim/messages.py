@@ -1,4 +1,4 @@
-"""The messages of SWIM, parsed."""
+"""SWIM message types."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import Claim
 
 MAX_NOTE_BYTES = 24
-"""Longest note of the layer above (departure 5)."""
+"""Maximum size of the application data in a ping or ack (departure 5)."""
 
 
 class MessageKind(IntEnum):
-    """First element of every message in a datagram. On the wire: only append."""
+    """The first field of every datagram message. Values are append-only."""
 
     PING = 1
     ACK = 2
@@ -24,48 +24,48 @@ class MessageKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """Are you there? The envelope names its target."""
+    """A direct probe. The datagram's envelope names the target."""
 
     seq: int
     incarnation: int
-    """The sender's own: who holds an older one of it missed a claim."""
+    """The sender's incarnation, so that the receiver can detect a missed claim."""
 
     note: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """The answer to the ping with this number; in a relayed one, the rest is the relay's own."""
+    """The reply to the ping with the same `seq`. In a relayed ack, the other fields are the relay's."""
 
     seq: int
     incarnation: int
     note: bytes = b""
     time_ms: int = 0
-    """The sender's clock in unix milliseconds; 0 where it does not say."""
+    """The sender's Unix time in milliseconds, or 0 if not sent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """A relay's word that it has no ack yet: the prober's own links are sound (Lifeguard)."""
+    """A relay's report that the target has not acked. It shows that the prober's network works."""
 
     seq: int
 
 
 @dataclass(frozen=True, slots=True)
 class PingReq:
-    """Ping this member for me, and relay its ack under this number."""
+    """Asks a relay to ping the target and forward its ack with this `seq`."""
 
     seq: int
     target: str
     addresses: tuple[Address, ...]
-    """Where the asker knows it to be; the relay's own knowledge goes first."""
+    """The target's addresses, used if the relay does not know the target."""
 
 
 Message = Ping | Ack | Nack | PingReq | Claim
 
 
 class PushPullKind(IntEnum):
-    """First element of a push-pull body. On the wire: only append."""
+    """The first field of a push-pull body. Values are append-only."""
 
     HASHES = 1
     CLAIMS = 2
@@ -73,20 +73,20 @@ class PushPullKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class BucketHashes:
-    """First half of a push-pull: a hash of each part of the sender's table."""
+    """The first request of a push-pull: one hash per bucket of the sender's table."""
 
     hashes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class BucketClaims:
-    """What one side holds in the buckets that differ."""
+    """The sender's claims in the buckets that differ."""
 
     name: str
-    """Who answers; a seed is known by this from now on."""
+    """The sender's name. This is how a joining member learns a seed's name."""
 
     bucket_count: int
-    """Into how many buckets the asker had cut its table; 0 in the second request."""
+    """Number of buckets in the initiator's table. 0 in the second request."""
 
     buckets: tuple[int, ...]
     """The buckets that differ."""

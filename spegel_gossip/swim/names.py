@@ -1,4 +1,4 @@
-"""Members' names as integers: what stands for a name where 64 bits must do."""
+"""64-bit hashes that stand in for names on the wire."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ CACHED_HASHES = 8192
 
 @lru_cache(maxsize=CACHED_HASHES)
 def name_hash(name: str) -> int:
-    """Return the 64-bit hash of a member's or a cluster's name; never 0.
+    """Return the 64-bit hash of a member or cluster name.
 
-    On the wire 0 means "whoever listens here", so a name that hashed to it would
-    be nobody's.
+    The result is never 0, which on the wire means "any recipient".
     """
     digest = hashlib.blake2b(name.encode(), digest_size=NAME_HASH_BYTES).digest()
     return int.from_bytes(digest, "big") or 1

@@ -1,4 +1,4 @@
-"""What the engine wants done: datagrams, streams, events; drained by its driver."""
+"""The engine's output queues of datagrams, streams and events, which the driver drains."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MembershipEvent
 
 MAX_DATAGRAMS = 8192
-"""Datagrams that wait for the driver. Beyond, new ones are lost, as the network may lose them."""
+"""Capacity of the datagram queue. Overflow is dropped, like any other packet loss."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,12 +18,12 @@ class Datagram:
     data: bytes
     to: Address
     target: str
-    """The member it is for; whoever bears another name drops it (departure 7)."""
+    """The recipient's name. Any other member drops the datagram (departure 7)."""
 
 
 @dataclass(frozen=True, slots=True)
 class PushPull:
-    """An exchange of full state to make over a stream.
+    """A full state exchange for the driver to run over TCP.
 
     The driver posts `Swim.push_pull_hashes` to the peer, gives the answer to
     `Swim.push_pull_claims`, posts what that returns if it is not None, and ends
@@ -31,16 +31,16 @@ class PushPull:
     """
 
     peer: str
-    """The member; empty for a seed, whose name is not known yet."""
+    """The peer's name. Empty for a seed, whose name is not known yet."""
 
     addresses: tuple[Address, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class TcpPing:
-    """A ping to make over a stream, because the datagram was not answered.
+    """A fallback ping over TCP, sent when the UDP ping gets no ack.
 
-    The driver ends it with `Swim.tcp_ping_answered`; a failure needs no word.
+    The driver reports success with `Swim.tcp_ping_answered`. Failure need not be reported.
     """
 
     peer: str
@@ -53,14 +53,13 @@ Stream = PushPull | TcpPing
 
 @dataclass(slots=True)
 class Outbox:
-    """The engine's effects, in the order in which they were decided."""
+    """The engine's pending output, in order."""
 
     _datagrams: list[Datagram] = field(default_factory=list)
     _streams: list[Stream] = field(default_factory=list)
     _events: list[MembershipEvent] = field(default_factory=list)
 
     def send(self, datagram: Datagram) -> None:
-        """Queue a datagram."""
         if len(self._datagrams) < MAX_DATAGRAMS:
             self._datagrams.append(datagram)
 
@@ -73,16 +72,13 @@ class Outbox:
         self._events.append(event)
 
     def take_datagrams(self) -> list[Datagram]:
-        """Return and forget the queued datagrams."""
         taken, self._datagrams = self._datagrams, []
         return taken
 
     def take_streams(self) -> list[Stream]:
-        """Return and forget the queued streams."""
         taken, self._streams = self._streams, []
         return taken
 
     def take_events(self) -> list[MembershipEvent]:
-        """Return and forget the queued events."""
         taken, self._events = self._events, []
         return taken

@@ -16,26 +16,26 @@ from spegel_gossip.swim.outbox import Outbox, TcpPing
 from spegel_gossip.swim.view import View
 
 RECENT_EX_MEMBERS = 16
-"""Ex-members of which one is probed every other time: a fresh partition heals soon."""
+"""Every second ex-member probe picks among this many latest deaths, so a new partition heals quickly."""
 
 EX_MEMBER_JITTER = 0.1
 
 CLOCK_STEP = 5.0
-"""Seconds by which a clock must have moved against ours to be told of; signed requests bear 30."""
+"""Minimum change in clock skew, in seconds, that is reported. Signed requests tolerate 30 s."""
 
 UDP_BLOCKED_AFTER = 3
-"""Direct acks missed in a row, with TCP answering, after which UDP counts as blocked; one is mere loss."""
+"""Consecutive missed UDP acks, while TCP works, after which UDP is considered blocked."""
 
 
 @dataclass(slots=True)
 class _Probe:
-    """The probe under way; there is one at a time."""
+    """The probe in progress. Only one runs at a time."""
 
     target: str
     seq: int
     sent_at: float
     indirect_at: float | None
-    """When to ask others; None once they were asked or an ack came."""
+    """When to send ping-reqs. None once they are sent or an ack has arrived."""
 
     relays: int = 0
     nacks: int = 0
@@ -43,7 +43,7 @@ class _Probe:
 
 
 class Prober:
-    """Probes one live member each round, and now and then one that died."""
+    """Probes one live member per round, and occasionally a dead one."""
 
     def __init__(
         self, view: View, courier: Courier, config: SwimConfig, rng: random.Random, outbox: Outbox,
@@ -62,16 +62,15 @@ class Prober:
         self._ex_member_cursor = ""
 
     def start(self, now: float) -> None:
-        """Begin probing, at a random moment within one interval: members do not march in step."""
+        """Start probing after a random delay, so that members do not synchronise."""
         self._round_at = now + self._rng.random() * self._config.probe_interval
         self._schedule_ex_member(now)
 
     def stop(self) -> None:
-        """Probe no more: we are leaving."""
         self._probe = self._round_at = self._ex_member_at = None
 
     def abandon(self) -> None:
-        """Forget the probe under way: this member slept through its answer."""
+        """Discard the current probe, because this process was paused while it ran."""
         self._probe = None
 
     def next_timer_at(self) -> float | None:
@@ -82,7 +81,7 @@ class Prober:
         return min((at for at in times if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Ask others, pass the verdict, begin the next round: what is due."""
+        """Advance the probe round: send ping-reqs, suspect the target or start the next round."""
         if not self._ask_others_when_due(now) and self._round_at is not None and self._round_at <= now:
             if self._probe is not None and not self._probe.is_answered:
                 self._suspect(self._probe, now)
@@ -91,7 +90,7 @@ class Prober:
             self._probe_ex_member(now)
 
     def acked(self, seq: int, sender_name: str, time_ms: int, now: float) -> None:
-        """Take in an ack, from the target or through a relay, and what time it says it is."""
+        """Handle a direct or relayed ack. `time_ms` is the sender's wall-clock time."""
         probe = self._probe
         if probe is None or probe.seq != seq:
             return
@@ -99,7 +98,7 @@ class Prober:
         if is_direct and (entry := self._view.table.get(sender_name)) is not None:
             entry.acked_directly(now - probe.sent_at)
             if time_ms and self._courier.clock_ahead is not None:
-                # It looked at its clock half way between our ping and its ack.
+                # Assume that the peer read its clock halfway through the round trip.
                 half_way_at = (probe.sent_at + now) / 2 + self._courier.clock_ahead
                 self._compare_clocks(entry, time_ms / 1000 - half_way_at)
         if self._succeeded(probe, now):
@@ -110,18 +109,18 @@ class Prober:
 
     def _compare_clocks(self, entry: Entry, offset: float) -> None:
         entry.clock_offset = offset
-        # Against what was told, not what was seen last: a clock that drifts is told of too.
+        # Compare with the last reported offset, so that slow drift is reported too.
         if abs(offset - entry.clock_told) >= CLOCK_STEP:
             entry.clock_told = offset
             self._outbox.tell(ClockDiffers(entry.member, offset))
 
     def nacked(self, seq: int) -> None:
-        """Take in a relay's word that it is there, though the target is silent."""
+        """Handle a nack: the relay is reachable, but the target has not acked."""
         if self._probe is not None and self._probe.seq == seq:
             self._probe.nacks += 1
 
     def tcp_answered(self, ping: TcpPing, now: float) -> None:
-        """Take in that the target answered over a stream: it lives, though UDP does not reach it."""
+        """Handle a successful TCP ping: the target is alive, but did not answer over UDP."""
         self._counters.tcp_pings_answered += 1
         entry = self._view.table.get(ping.peer)
         if entry is not None and entry.missed_acks >= UDP_BLOCKED_AFTER and not entry.is_udp_blocked:
@@ -131,7 +130,7 @@ class Prober:
             self._counters.probes_acked_by_tcp += 1
 
     def _succeeded(self, probe: _Probe, now: float) -> bool:
-        """Take in that a probe was answered; return whether it was not before."""
+        """Mark a probe as answered, and return whether this is its first answer."""
         if probe.is_answered:
             return False
         probe.is_answered, probe.indirect_at = True, None
@@ -142,8 +141,8 @@ class Prober:
         return True
 
     def _begin_round(self, now: float) -> None:
-        # Local health stretches the round, not the wait for the direct ack: waiting
-        # longer does not help a datagram, asking others sooner does (departure 6).
+        # Local health lengthens the round but not the direct timeout. If a datagram is lost, an early
+        # indirect probe helps and a longer wait does not (departure 6).
         self._round_at = now + self._config.probe_interval * self._view.health.multiplier
         self._probe = None
         target = self._view.probe_order.next_member()
@@ -156,17 +155,16 @@ class Prober:
         self._probe = _Probe(target, seq, now, now + self._config.probe_timeout)
 
     def _ask_others_when_due(self, now: float) -> bool:
-        """Ask others if the direct ack is overdue; return whether they were asked.
+        """Send ping-reqs if the direct ack is overdue, and return whether they were sent.
 
-        They have the time they would have had, however late they are asked, and the
-        verdict waits for them: a member that was held up for half a second has its
-        target's ack unread in the socket (departure 6).
+        If they go out late, the verdict is delayed by the same amount: after a short pause, the target's ack
+        may be waiting in the socket buffer (departure 6).
         """
         probe = self._probe
         if probe is None or probe.indirect_at is None or self._round_at is None:
             return False
         if now < probe.indirect_at or self._round_at <= probe.indirect_at:
-            return False  # not yet; or by the configuration never
+            return False  # not due yet, or disabled by the configuration
         if self._config.distrusts_late_wakes:
             self._round_at += now - probe.indirect_at
         elif self._round_at <= now:
@@ -199,8 +197,8 @@ class Prober:
         missed = max(0, probe.relays - probe.nacks)
         self._counters.probes_failed += 1
         self._counters.missed_nacks += missed
-        # Relays that answer with a nack prove that our links are sound, and the fault
-        # is the target's. Who could ask nobody has no such proof.
+        # A nack proves that our network works and the fault is the target's. Without relays there is no such
+        # proof.
         self._view.health.change(missed if probe.relays else 1)
         self._view.suspect(probe.target, now)
 
@@ -209,7 +207,7 @@ class Prober:
         self._ex_member_at = now + self._config.ex_member_probe_interval * jitter
 
     def _probe_ex_member(self, now: float) -> None:
-        """Ping one of the dead; the courier tells it so, and it can deny it (departure 4)."""
+        """Ping a dead member. The datagram carries its DEAD claim, so it can refute (departure 4)."""
         self._schedule_ex_member(now)
         entry = self._pick_ex_member()
         if entry is None:
@@ -220,7 +218,7 @@ class Prober:
         self._courier.ping(entry.name, to=entry.address, now=now)
 
     def _pick_ex_member(self) -> Entry | None:
-        """Return, in turn, one of the most recent dead and one of the rest round robin."""
+        """Pick a dead member, alternating between the most recent ones and a round robin of the rest."""
         dead = [entry for entry in self._view.table.ex_members if entry.state is MemberState.DEAD]
         if not dead:
             return None

@@ -1,4 +1,4 @@
-"""What to do with a datagram."""
+"""Handles incoming datagrams."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from spegel_gossip.swim.view import View
 
 
 class Receiver:
-    """Hands each message of a datagram to the part that it concerns."""
+    """Dispatches each message in a datagram to its handler."""
 
     def __init__(
         self, view: View, courier: Courier, prober: Prober, relays: Relays, exchanges: Exchanges,
@@ -31,7 +31,7 @@ class Receiver:
         self._outbox = outbox
 
     def receive(self, data: bytes, sender: Address, sender_name: str, now: float) -> None:
-        """Take in a datagram body, what stands before a fault in it too."""
+        """Process a datagram body, including the messages that precede a decode error."""
         entry = self._view.table.get(sender_name)
         if entry is not None:
             entry.spoke_from(sender)
@@ -39,8 +39,8 @@ class Receiver:
         try:
             messages.extend(codec.decode_datagram_untrusted(data))
         finally:
-            # Claims first: the ack then brings the refutation of what the ping accused
-            # us of, and a sender that introduces itself is known by the time we answer.
+            # Process claims first, so that the ack can carry our refutation and a new sender is known before
+            # we reply.
             heard = [self._view.hear(claim, now) for claim in messages if isinstance(claim, Claim)]
             corrections = [claim for claim in heard if claim is not None]
             self._courier.correct(corrections, to=sender, target=sender_name)
@@ -48,7 +48,7 @@ class Receiver:
                 self._answer(message, sender, sender_name, now)
 
     def receive_from_namesake(self, data: bytes, now: float) -> None:
-        """Take in a datagram whose sender bears our own name; one of our own says nothing new."""
+        """Process a datagram sent under our own name, which may reveal a name conflict."""
         for message in codec.decode_datagram_untrusted(data):
             if isinstance(message, Claim):
                 self._view.hear_namesake(message, now)
@@ -67,13 +67,12 @@ class Receiver:
             case PingReq():
                 self._relays.asked(message, sender_name, sender, now)
             case Claim():
-                pass  # heard before
+                pass  # claims were processed first
 
     def _heard_directly(self, name: str, incarnation: int, note: bytes, address: Address, now: float) -> None:
         entry = self._view.table.get(name)
         if entry is None or entry.state is MemberState.DEAD or entry.member.incarnation != incarnation:
-            # Our table says something else of the sender than it does itself, and
-            # perhaps of others as well.
+            # Our entry for the sender is out of date, so other entries may be too.
             self._exchanges.meet(name, address, now)
         if note and self._view.table.is_live_other(name):
             self._outbox.tell(NoteReceived(name, note))

@@ -1,4 +1,4 @@
-"""Pings made on behalf of others."""
+"""The relay's side of an indirect probe."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from spegel_gossip.swim.messages import Nack, PingReq
 from spegel_gossip.swim.view import View
 
 NACK_FRACTION = 0.8
-"""Share of the probe timeout after which a relay without an ack says so (Lifeguard, departure 6)."""
+"""Fraction of the probe timeout after which a relay sends a nack (Lifeguard, departure 6)."""
 
 
 @dataclass(slots=True)
@@ -26,7 +26,7 @@ class _Relay:
 
 
 class Relays:
-    """The ping-reqs that this member is working on, by the number of its own ping."""
+    """Pending ping-reqs, keyed by the sequence number of the relay's own ping."""
 
     def __init__(self, view: View, courier: Courier, config: SwimConfig, counters: SwimCounters) -> None:
         self._view = view
@@ -53,21 +53,21 @@ class Relays:
         self._relays[seq] = _Relay(asker, address, request.seq, request.target, nack_at, expires_at)
 
     def acked(self, seq: int, sender_name: str, now: float) -> None:
-        """Pass an ack on, also one that comes after the nack."""
+        """Forward an ack to the prober, even if a nack was already sent."""
         relay = self._relays.get(seq)
         if relay is not None and relay.target == sender_name:
             del self._relays[seq]
             self._courier.ack(relay.asker_seq, to=relay.asker_address, target=relay.asker, now=now)
 
     def next_timer_at(self) -> float | None:
-        """Return when the next nack is due, or the next relay is given up."""
+        """Return when the next nack is due or the next ping-req expires."""
         return min(
             (one.expires_at if one.nack_at is None else one.nack_at for one in self._relays.values()),
             default=None,
         )
 
     def handle_timer(self, now: float) -> None:
-        """Send the nacks that are due, and forget what nobody waits for any more."""
+        """Send the nacks that are due and drop expired ping-reqs."""
         for seq, relay in list(self._relays.items()):
             if relay.nack_at is not None and relay.nack_at <= now:
                 relay.nack_at = None

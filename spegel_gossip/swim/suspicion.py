@@ -8,7 +8,7 @@ from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.util.backoff import Timers
 
 MIN_ENDS_TO_TIDY = 64
-"""Of 0.1, where programs of others may have it from; nothing here needs it."""
+"""Unused. Kept because it is a public name of release 0.1."""
 
 
 def suspicion_timeout(*, confirmations: int, wanted: int, minimum: float, maximum: float) -> float:
@@ -30,7 +30,7 @@ def suspicion_timeout(*, confirmations: int, wanted: int, minimum: float, maximu
 
 
 def shortest_suspicion(config: SwimConfig, n: int) -> float:
-    """Return alpha * log10(n) probe intervals in seconds, the logarithm at least 1."""
+    """Return the minimum suspicion length in seconds: alpha * max(1, log10(n)) probe intervals."""
     return config.suspicion_alpha * max(1.0, math.log10(max(1, n))) * config.probe_interval
 
 
@@ -52,13 +52,13 @@ class Suspicion:
 
     @property
     def accusers(self) -> tuple[str, ...]:
-        """Who suspects the member, the first accuser in front."""
+        """The members that raised or confirmed the suspicion, earliest first."""
         return tuple(self._accusers)
 
     def confirm(self, accuser: str) -> bool:
-        """Count another accuser; return whether it was a new one that still counts.
+        """Add an accuser, and return whether that shortened the suspicion.
 
-        A confirmation that counts must be disseminated, or others could not count it.
+        If so, the caller must disseminate the confirmation, so that other members count it too.
         """
         if accuser in self._accusers or len(self._accusers) > self._wanted:
             return False
@@ -67,7 +67,7 @@ class Suspicion:
         return True
 
     def postpone(self, seconds: float) -> None:
-        """Move the whole suspicion, because this member was not running meanwhile."""
+        """Extend the suspicion by the time that this process was paused."""
         self.started_at += seconds
         self.ends_at += seconds
 
@@ -81,10 +81,10 @@ class Suspicion:
 
 
 class Suspicions:
-    """The suspicions that run, by member, with the next end at hand.
+    """Active suspicions by member, with fast access to the earliest deadline.
 
-    When a cluster splits, each half suspects the whole other half, and the next end is
-    asked for after every datagram.
+    During a partition each side suspects the whole other side, and the earliest deadline is read after every
+    datagram.
     """
 
     def __init__(self, config: SwimConfig) -> None:
@@ -96,16 +96,15 @@ class Suspicions:
         return name in self._running
 
     def get(self, name: str) -> Suspicion | None:
-        """Return the suspicion that runs against a member."""
         return self._running.get(name)
 
     def begin(self, name: str, *, accuser: str, n: int, now: float) -> None:
-        """Let a suspicion run, in place of one that may run already."""
+        """Start a suspicion, replacing any existing one for the member."""
         suspicion = self._running[name] = Suspicion(accuser=accuser, n=n, config=self._config, now=now)
         self._ends.set(name, suspicion.ends_at)
 
     def confirm(self, name: str, accuser: str) -> bool:
-        """Count another accuser; return whether it was a new one that still counts."""
+        """Add an accuser, and return whether that shortened the suspicion."""
         suspicion = self._running.get(name)
         if suspicion is None or not suspicion.confirm(accuser):
             return False
@@ -113,20 +112,19 @@ class Suspicions:
         return True
 
     def end(self, name: str) -> None:
-        """Forget a suspicion, if there is one."""
         self._running.pop(name, None)
         self._ends.clear(name)
 
     def postpone(self, seconds: float) -> None:
-        """Move all of them: this member was not running, so nothing could be refuted to it."""
+        """Extend all suspicions, because no refutation could arrive while this process was paused."""
         for name, suspicion in self._running.items():
             suspicion.postpone(seconds)
             self._ends.set(name, suspicion.ends_at)
 
     def next_end_at(self) -> float | None:
-        """Return when the next one runs out."""
+        """Return when the next suspicion expires."""
         return self._ends.next_at()
 
     def ended(self, now: float) -> list[str]:
-        """Return the members whose suspicions ran out, each once, the first in front."""
+        """Return the members whose suspicions have expired, earliest first."""
         return self._ends.due(now)

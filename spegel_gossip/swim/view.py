@@ -1,7 +1,6 @@
-"""What this member believes of the others, and what it says of itself.
+"""This member's view of the cluster.
 
-Every claim passes through here, from gossip, from push-pull and from our own probes,
-and there is one rule for all: `supersedes`.
+Claims from gossip, push-pull and local probes are all merged here by one rule, `supersedes`.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from spegel_gossip.swim.outbox import Datagram, Outbox
 from spegel_gossip.swim.suspicion import Suspicions
 
 REAP_INTERVAL = 60.0
-"""Seconds between two looks for tombstones that may be dropped."""
+"""Seconds between scans for expired tombstones."""
 
 
 class View:
@@ -62,16 +61,15 @@ class View:
 
     @property
     def conflicts(self) -> tuple[NameConflict, ...]:
-        """Other processes that live under our name, as far as we heard."""
+        """Other processes known to use this member's name."""
         return self._conflicts.shown()
 
     def hear(self, claim: Claim, now: float) -> Claim | None:
-        """Take in a claim that came with a datagram; return what its sender should hear in turn.
+        """Merge a claim from a datagram, and return a correction for the sender if it needs one.
 
-        Who accuses an incarnation that was left behind, or one that has left, missed a
-        claim, by the e^-m that every gossip leaves out, and would go on to declare a
-        death. Deaths are no answer: they might kill one who is about to refute
-        (departure 3).
+        Gossip misses a member with probability e^-m. A sender that accuses an old incarnation or a departed
+        member has missed a claim, and would go on to declare a death. A DEAD claim is never returned, because
+        its subject may be about to refute (departure 3).
         """
         held = self.table.get(claim.name)
         if held is not None and supersedes(held.member, claim):
@@ -81,14 +79,14 @@ class View:
         return None
 
     def hear_push_pull(self, claim: Claim, peer: str, now: float, *, spread: bool) -> None:
-        """Take in one claim of a peer's table; `spread` says whether others hear of it from us.
+        """Merge a claim from a push-pull, and disseminate it if `spread` is set.
 
-        Who knew nobody learns everybody by push-pull, and need not tell them to each other.
+        A joining member learns the whole table this way, and need not gossip it back to the cluster.
         """
         self._hear(self._softened(claim, peer), now, spread=spread)
 
     def suspect(self, name: str, now: float) -> None:
-        """Suspect a member, because a probe of ours failed."""
+        """Suspect a member after a failed probe."""
         entry = self.table.get(name)
         if entry is None or not entry.member.is_live:
             return
@@ -96,30 +94,30 @@ class View:
         self._hear(accusation, now, spread=True)
 
     def leave(self, now: float) -> None:
-        """Say that we go."""
+        """Announce that this member is leaving."""
         self._speak(replace(self.own.claim(now), state=MemberState.LEFT), now)
 
     def change_record(self, record: MemberRecord, now: float) -> None:
-        """Say something new about ourselves, at a higher incarnation; the boot stays as it is."""
+        """Announce a changed local record with a higher incarnation and the same boot."""
         claim = self.own.claim(now)
         record = replace(record, boot=claim.record.boot)
         self._speak(replace(claim, record=record, incarnation=claim.incarnation + 1), now)
 
     def introduce(self, now: float) -> None:
-        """Say what we are, to whom it may concern."""
+        """Queue this member's own claim for dissemination."""
         self._disseminate(self.own, now)
 
     def postpone(self, seconds: float) -> None:
-        """Move all suspicions: this member was not running, so nothing could be refuted to it."""
+        """Extend all suspicions, because no refutation could arrive while this process was paused."""
         self.suspicions.postpone(seconds)
 
     def next_timer_at(self) -> float | None:
-        """Return when the next suspicion runs out, tombstones are looked at or a conflict is forgotten."""
+        """Return the time of the next suspicion timeout, tombstone scan or conflict expiry."""
         times = (self.suspicions.next_end_at(), self._reap_at, self._conflicts.next_timer_at())
         return min((at for at in times if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Declare dead whose suspicion ran out, and drop old tombstones and conflicts."""
+        """Declare members dead whose suspicion expired, and drop old tombstones and conflicts."""
         self._conflicts.handle_timer(now)
         for name in self.suspicions.ended(now):
             self._counters.deaths_declared += 1
@@ -132,10 +130,9 @@ class View:
             self._reap_at = now + REAP_INTERVAL if self.table.has_ex_members else None
 
     def _softened(self, claim: Claim, peer: str) -> Claim:
-        """Turn a death told by push-pull into a suspicion (departure 3).
+        """Downgrade a death reported by push-pull to a suspicion (departure 3).
 
-        Two halves that declared each other dead must not, on meeting, talk each
-        other's living off the ring.
+        Otherwise the two sides of a healed partition would remove each other's live members.
         """
         if claim.state is MemberState.DEAD and self.table.is_live_other(claim.name):
             return replace(claim, state=MemberState.SUSPECT, accuser=peer, age=0.0)
@@ -151,7 +148,7 @@ class View:
         else:
             accepted = supersedes(claim, entry.member)
             if not accepted and _same_suspicion(claim, entry.member):
-                # An independent suspicion; each that counts is passed on (Lifeguard, IV-B).
+                # An independent confirmation is disseminated if it counts (Lifeguard, IV-B).
                 accepted = spread = self.suspicions.confirm(claim.name, claim.accuser)
                 self._counters.confirmations += accepted
         if accepted:
@@ -163,7 +160,7 @@ class View:
         self.queue.add(entry.name, codec.encode_packed_claim(entry.packed, entry.age(now)))
 
     def _accept(self, claim: Claim, entry: Entry | None, now: float) -> Entry | None:
-        """Make the table say so; return the entry, None if there is no room for it."""
+        """Store a claim and return its entry, or None if the table is full."""
         old = None if entry is None else entry.member
         was_alone = self.table.n == 1
         if entry is None and not self._make_room():
@@ -184,7 +181,7 @@ class View:
         return entry
 
     def _make_room(self) -> bool:
-        """Forget the ex-member that is gone longest, if the table is full; return whether there is room."""
+        """Evict the oldest ex-member if the table is full, and return whether there is room."""
         if not self.table.is_full:
             return True
         oldest = min(self.table.ex_members, key=lambda entry: entry.since_at, default=None)
@@ -208,7 +205,8 @@ class View:
         is_foreign = claim.record.boot != mine.record.boot
         is_elsewhere = not set(claim.record.addresses) & set(mine.record.addresses)
         if is_foreign and is_elsewhere and claim.state in {MemberState.ALIVE, MemberState.SUSPECT}:
-            # Departure 2: shown, never fought over. Once nobody lives there, it is ours.
+            # Report the conflict without refuting it. We reclaim the name once the other process is gone
+            # (departure 2).
             self._report_conflict(claim.record, now)
             address = claim.record.addresses[0]
             self._outbox.send(Datagram(codec.encode_packed_claim(self.own.packed, 0.0), address, self.name))
@@ -217,7 +215,7 @@ class View:
         incarnation = max(claim.incarnation, mine.incarnation) + 1
         boot = max(mine.record.boot, claim.record.boot + 1) if is_foreign else mine.record.boot
         if incarnation >= INCARNATION_LIMIT or boot >= INCARNATION_LIMIT:
-            return  # a forgery that nobody can deny: every peer would refuse the number
+            return  # forged and irrefutable: peers would reject a higher number
         self._counters.refutations += 1
         if not is_foreign:
             self.health.change(1)
@@ -226,11 +224,10 @@ class View:
         self._speak(replace(mine, record=replace(mine.record, boot=boot), incarnation=incarnation), now)
 
     def hear_namesake(self, claim: Claim, now: float) -> None:
-        """Take in what somebody who bears our own name says of itself.
+        """Handle a claim sent by another process that uses our name.
 
-        The older of two such processes hears of the newer from everybody; the newer
-        hears of the older from it alone, for everybody else takes the older's claim
-        for a former life of the newer.
+        The older process learns of the newer one by gossip. The newer one learns of the older only directly,
+        because other members discard its claims as coming from a previous run.
         """
         mine = self.own.member.record
         is_elsewhere = not set(claim.record.addresses) & set(mine.addresses)
@@ -258,7 +255,7 @@ def _same_suspicion(claim: Claim, member: Member) -> bool:
 
 
 def _events(old: Member | None, new: Member, accuser: str) -> Iterator[MembershipEvent]:
-    """Yield what a change of the table means to the program."""
+    """Yield the membership events for a change to a table entry."""
     if not new.is_live:
         if old is not None and old.is_live:
             yield MemberLeft(new) if new.state is MemberState.LEFT else MemberDied(new)

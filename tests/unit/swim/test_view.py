@@ -335,7 +335,7 @@ def test_a_changed_record_is_told_at_a_higher_incarnation_and_keeps_the_boot() -
     assert make_claim("n0", incarnation=BOOT + 1, record=make_record("n0", zone="z")) in [
         sent.message for sent in solo.sent
     ]
-    with pytest.raises(ValueError, match="keeps its name"):
+    with pytest.raises(ValueError, match="cannot rename"):
         solo.engine.change_record(make_record("n5"), solo.now)
 
 
