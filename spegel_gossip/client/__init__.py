@@ -1,22 +1,21 @@
-"""An OCI registry client: what `pull` and `push` do against any registry.
+"""The OCI registry client behind the `pull` and `push` commands.
 
-Imported by those commands only; the node itself has no upstream credentials and asks no
-registry. Nothing here logs or prints: what happens is told to a `ProgressListener`, and a
-failure is one sentence that says what to do.
+The node does not import this package. Nothing here logs or prints: progress goes to a `ProgressListener`, and
+each error message says what to do next.
 
-    pull         an image from registries into a store, blob by blob
-    push         an image from a store to a registry, blob by blob
-    manifests    read whole and verified; what of an image is for a platform
-    sources      the mirrors while they help, then the registry, again and again
-    session      requests, and what each server may see of us
-    transport    httpx as it is used here
-    endpoint     where to ask
-    trust        whose certificates are believed
-    auth         challenges and tokens
-    credentials  who is asking
-    errors       what fails, by what to do next
-    progress     what is told while it runs, and how long a step may take
-    config       its bounds
+    pull         copies an image from a registry into a store
+    push         copies an image from a store to a registry
+    manifests    fetches and verifies manifests, and selects a platform
+    sources      mirror fallback and retries
+    session      requests, redirects and per-server credentials
+    transport    the httpx wrapper
+    endpoint     mirror and registry URLs
+    trust        TLS certificates
+    auth         authentication challenges and tokens
+    credentials  logins from flags, config.json and credential helpers
+    errors       error classes and the mapping from HTTP statuses
+    progress     progress reports and step timeouts
+    config       timeouts and limits
 """
 
 import sys
@@ -34,11 +33,11 @@ _JOINED: Final = {
     "together": "client.sources",
     "upload": "client.push",
 }
-"""Modules of 0.1, and where their names are now: programs of others import them."""
+"""Public modules of release 0.1, mapped to the modules that now hold their names."""
 
 
 def _stand_in(old: str, new: str) -> ModuleType:
-    """Return a module that imports the other one when something is taken from it."""
+    """Return an alias module that imports `new` on first attribute access."""
     module = ModuleType(f"{__name__}.{old}")
 
     def find(name: str) -> object:

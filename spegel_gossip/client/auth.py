@@ -1,4 +1,4 @@
-"""Authorization of one server: what it challenges with, and the tokens that answer it."""
+"""Registry authentication: WWW-Authenticate challenges, basic auth and bearer tokens."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from spegel_gossip.client.errors import CredentialsError, DeniedError, RegistryP
 from spegel_gossip.client.progress import Tell, tell_nobody
 
 MAX_CHALLENGE_LENGTH = 8192
-"""Characters of one header that are looked at."""
+"""Maximum number of characters parsed per header."""
 
 _WORD = r"[!#$%&'*+.^_`|~0-9A-Za-z-]+"
 _SCHEME = re.compile(rf"[\s,]*({_WORD})(?=\s|,|$)(?!\s*=)")
@@ -27,20 +27,19 @@ _ESCAPED = re.compile(r"\\(.)")
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """One way in that a server offers."""
+    """An authentication scheme offered by a server."""
 
     scheme: str
     """In lower case: `bearer`, `basic`."""
 
     parameters: Mapping[str, str]
-    """By their names in lower case."""
+    """Parameter names are lower-cased."""
 
 
 def parse_challenges_untrusted(headers: Iterable[str]) -> tuple[Challenge, ...]:
-    """Return the challenges in all WWW-Authenticate headers of an answer, in order.
+    """Parse the challenges in a response's WWW-Authenticate headers, in order.
 
-    One header may hold several, and several headers may be there. What breaks the grammar
-    ends its header; what came before it counts.
+    A header may hold several challenges. A syntax error discards only the rest of that header.
     """
     challenges: list[Challenge] = []
     for header in headers:
@@ -52,7 +51,7 @@ def parse_challenges_untrusted(headers: Iterable[str]) -> tuple[Challenge, ...]:
                 challenges.append(Challenge(match[1].lower(), parameters))
             elif parameters is not None and (match := _PARAMETER.match(text, position)) is not None:
                 value = match[3] if match[2] is None else _ESCAPED.sub(r"\1", match[2])
-                # The first of two that have one name: a later one must not override it.
+                # A repeated parameter must not override the first one.
                 parameters.setdefault(match[1].lower(), value)
             else:
                 break
@@ -64,13 +63,13 @@ Scopes = tuple[str, ...]
 
 CLIENT_ID = "spegel-gossip"
 DEFAULT_LIFETIME = 60.0
-"""Seconds that a token is good for when its answer does not say (distribution's token specification)."""
+"""Token lifetime in seconds if the response has none (from the distribution token specification)."""
 
 MAX_LIFETIME = 3600.0
-"""Seconds for which a token is used at most, whatever its answer says."""
+"""Upper limit on a token's lifetime, in seconds."""
 
 EARLY = 10.0
-"""Seconds before its end from which a token is no longer used: the request takes time too."""
+"""Seconds before expiry at which a token is discarded, to allow for request latency."""
 
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]{1,65536}=*")
 """b64token of RFC 6750; the bound is far above any registry's tokens."""
@@ -78,7 +77,7 @@ _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]{1,65536}=*")
 
 @dataclass(frozen=True, slots=True)
 class TokenRequest:
-    """What to ask the token server: a GET with `query`, or a POST of `form`."""
+    """A request to a token server: a GET with `query`, or a POST of `form`."""
 
     url: str
     query: Sequence[tuple[str, str]] = ()
@@ -87,7 +86,7 @@ class TokenRequest:
 
 
 AskForToken = Callable[[TokenRequest], Awaitable[bytes]]
-"""Sends such a request and returns the body of a 200."""
+"""Sends a token request and returns the body of the 200 response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,15 +97,15 @@ class _Token:
 
 @dataclass(slots=True, eq=False)
 class Authenticator:
-    """Knows what to say to one server; used by all requests to it, several at a time."""
+    """Obtains and caches the Authorization header for one server. Shared by concurrent requests."""
 
     endpoint: Endpoint
     credentials: Callable[[], Awaitable[Login | None]]
-    """Finds a login for it; asked at the first challenge."""
+    """Looks up the server's credentials. Not called until the first challenge."""
 
     _: KW_ONLY
     tell: Tell = tell_nobody
-    """Hears of a login that cannot be read: most images are public."""
+    """Receives warnings. Unreadable credentials are only a warning, because most images are public."""
 
     _unread: CredentialsError | None = field(default=None, init=False)
     _tokens: dict[Scopes, _Token] = field(default_factory=dict, init=False)
@@ -115,7 +114,7 @@ class Authenticator:
     _lock: trio.Lock = field(default_factory=trio.Lock, init=False)
 
     def header(self, scopes: Scopes) -> str | None:
-        """Return the Authorization that is known to do for `scopes`, None before the first challenge."""
+        """Return the cached Authorization header for `scopes`, if any."""
         token = self._tokens.get(scopes)
         if token is not None and trio.current_time() < token.good_until:
             return token.header
@@ -124,16 +123,16 @@ class Authenticator:
     async def answer(
         self, challenges: Sequence[Challenge], scopes: Scopes, refused: str | None, ask: AskForToken
     ) -> str:
-        """Return the Authorization that answers a 401 to a request that was sent with `refused`.
+        """Return the Authorization header to retry with after `refused` got a 401.
 
         Raises:
-            DeniedError: it cannot be answered, with what we have.
-            RegistryProtocolError: the token server answered nonsense.
+            DeniedError: the available credentials cannot satisfy the challenge.
+            RegistryProtocolError: the token server's response is invalid.
         """
         async with self._lock:
             known = self.header(scopes)
             if known is not None and known != refused:
-                # Another request was challenged at the same time and has done it all.
+                # A concurrent request has already answered the challenge.
                 return known
             credentials = self._credentials = await self._login()
             by_scheme = {challenge.scheme: challenge for challenge in reversed(challenges)}
@@ -142,7 +141,7 @@ class Authenticator:
                 self._tokens[scopes] = token
                 return token.header
             if "basic" not in by_scheme:
-                raise DeniedError(f"{self.endpoint.host} wants a kind of login that is not known here")
+                raise DeniedError(f"{self.endpoint.host} requires an unsupported authentication scheme")
             if credentials is None or not credentials.username or credentials.basic == refused:
                 raise self.denied()
             self._basic = credentials.basic
@@ -155,14 +154,14 @@ class Authenticator:
             found = await self.credentials()
         except CredentialsError as exc:
             self._unread = exc
-            self.tell(f"{exc}; going on without a login")
+            self.tell(f"{exc}; continuing without credentials")
             return None
         if found is not None and found != self._credentials:
             for trouble in found.troubles:
-                self.tell(f"{trouble}; going on with another login")
+                self.tell(f"{trouble}; continuing with other credentials")
             host = self.endpoint.host
             if self.endpoint.url.startswith("http:") and not is_loopback(host):
-                self.tell(f"the login goes to {host} without TLS: whoever is on the way can read it")
+                self.tell(f"sending credentials to {host} without TLS: they can be read in transit")
         return found
 
     async def _token(
@@ -206,19 +205,23 @@ class Authenticator:
         with suppress(httpx.InvalidURL):
             url = httpx.URL(realm)
         if url.scheme not in {"http", "https"} or not url.host or url.userinfo:
-            raise RegistryProtocolError(f"{self.endpoint.host} names no token server: {realm[:200]!r}")
-        # What comes to this machine through a tunnel needs no TLS here. Its token server is elsewhere.
+            raise RegistryProtocolError(
+                f"{self.endpoint.host} sent an invalid token server URL: {realm[:200]!r}"
+            )
+        # A tunnel protects the traffic to a loopback registry, but not to its remote token server.
         leaves_tunnel = has_login and is_loopback(self.endpoint.host) and not is_loopback(url.host)
         if url.scheme == "http" and (leaves_tunnel or self.endpoint.url.startswith("https:")):
             raise RegistryProtocolError(
-                f"{self.endpoint.host} names a token server without TLS, {url.host}: it was not asked"
+                f"{self.endpoint.host} uses a token server without TLS: refusing to contact {url.host}"
             )
 
     def _parse(self, body: bytes) -> tuple[str, float]:
         try:
             answer = json.loads(body)
         except (ValueError, RecursionError) as exc:
-            raise RegistryProtocolError(f"the token server of {self.endpoint.host} sent no JSON") from exc
+            raise RegistryProtocolError(
+                f"the token server of {self.endpoint.host} sent invalid JSON"
+            ) from exc
         answer = answer if isinstance(answer, dict) else {}
         token = answer.get("token") or answer.get("access_token")
         if not isinstance(token, str) or _TOKEN.fullmatch(token) is None:
@@ -229,14 +232,14 @@ class Authenticator:
         return token, min(float(lifetime), MAX_LIFETIME)
 
     def denied(self) -> DeniedError:
-        """Return what to raise when the answer to a challenge was refused too."""
+        """Return the error for a failed authentication."""
         host, name = self.endpoint.host, self.endpoint.credentials_name
         if self._unread is not None:
-            return DeniedError(f"{host} wants a login, and there is none: {self._unread}")
+            return DeniedError(f"{host} requires credentials, which could not be loaded: {self._unread}")
         if self._credentials is None:
             return DeniedError(
-                f"{host} wants a login, or has no such repository: check the name, "
-                f"and use `docker login {name}` or --username"
+                f"{host} requires credentials, or has no such repository: check the name, and use `docker "
+                f"login {name}` or --username"
             )
         who = self._credentials.username or "the token"
-        return DeniedError(f"{host} does not accept the credentials of {who} for this: log in again")
+        return DeniedError(f"{host} rejected the credentials of {who}: log in again")

@@ -1,4 +1,4 @@
-"""What a registry is told of who is asking: given by hand, or kept by `docker login` and its helpers."""
+"""Registry credentials from the command line, Docker's config.json and credential helpers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A name with its secret, or one of the two kinds of token that stand for both.
+    """A username and password, an identity token or a registry token.
 
     The secrets are kept out of `repr`: tracebacks are pasted into reports.
     """
@@ -32,13 +32,13 @@ class Login:
     username: str = ""
     password: str = field(default="", repr=False)
     identity_token: str = field(default="", repr=False)
-    """An OAuth2 refresh token, as a single sign-on leaves behind."""
+    """An OAuth2 refresh token, typically from single sign-on."""
 
     registry_token: str = field(default="", repr=False)
-    """A ready bearer token, sent as it is."""
+    """A bearer token that is sent to the registry directly."""
 
     troubles: tuple[CredentialsError, ...] = field(default=(), repr=False, compare=False)
-    """Why logins that go before this one cannot be used."""
+    """Errors from higher-priority credentials that were skipped."""
 
     @property
     def basic(self) -> str:
@@ -48,47 +48,45 @@ class Login:
 
 
 Credentials = Login
-"""Its name in 0.1."""
+"""Alias kept for compatibility with release 0.1."""
 
 
 class CredentialSource(Protocol):
-    """Where credentials come from."""
-
     async def credentials_for(self, registry: str) -> Login | None:
-        """Return what to tell a registry, by its normal name; None to stay anonymous.
+        """Return the credentials for a normalised registry name, or None for anonymous access.
 
         Raises:
-            CredentialsError: there are some, and they could not be read.
+            CredentialsError: credentials are configured but cannot be read.
         """
 
 
 class RepositoryCredentialSource(ABC):
-    """A source that may have logins for parts of a registry."""
+    """A credential source that supports per-repository credentials."""
 
     async def credentials_for(self, registry: str) -> Login | None:
-        """Return what to tell a registry about none of its repositories."""
+        """Return the registry-wide credentials."""
         return await self.credentials_for_repository(registry, "")
 
     @abstractmethod
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
-        """Return what to tell a registry about one of its repositories; None to stay anonymous."""
+        """Return the credentials for a repository, or None for anonymous access."""
 
 
 async def find_credentials(source: CredentialSource, registry: str, repository: str) -> Login | None:
-    """Return what a source has for a repository; not every source tells one from another."""
+    """Look up credentials by repository if the source supports that, otherwise by registry."""
     if isinstance(source, RepositoryCredentialSource):
         return await source.credentials_for_repository(registry, repository)
     return await source.credentials_for(registry)
 
 
-async def _first(places: Iterable[Callable[[], Awaitable[Login | None]]]) -> Login | None:
-    """Return the first login that can be used, with the troubles of those before it.
+async def _first(lookups: Iterable[Callable[[], Awaitable[Login | None]]]) -> Login | None:
+    """Return the first usable login, with the errors of any that were skipped.
 
     Raises:
-        CredentialsError: there is one, and it cannot be used.
+        CredentialsError: logins exist, but none is usable.
     """
     troubles: list[CredentialsError] = []
-    for look in places:
+    for look in lookups:
         try:
             if (found := await look()) is not None:
                 return replace(found, troubles=(*troubles, *found.troubles))
@@ -100,36 +98,31 @@ async def _first(places: Iterable[Callable[[], Awaitable[Login | None]]]) -> Log
 
 
 class Anonymous:
-    """Nobody's credentials."""
+    """A credential source that is always empty."""
 
-    async def credentials_for(self, registry: str) -> Login | None:  # noqa: ARG002 - the port's signature
-        """Return none."""
+    async def credentials_for(self, registry: str) -> Login | None:  # noqa: ARG002 - required by the protocol
         return None
 
 
 class CredentialChain(RepositoryCredentialSource):
-    """Several sources; the first that has a login for a repository counts."""
+    """Tries several sources in order and uses the first login found."""
 
     def __init__(self, sources: Sequence[CredentialSource]) -> None:
-        """Take them in the order in which they are asked."""
         self._sources = sources
 
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
-        """Return the first login for a repository."""
         return await _first(partial(find_credentials, one, registry, repository) for one in self._sources)
 
 
 class GivenCredentials(RepositoryCredentialSource):
-    """Those of one registry, given by hand; other registries get what another source has."""
+    """Explicit credentials for one registry, with a fallback source for all others."""
 
     def __init__(self, registry: str, credentials: Login, others: CredentialSource) -> None:
-        """Keep them for `registry`, by its normal name."""
         self._registry = registry
         self._credentials = credentials
         self._others = others
 
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
-        """Return those given, which are for all of their registry, or the other source's."""
         if registry == self._registry:
             return self._credentials
         return await find_credentials(self._others, registry, repository)
@@ -137,31 +130,30 @@ class GivenCredentials(RepositoryCredentialSource):
 
 MAX_CONFIG_BYTES = 1024 * 1024
 HELPER_TIMEOUT = 30.0
-"""Seconds for a credential helper; some ask a cloud's API, or a person to unlock a keychain."""
+"""Credential helper timeout in seconds. Helpers may call a cloud API or prompt to unlock a keychain."""
 
 _HELPER_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _HUB_KEY = "https://index.docker.io/v1/"
 """The name by which docker keeps Docker Hub's credentials, in the file and in helpers."""
 
-_TOKEN_USER = "<token>"  # noqa: S105 - what helpers say instead of a name when the secret is an identity token
+_TOKEN_USER = "<token>"  # noqa: S105 - the username that marks a secret as an identity token
 
 
 class DockerConfig(RepositoryCredentialSource):
-    """One config.json, with the helpers that it names; a file that is not there holds nothing."""
+    """Credentials from a config.json and its helpers. The file is read lazily and may be missing."""
 
     def __init__(self, path: Path) -> None:
-        """Name the file; it is read at the first question."""
         self._path = path
         self._content: Mapping[str, Any] | None = None
 
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
-        """Return the login with the longest path that the repository is in, as podman and Kubernetes do."""
+        """Return the login with the longest matching path prefix, as Podman and Kubernetes do."""
         if self._content is None:
             self._content = await trio.to_thread.run_sync(_read, self._path)
         entries = self._entries("auths", registry, repository)
         parts = [partial(self._parse, key, entry) for key, path, entry in entries if path]
         whole = [partial(self._parse, key, entry) for key, path, entry in entries if not path]
-        # What is for a part is closer than what a helper has for the whole registry.
+        # A path-scoped entry is more specific than a registry-wide helper.
         return await _first([*parts, partial(self._ask_helper, registry, repository), *whole])
 
     async def _ask_helper(self, registry: str, repository: str) -> Login | None:
@@ -172,15 +164,15 @@ class DockerConfig(RepositoryCredentialSource):
         return None
 
     def _entries(self, section: str, registry: str, repository: str) -> list[tuple[str, str, object]]:
-        """Return the keys for a repository, the closest first, each with its path and its value."""
+        """Return (key, path, value) for the entries that match a repository, most specific first."""
         table = (self._content or {}).get(section)
         if not isinstance(table, dict):
             return []
         found = [
             (key, path, value)
             for key, value in table.items()
-            for name, path in [_meaning_of(key)]
-            if _is_called(registry, name) and f"{repository}/".startswith(f"{path}/" if path else "")
+            for name, path in [_split_key(key)]
+            if _matches(registry, name) and f"{repository}/".startswith(f"{path}/" if path else "")
         ]
         return sorted(found, key=lambda one: ("*" in one[0], -len(one[1])))
 
@@ -193,10 +185,10 @@ class DockerConfig(RepositoryCredentialSource):
 
 
 def _login_of(entry: object) -> Login | None:
-    """Return the login in an entry of the file; None where a helper keeps it.
+    """Parse an `auths` entry. Return None if it is a placeholder for a helper's credentials.
 
     Raises:
-        ValueError: there is one, and it cannot be used.
+        ValueError: the entry is malformed.
     """
     if not isinstance(entry, dict):
         entry = {"auth": entry}
@@ -206,14 +198,14 @@ def _login_of(entry: object) -> Login | None:
         decoded = base64.b64decode("".join(encoded.split()), validate=True).decode()
         username, colon, password = decoded.rstrip("\0\r\n").partition(":")
         if not colon:
-            raise ValueError("no name, or no password")
+            raise ValueError("missing username or password")
     login = _credentials(
         username, password, _text(entry, "identitytoken"), registry_token=_text(entry, "registrytoken")
     )
     if login is None and any(
         entry.get(key) for key in ("auth", "password", "identitytoken", "registrytoken")
     ):
-        raise ValueError("no name")
+        raise ValueError("missing username")
     return login
 
 
@@ -227,10 +219,10 @@ def _credentials(
     return Login(username, password, identity_token, registry_token)
 
 
-def _meaning_of(key: str) -> tuple[str, str]:
-    """Return the registry that a key of the file means, and the path of the part that it is for.
+def _split_key(key: str) -> tuple[str, str]:
+    """Split a config.json key into registry and path prefix.
 
-    The registry may have wildcards, as Kubernetes' pull secrets have them; it is empty where there is none.
+    The registry may contain wildcards, as in Kubernetes pull secrets. It is empty if the key is invalid.
     """
     try:
         parts = urlsplit(key if "://" in key else f"//{key}")
@@ -242,8 +234,8 @@ def _meaning_of(key: str) -> tuple[str, str]:
         return "", ""
 
 
-def _is_called(registry: str, name: str) -> bool:
-    """Return whether a registry has a name in which each `*` stands for one part, or some of it."""
+def _matches(registry: str, name: str) -> bool:
+    """Return whether a registry matches a pattern. A `*` matches within one DNS label."""
     if "*" not in name:
         return registry == name
     labels, patterns = registry.split("."), name.split(".")
@@ -263,20 +255,20 @@ def _read(path: Path) -> Mapping[str, Any]:
         return {}
     except OSError as exc:
         raise CredentialsError(
-            f"cannot read {path} ({exc.strerror}): make it readable, or name another with --auth-file"
+            f"cannot read {path} ({exc.strerror}): fix its permissions, or pass another --auth-file"
         ) from exc
     if not raw.strip():
-        # `docker` takes an empty file for one without logins.
+        # Docker treats an empty file as having no logins.
         return {}
     try:
-        # Not strict about line breaks within a string: `base64` made them.
+        # Allow the line breaks that `base64` inserts into long strings.
         content = json.loads(decode_text(raw), strict=False) if len(raw) <= MAX_CONFIG_BYTES else None
     except TextFileError as exc:
         raise CredentialsError(f"{path} {exc}") from exc
     except (ValueError, RecursionError) as exc:
         raise CredentialsError(f"{path} is not JSON ({exc}): correct it, or log in again") from exc
     if not isinstance(content, dict):
-        raise CredentialsError(f"{path} is not a docker config.json: name another file with --auth-file")
+        raise CredentialsError(f"{path} is not a docker config.json: pass another --auth-file")
     if content and all(isinstance(value, dict) and "auth" in value for value in content.values()):
         # The older .dockercfg, which Kubernetes still has a kind of Secret for.
         return {"auths": content}
@@ -286,7 +278,7 @@ def _read(path: Path) -> Mapping[str, Any]:
 async def _ask_helper(name: object, registry: str, *, named_by: str) -> Login | None:
     """Run `docker-credential-<name> get` (docker's credential helper protocol)."""
     if not isinstance(name, str) or _HELPER_NAME.fullmatch(name) is None:
-        raise CredentialsError(f"{named_by}: that is no name of a credential helper: correct it")
+        raise CredentialsError(f"{named_by}: invalid credential helper name: correct it")
     program = f"docker-credential-{name}"
     server = _HUB_KEY if registry == DOCKER_HUB else registry
     try:
@@ -300,7 +292,7 @@ async def _ask_helper(name: object, registry: str, *, named_by: str) -> Login | 
         ) from exc
     except trio.TooSlowError as exc:
         raise CredentialsError(
-            f"{named_by}: {program} gave no answer in {HELPER_TIMEOUT:.0f} s: use --username"
+            f"{named_by}: {program} timed out after {HELPER_TIMEOUT:.0f} s: use --username"
         ) from exc
     if done.returncode != 0:
         # "credentials not found in native keychain": the protocol has no other way to say none.
@@ -314,5 +306,5 @@ async def _ask_helper(name: object, registry: str, *, named_by: str) -> Login | 
     except (ValueError, RecursionError):
         answer = None
     if not isinstance(answer, dict):
-        raise CredentialsError(f"{named_by}: {program} did not answer with a JSON object: use --username")
+        raise CredentialsError(f"{named_by}: {program} did not print a JSON object: use --username")
     return _credentials(_text(answer, "Username"), _text(answer, "Secret"))

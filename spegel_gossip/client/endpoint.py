@@ -1,4 +1,4 @@
-"""Where to ask: the mirrors in the order in which they were given, then the registry itself."""
+"""The URLs to try for an image: the mirrors in order, then the registry."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ DOCKER_HUB_HOST = "registry-1.docker.io"
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One server that may be asked."""
+    """A registry or mirror to send requests to."""
 
     url: str
-    """Scheme and host, with the path that a mirror was given with; no slash at the end."""
+    """Scheme, host and a mirror's optional path, without a trailing slash."""
 
     registry: str
-    """The normal name of the registry whose content is wanted."""
+    """The normalised name of the image's registry."""
 
     is_mirror: bool = False
-    """It stands in for the registry: it is told by `ns` which one, and passed over when it fails."""
+    """A mirror receives the registry's name in the `ns` parameter, and is skipped when it fails."""
 
     is_chosen: bool = True
-    """A person gave its address; another server sent us there otherwise."""
+    """Whether the user supplied this address, rather than a redirect or a descriptor."""
 
     @property
     def host(self) -> str:
-        """Host and port, as a person would name it."""
+        """The host and optional port."""
         return urlsplit(self.url).netloc
 
     @property
     def credentials_name(self) -> str:
-        """The registry whose credentials it may see: its own, never those of the one it mirrors."""
+        """The name to look up credentials under. A mirror never receives the upstream's credentials."""
         return self.host if self.is_mirror else self.registry
 
     @property
     def roots(self) -> tuple[ApiRoot, ...]:
-        """Where its repositories may be; the first that answers is right.
+        """Candidate API roots, in the order to try them.
 
         Harbor, GitLab, ECR and Artifact Registry have a path within the API (`/v2/PATH/library/nginx`), Nexus
         and Artifactory before it (`/PATH/v2/library/nginx`). A `/v2` in the path says which.
@@ -63,27 +63,27 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class ApiRoot:
-    """Where a server has its repositories."""
+    """The base URL of a server's repositories."""
 
     url: str
-    """What stands before a repository's name, with a slash at the end."""
+    """The URL up to the repository name, with a trailing slash."""
 
     prefix: str = ""
-    """What of that belongs to the names of its repositories, as its token server knows them."""
+    """The part of `url` that token scopes treat as a prefix of the repository name."""
 
 
 def endpoints_of(
     registry: str, *, mirrors: Sequence[str] = (), plain_http: bool = False
 ) -> tuple[Endpoint, ...]:
-    """Return whom to ask for the content of a registry, in order.
+    """Return the endpoints to try for a registry, in order.
 
     Args:
-        registry: its normal name
-        mirrors: URLs, as the user wrote them
-        plain_http: the registry itself does not speak TLS; one on this machine is taken not to
+        registry: the normalised registry name
+        mirrors: mirror URLs as entered by the user
+        plain_http: contact the registry without TLS, which is the default on loopback
 
     Raises:
-        ConfigError: a mirror is not a URL.
+        ConfigError: a mirror URL is invalid.
     """
     asked = [Endpoint(_mirror_url(mirror), registry, is_mirror=True) for mirror in mirrors]
     host = DOCKER_HUB_HOST if registry == DOCKER_HUB else registry
@@ -92,19 +92,19 @@ def endpoints_of(
 
 
 def endpoint_of_url(url: str) -> Endpoint:
-    """Return the server of an address that another server named; the two have nothing else in common.
+    """Return an independent endpoint for a URL that a server supplied.
 
     Raises:
-        RegistryProtocolError: it is no address of HTTP.
+        RegistryProtocolError: the URL is not a valid HTTP URL.
     """
     parts = None
     with suppress(ValueError):
         parts = urlsplit(url)
     if parts is None or parts.scheme not in {"http", "https"} or not parts.hostname:
-        raise RegistryProtocolError(f"no machine can have the address {url[:200]!r}: nothing was sent there")
+        raise RegistryProtocolError(f"invalid URL {url[:200]!r}: no request was sent")
     name = host = parts.netloc.rpartition("@")[2]
     with suppress(InvalidReferenceError):
-        # What is no name of a registry may be one of a machine: `minio_1`.
+        # A host such as `minio_1` is usable, although it is not a valid registry name.
         name = normalize_registry(host)
     return Endpoint(f"{parts.scheme}://{host}", name, is_chosen=False)
 
@@ -126,4 +126,4 @@ def _mirror_url(text: str) -> str:
         if parts.scheme in {"http", "https"} and not (parts.query or parts.fragment):
             normalize_registry(parts.netloc)
             return f"{parts.scheme}://{parts.netloc}{parts.path}".rstrip("/")
-    raise ConfigError(f"--mirror: {text!r} is not a URL: give one such as http://127.0.0.1:29500")
+    raise ConfigError(f"--mirror: {text!r} is not a URL: use the form http://127.0.0.1:29500")

@@ -1,4 +1,4 @@
-"""How a pull or a push fails, told apart by what this client does next, and what a status means."""
+"""Errors of the registry client, and the mapping from HTTP statuses to them."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from spegel_gossip.oci.digest import Digest
 
 
 class ClientError(SpegelGossipError):
-    """A registry did not do what was asked; the message says what the reader should do."""
+    """A registry operation failed. The message tells the user what to do."""
 
 
 class TransientError(ClientError):
-    """It may go well in a moment: try the same again, within bounds."""
+    """A temporary failure that is worth retrying."""
 
     def __init__(
         self,
@@ -25,12 +25,12 @@ class TransientError(ClientError):
         retry_after: float | None = None,
         is_unreachable: bool = False,
     ) -> None:
-        """Keep what bears on the next attempt.
+        """Create the error.
 
         Args:
-            message: what happened and, for whoever reads it when patience has ended, what to do
+            message: what happened, and what to do if all retries fail
             retry_after: seconds that the registry asked us to wait
-            is_unreachable: no connection or no answer came; another attempt is likely to take as long
+            is_unreachable: there was no connection or no response, so retries are likely to be slow
         """
         self.retry_after = retry_after
         self.is_unreachable = is_unreachable
@@ -38,55 +38,54 @@ class TransientError(ClientError):
 
 
 class NotThereError(ClientError):
-    """The registry answered that it has no such thing."""
+    """The registry does not have the requested content."""
 
 
 class DeniedError(ClientError):
-    """The registry wants other credentials than it got."""
+    """The registry requires credentials, or rejected the ones sent."""
 
 
 class RegistryProtocolError(ClientError):
-    """The registry answered what the distribution specification does not allow."""
+    """The registry's response violates the distribution specification."""
 
 
 class WrongBytesError(ClientError):
-    """A source sent bytes that do not have the digest they were asked by."""
+    """Downloaded content does not match its digest."""
 
     def __init__(self, digest: Digest, source: str) -> None:
-        """Keep what was asked of whom."""
         self.digest = digest
         self.source = source
         super().__init__(
-            f"{source} sent wrong bytes for {digest} twice: nothing of them was kept; "
-            "try another mirror or tell whoever runs that registry"
+            f"content from {source} does not match {digest} and was discarded: try another mirror or "
+            "contact the registry's operator"
         )
 
 
 class NoSuchPlatformError(ClientError):
-    """The image is not made for the platform that was asked for."""
+    """The image is not available for the requested platform."""
 
     def __init__(self, image: str, wanted: str, offered: Sequence[str]) -> None:
-        """Keep what there is instead."""
         self.offered = tuple(offered)
         listed = ", ".join(self.offered) or "none"
         super().__init__(
-            f"{image} is not made for {wanted}: give --platform one of {listed}, or take --all-platforms"
+            f"{image} is not available for {wanted}: set --platform to one of {listed}, or use "
+            "--all-platforms"
         )
 
 
 class IncompleteImageError(ClientError):
-    """The layout does not hold all that is to be pushed."""
+    """Part of the image to push is missing from the layout."""
 
 
 class CredentialsError(ClientError):
-    """Login are configured, and could not be read."""
+    """Credentials are configured but cannot be read."""
 
 
 MAX_ERROR_BYTES = 16 * 1024
-"""Bytes of an error's body that are read."""
+"""Maximum number of bytes read from an error response."""
 
 MAX_REASON_LENGTH = 300
-"""Characters of a registry's own words that are shown."""
+"""Maximum number of characters quoted from a registry's error message."""
 
 _TRANSIENT = frozenset({408, 425, 500, 502, 503, 504})
 _MAX_DELAY_DIGITS = 9
@@ -95,10 +94,10 @@ _MAX_DELAY_DIGITS = 9
 def error_of(
     status: int, *, what: str, host: str, body: bytes = b"", retry_after: str | None = None, now: float
 ) -> ClientError:
-    """Return what an answer means for whoever asked.
+    """Convert an HTTP error response to an exception.
 
-    `what` was asked for, fit for a sentence: "the manifest v1 of team/app". A date in `retry_after` counts
-    against `now`, in unix seconds.
+    `what` describes the request, as in "manifest v1 of team/app". A date in `retry_after` is compared with
+    `now`, in Unix seconds.
     """
     said = registry_reason(body)
     quoted = f' ("{said}")' if said else ""
@@ -106,27 +105,28 @@ def error_of(
     when = "later" if delay is None else f"in {delay:.0f} s"
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return TransientError(
-            f"{host} had too many requests{quoted}: try again {when}, or log in for a higher limit",
+            f"rate limited by {host}{quoted}: try again {when}, or log in for a higher limit",
             retry_after=delay,
         )
     if status in _TRANSIENT:
         return TransientError(
-            f"{host} failed with {status} when asked for {what}{quoted}: try again {when}",
+            f"{host} returned {status} for {what}{quoted}: try again {when}",
             retry_after=delay,
         )
     if status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
         return DeniedError(
-            f"{host} refuses {what}{quoted}: check the name, and log in (`docker login {host}`, --username)"
+            f"{host} denied access to {what}{quoted}: check the name, and log in (`docker login {host}`, "
+            "--username)"
         )
     if status == HTTPStatus.NOT_FOUND:
         return NotThereError(f"{host} does not have {what}{quoted}: check the name")
-    return RegistryProtocolError(f"{host} answered {status} when asked for {what}{quoted}")
+    return RegistryProtocolError(f"{host} returned {status} for {what}{quoted}")
 
 
 def registry_reason(body: bytes) -> str:
-    """Return a registry's own words on an error (distribution-spec, "Error Codes"), fit to be shown.
+    """Extract a printable message from an error body (distribution-spec, "Error Codes").
 
-    What stands in front of a registry answers with a line of text, or with a page, which says nothing here.
+    A proxy may send plain text, which is used, or an HTML page, which is ignored.
     """
     try:
         document = json.loads(body[:MAX_ERROR_BYTES])
@@ -144,7 +144,7 @@ def registry_reason(body: bytes) -> str:
 
 
 def parse_retry_after(text: str | None, now: float) -> float | None:
-    """Return the seconds that a Retry-After header asks for, None where it is absent or makes no sense."""
+    """Return a Retry-After header's delay in seconds, or None if it is absent or invalid."""
     if text is None:
         return None
     text = text.strip()

@@ -1,4 +1,4 @@
-"""Manifests from the store or from registries, verified, and what of an image is for a platform."""
+"""Loads and verifies manifests, walks an image's manifest tree and selects a platform."""
 
 from __future__ import annotations
 
@@ -37,51 +37,50 @@ MAX_MANIFESTS = wholeness.MAX_MANIFESTS_VISITED
 
 
 class BlobSource(Protocol):
-    """The part of a content store that reads."""
+    """The read side of a content store."""
 
     async def open(self, digest: Digest) -> BlobReader:
-        """Open a held blob.
+        """Open a stored blob.
 
         Raises:
-            ContentNotFoundError: the store lacks it.
-            ContentStoreUnavailableError: the store gave no usable answer.
+            ContentNotFoundError: the blob is not in the store.
+            ContentStoreUnavailableError: the store cannot be read.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class ManifestDocument:
-    """A manifest whose bytes have its digest."""
+    """A manifest that has been verified against its digest."""
 
     descriptor: Descriptor
     content: bytes
     parsed: Manifest
 
     source: str
-    """The registry that sent it; empty if it was held."""
+    """The host that sent the manifest. Empty if it came from the store."""
 
     @property
     def role(self) -> Role:
-        """What it is in its image."""
         return Role.INDEX if self.parsed.kind is ManifestKind.INDEX else Role.MANIFEST
 
 
 VerifiedManifest = ManifestDocument
-"""Its name in 0.1."""
+"""Alias kept for compatibility with release 0.1."""
 
 
 async def read_held(store: BlobSource, digest: Digest) -> ManifestDocument | None:
-    """Return a manifest that the store holds, or None; a damaged one is none.
+    """Return a stored manifest, or None if it is missing or corrupt.
 
     Raises:
-        RegistryProtocolError: there is such content, and it is no manifest.
-        ContentStoreUnavailableError: the store gave no usable answer.
+        RegistryProtocolError: the blob is not a manifest.
+        ContentStoreUnavailableError: the store cannot be read.
     """
     content = await _read_held(store, digest)
     return None if content is None else _verified(digest, content, None, source="")
 
 
 async def read_platform(store: BlobSource, config: Descriptor) -> Platform | None:
-    """Return the platform that an image's config is for; None where it names none, or is not held."""
+    """Return the platform in a stored image config, or None if either is missing."""
     content = await _read_held(store, config.digest)
     return None if content is None else parse_config_platform_untrusted(content)
 
@@ -93,7 +92,7 @@ async def _read_held(store: BlobSource, digest: Digest) -> bytes | None:
         return None
     try:
         if reader.size > MAX_MANIFEST_BYTES:
-            raise RegistryProtocolError(f"{digest} is {reader.size} bytes long: no manifest is")
+            raise RegistryProtocolError(f"{digest} is too large for a manifest: {reader.size} bytes")
         content = await read_whole(reader)
     finally:
         await reader.aclose()
@@ -103,9 +102,9 @@ async def _read_held(store: BlobSource, digest: Digest) -> bytes | None:
 def manifest_ask(
     method: str, repository: str, reference: str | Digest, *, content: bytes | None = None, kind: str = ""
 ) -> Ask:
-    """Return the request for a manifest, or with one: its bytes and their media type, `kind`.
+    """Build a manifest request. For an upload, `kind` is the media type of `content`.
 
-    GET only reads; all other methods come with a push.
+    Every method except GET is part of a push and asks for the push scope.
     """
     return Ask(
         method=method,
@@ -134,7 +133,9 @@ async def fetch(
         try:
             digest = Digest.parse(promised) if promised else Digest.of(content)
         except InvalidDigestError as exc:
-            raise RegistryProtocolError(f"{endpoint.host} sent no digest but {promised[:100]!r}") from exc
+            raise RegistryProtocolError(
+                f"{endpoint.host} sent an invalid digest: {promised[:100]!r}"
+            ) from exc
         if not digest.matches(content):
             raise WrongBytesError(digest, endpoint.host)
         return _verified(digest, content, media_type, source=endpoint.host)
@@ -161,14 +162,14 @@ class Tree:
     def __init__(
         self, read: Callable[[IndexEntry], Awaitable[ManifestDocument]], choose: Choose | None = None
     ) -> None:
-        """Take how a manifest is had, and what of an index is wanted if it is not all."""
+        """`read` loads a manifest. `choose`, if given, filters the entries of each index."""
         self._read = read
         self._choose = choose
         self.manifests: dict[Digest, ManifestDocument] = {}
         self.blobs: dict[Descriptor, Role] = {}
 
     async def visit(self, manifest: ManifestDocument, *, depth: int = 0) -> None:
-        """Take in a manifest and what is below it."""
+        """Add a manifest and everything that it references."""
         if manifest.descriptor.digest in self.manifests:
             return
         _check_size(len(self.manifests), depth)
@@ -191,27 +192,27 @@ class Tree:
 
 @dataclass(slots=True)
 class Selection:
-    """Finds what of an index is for one platform, also where the index itself does not say."""
+    """Selects the index entries for a platform, reading image configs if the index names no platform."""
 
     image: str
-    """What it is called in an error."""
+    """The image's name, for error messages."""
 
     wanted: Platform
     _: KW_ONLY
     read: Callable[[IndexEntry], Awaitable[ManifestDocument | None]]
-    """Returns the manifest of an entry, or None where it is not to be had."""
+    """Loads an entry's manifest, or returns None if it is unavailable."""
 
     platform_of: Callable[[Descriptor], Awaitable[Platform | None]]
-    """Returns what an image's config says; None where it says nothing."""
+    """Returns the platform in an image config, if any."""
 
     _looks: int = field(default=0, init=False)
 
     async def select(self, entries: Sequence[IndexEntry]) -> Sequence[IndexEntry]:
-        """Return the one entry that is for the platform, or those that turn out to be.
+        """Return the best entry for the platform, or else all unlabelled entries that match it.
 
         Raises:
-            NoSuchPlatformError: there is none.
-            ClientError: one that might be cannot be had.
+            NoSuchPlatformError: no entry matches.
+            ClientError: a candidate's manifest cannot be fetched.
         """
         selected = await self._select(entries, 0)
         if not selected:
@@ -247,5 +248,5 @@ class Selection:
 def _check_size(manifests: int, depth: int) -> None:
     if manifests >= MAX_MANIFESTS or depth > MAX_DEPTH:
         raise RegistryProtocolError(
-            f"the image has more than {MAX_MANIFESTS} manifests or {MAX_DEPTH} levels of them"
+            f"the image has more than {MAX_MANIFESTS} manifests or {MAX_DEPTH} levels of nesting"
         )

@@ -1,4 +1,4 @@
-"""What a person hears while a pull or a push runs, and how long a step of it may take."""
+"""Progress reporting and step timeouts for pulls and pushes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from spegel_gossip.oci.digest import Digest
 
 
 class Role(Enum):
-    """What a blob is in its image; with the digest it is what its ingest is called, as containerd does."""
+    """A blob's role in its image. As in containerd, an ingest is named by role and digest."""
 
     INDEX = "index"
     MANIFEST = "manifest"
@@ -25,51 +25,51 @@ class Role(Enum):
 
 
 class Outcome(Enum):
-    """How it ended for one blob that did not fail."""
+    """How a blob transfer succeeded."""
 
     MOVED = "moved"
-    """It was transferred, all or what was missing of it."""
+    """The blob, or its missing part, was transferred."""
 
     HELD = "held"
-    """It was where it should go already."""
+    """The destination already had the blob."""
 
     MOUNTED = "mounted"
-    """The registry took it from another of its repositories."""
+    """The registry mounted the blob from another repository."""
 
 
 class ProgressListener(Protocol):
-    """Hears what happens; called from one task at a time, and never waits."""
+    """Receives progress events. Methods are called from one task at a time and must not block."""
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
-        """A blob is about to move; its first `offset` bytes did so in an earlier run."""
+        """A transfer is starting. An earlier run transferred the first `offset` bytes."""
 
     def move(self, digest: Digest, count: int, source: str) -> None:
-        """`count` more bytes of it went over the network; `source` is who sent or took them."""
+        """Another `count` bytes were transferred from or to `source`."""
 
     def restart(self, digest: Digest) -> None:
-        """What there was of it is of no use: it starts at its first byte again."""
+        """A transfer is restarting from byte 0."""
 
     def end(self, blob: Descriptor, role: Role, outcome: Outcome) -> None:
-        """A blob is where it should be; one that is held or mounted had no beginning."""
+        """A blob is at its destination. `begin` may have been skipped if nothing was transferred."""
 
     def wait(self, reason: str, delay: float) -> None:
-        """Something failed; it is tried again in `delay` seconds."""
+        """An attempt failed and will be retried in `delay` seconds."""
 
     def pass_over(self, host: str, reason: str) -> None:
         """A mirror failed; the next source is asked instead."""
 
 
 Progress = ProgressListener
-"""Its name in 0.1."""
+"""Alias kept for compatibility with release 0.1."""
 
 Tell = Callable[[str], None]
-"""Hears a sentence that a person should read; it is no failure."""
+"""A callback that shows the user a notice or warning."""
 
 _Result = TypeVar("_Result")
 
 
 def tell_nobody(text: str) -> None:
-    """Ignore it."""
+    """Discard the notice."""
 
 
 async def wait_for(
@@ -81,19 +81,19 @@ async def wait_for(
     at_most: float = math.inf,
     begins: trio.Event | None = None,
 ) -> _Result:
-    """Return what a step returns.
+    """Run `step` with a timeout, and notify the user once if it is slow.
 
     Args:
-        step: does what is waited for
-        what: names it in a sentence: "a token from auth.example"
-        tell: hears of it, once, when it takes long
-        patient_for: seconds that are not long yet
-        at_most: seconds after which it is given up
-        begins: set when the seconds begin to count; at once without it
+        step: the operation to run
+        what: describes the result, as in "a token from auth.example"
+        tell: receives the notice
+        patient_for: seconds before the notice
+        at_most: timeout in seconds
+        begins: if given, both timers start when this event is set
 
     Raises:
-        TransientError: its time is over.
-        SpegelGossipError: it failed.
+        TransientError: the step timed out.
+        SpegelGossipError: the step failed.
     """
     results: list[_Result] = []
     scope = trio.CancelScope()
@@ -113,6 +113,6 @@ async def wait_for(
             nursery.cancel_scope.cancel()
     if not results:
         raise TransientError(
-            f"{what} did not come within {at_most:.0f} s: try again later", is_unreachable=True
+            f"timed out after {at_most:.0f} s waiting for {what}: try again later", is_unreachable=True
         )
     return results[0]

@@ -52,15 +52,12 @@ __all__ = [
 ]
 
 SHOWN_HEX = 12
-"""Digits of a digest in the tag of an image that was pulled by it, as docker shortens them."""
+"""Hex digits in the tag generated for a pull by digest. Matches Docker's short IDs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Puller:
-    """Pulls images from registries into one store, through its two sides: what reads and what writes.
-
-    Whoever opened the session and the store closes them.
-    """
+    """Pulls images from registries into a store. The caller closes the session and the store."""
 
     session: Session
     store: BlobSource
@@ -72,19 +69,18 @@ class Puller:
     async def pull(
         self, reference: Reference, endpoints: Sequence[Endpoint], platform: Platform | None
     ) -> Descriptor:
-        """Pull an image and return the descriptor of what the reference names.
+        """Pull an image and return its root descriptor.
 
-        When it is cancelled or fails, whatever arrived stays in the store's ingests, and
-        the next pull goes on from there.
+        After a failure or cancellation, partial blobs stay in the store and the next pull resumes them.
 
         Args:
             reference: the image
-            endpoints: whom to ask, in order
-            platform: what to take out of an index; None for all of it
+            endpoints: the servers to try, in order
+            platform: the platform to select from an index, or None for all
 
         Raises:
-            ClientError: it cannot be had; the message says why and what to do.
-            ContentStoreError: it cannot be stored.
+            ClientError: the image cannot be fetched.
+            ContentStoreError: the image cannot be stored.
         """
         sources = Endpoints(endpoints, self.config, self.rng, self.progress)
         image = _PulledImage(self, sources, reference.repository)
@@ -108,9 +104,9 @@ class Puller:
 
 
 def local_tag(reference: Reference, digest: Digest) -> TagName:
-    """Return the tag under which an image is kept; one pulled by digest alone gets a made one.
+    """Return the tag to store an image under.
 
-    Without a tag it would be nobody's, and `gc` would take it.
+    An image pulled by digest gets a generated tag, because `gc` removes untagged content.
     """
     if reference.tag_name is not None:
         return reference.tag_name
@@ -119,19 +115,19 @@ def local_tag(reference: Reference, digest: Digest) -> TagName:
 
 @dataclass(slots=True)
 class _PulledImage:
-    """One image on its way into the store."""
+    """The state of one pull."""
 
     puller: Puller
     sources: Endpoints
     repository: str
     known: dict[Digest, ManifestDocument] = field(default_factory=dict)
-    """Manifests that were read: some are looked at before it is clear that they are wanted."""
+    """Cache of manifests, some of which were read only to select a platform."""
 
     fetched: dict[Digest, None] = field(default_factory=dict)
-    """Blobs that came already: configs are read to learn what an image is for."""
+    """Blobs already fetched. Platform selection fetches configs early."""
 
     async def read(self, name: Digest | str) -> ManifestDocument:
-        """Return a manifest by its digest from wherever it is, or by its tag from a registry."""
+        """Load a manifest. A digest is looked up locally first, while a tag is always resolved remotely."""
         manifest = None
         if isinstance(name, Digest):
             manifest = self.known.get(name) or await manifests.read_held(self.puller.store, name)
@@ -156,7 +152,7 @@ class _PulledImage:
             await ingest.write(manifest.content[ingest.offset :])
             await ingest.commit()
         except ContentMismatchError as exc:
-            # These bytes were verified: the beginning that an earlier run left was not theirs.
+            # The manifest was verified, so the prefix left by an earlier run must be corrupt.
             raise TransientError(f"an earlier attempt left a damaged {blob.digest}: try again") from exc
         finally:
             with trio.CancelScope(shield=True):
@@ -166,7 +162,6 @@ class _PulledImage:
         progress.end(blob, manifest.role, Outcome.MOVED)
 
     async def fetch_blob(self, blob: Descriptor, role: Role) -> None:
-        """Bring one blob into the store."""
         if blob.digest in self.fetched:
             return
         ingest = await self._open_ingest(blob, role)
@@ -191,17 +186,17 @@ class _PulledImage:
         puller.progress.end(blob, role, Outcome.MOVED)
 
     async def _open_ingest(self, blob: Descriptor, role: Role) -> Ingest | None:
-        """Begin to put a blob into the store; None if it is there."""
+        """Open an ingest for a blob, or return None if the blob is already stored."""
         ingest = await self.puller.session.wait_for(
             lambda: self.puller.writer.open_ingest(f"{role.value}-{blob.digest}", blob.digest, blob.size),
-            f"the layout: what it has of {blob.digest} is hashed, or another process is putting it there",
+            f"the layout: {blob.digest} is being verified, or another process is writing it",
         )
         if ingest is None:
             self.puller.progress.end(blob, role, Outcome.HELD)
         return ingest
 
     async def _download(self, blob: Descriptor, download: Download) -> None:
-        """Have a blob from the registry, or from where its descriptor says that it lies instead."""
+        """Download a blob from the registry, falling back to the URLs in its descriptor."""
         failure: ClientError
         try:
             return await self.sources.get(download.attempt, position=lambda: download.offset)
@@ -217,10 +212,10 @@ class _PulledImage:
 
 
 WRITE_BYTES = 512 * 1024
-"""Bytes that are gathered before they are written: each write may cost a hop to a thread."""
+"""Write buffer size. Each write may be dispatched to a worker thread."""
 
 SOURCE_HEADER = "Spegel-Gossip-Source"
-"""What our own mirror answers with: the node that the bytes come from."""
+"""The response header in which a spegel-gossip mirror names the node that supplied the bytes."""
 
 MAX_SOURCE_LENGTH = 253
 _UNNAMED_SOURCES = frozenset({"local", "peer"})
@@ -230,7 +225,7 @@ _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,19})-([0-9]{1,19})/([0-9]{1,19}|\*)
 
 @dataclass(slots=True, eq=False)
 class Download:
-    """One blob that is being fetched; ends with `close`."""
+    """A resumable download of one blob. Call `close` when done."""
 
     session: Session
     writer: ContentWriter
@@ -240,29 +235,28 @@ class Download:
     role: Role
     repository: str
     ingest: Ingest | None
-    """Open; None once it has ended, perhaps in another process that had the same blob on its way."""
+    """The open ingest. None if it was discarded, or another process completed the blob."""
 
     @property
     def offset(self) -> int:
-        """How many bytes are here."""
         return 0 if self.ingest is None else self.ingest.offset
 
     async def close(self) -> None:
-        """Keep what is here, unless it was committed, for whoever asks next."""
+        """Close the ingest, keeping uncommitted bytes so that a later pull can resume."""
         if self.ingest is not None:
             with trio.CancelScope(shield=True):
                 await self.ingest.keep()
 
     async def attempt(self, endpoint: Endpoint, *, url: str = "") -> None:
-        """Fetch what is missing from one endpoint, verify the whole, and commit it.
+        """Fetch the missing bytes from one endpoint, then verify and commit the blob.
 
-        `url` says where it lies there, if not where a registry has its blobs.
+        `url` overrides the standard blob URL.
 
         Raises:
-            TransientError: it was cut off; what came is kept, another attempt goes on from there.
-            WrongBytesError: what came is not the blob; nothing of it is kept.
-            ClientError: that endpoint does not give it.
-            ContentStoreUnavailableError: it cannot be stored.
+            TransientError: the transfer was interrupted. Another attempt resumes it.
+            WrongBytesError: the digest does not match. The data is discarded.
+            ClientError: the endpoint does not serve the blob.
+            ContentStoreUnavailableError: the blob cannot be stored.
         """
         if self.ingest is None:
             await self._start_over()
@@ -295,13 +289,13 @@ class Download:
         async with self.session.open(endpoint, ask) as answer:
             match answer.status:
                 case 200 if offset:
-                    # It does not do ranges: what is here comes once more.
+                    # The server ignored the Range header and is sending the whole blob.
                     await self._start_over()
                 case 206 if not _continues(answer, offset, self.blob.size):
                     await self._start_over()
-                    raise TransientError(f"{endpoint.host} sent another part of {digest} than was asked for")
+                    raise TransientError(f"{endpoint.host} sent the wrong byte range of {digest}")
                 case 416:
-                    # It has fewer bytes than we have: one of the two is not this blob.
+                    # The server's blob is shorter than our prefix, so one of them is corrupt.
                     await self._start_over()
                     raise WrongBytesError(digest, endpoint.host)
                 case _:
@@ -340,16 +334,16 @@ def blob_ask(repository: str, digest: Digest) -> Ask:
 
 
 def _continues(answer: Answer, offset: int, size: int) -> bool:
-    """Return whether a 206 is what a range from `offset` to the end asked for (RFC 9110, section 14.4)."""
+    """Return whether a 206 response resumes the blob at `offset` (RFC 9110, section 14.4)."""
     match = _CONTENT_RANGE.fullmatch(answer.headers.get("content-range", ""))
     if match is None or int(match[1]) != offset or int(match[2]) < offset:
         return False
-    # It may send less than all of the rest, and then there is another attempt; never more.
+    # A short range is fine, since the next attempt fetches the rest.
     return int(match[2]) < size and match[3] in {"*", str(size)}
 
 
 def source_of(answer: Answer, endpoint: Endpoint) -> str:
-    """Return who really sends an answer, fit to be shown."""
+    """Return a printable name for a response's origin, including the node behind a mirror."""
     name = unquote(answer.headers.get(SOURCE_HEADER, ""))[:MAX_SOURCE_LENGTH]
     if not endpoint.is_mirror or name in _UNNAMED_SOURCES or not name or not name.isprintable():
         return endpoint.host

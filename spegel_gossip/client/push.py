@@ -1,8 +1,8 @@
 """Pushes an image from a content store to a registry: blobs first, then manifests, the tag last.
 
-A signature names its image as its `subject`. A registry without the referrers API keeps no list of
-them, so whoever pushes one puts it into an index under a tag that is made of the image's digest
-(distribution-spec, "Pushing Manifests with Subject"). Verifiers look there.
+A signature refers to its image in `subject`. If the registry lacks the referrers API, the client must list it
+in an index tagged with the image's digest, where verifiers look for it (distribution-spec, "Pushing Manifests
+with Subject").
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ from spegel_gossip.stores.content import BlobReader, ContentNotFoundError
 __all__ = ["MANIFESTS", "MAX_DEPTH", "MAX_ERROR_BYTES", "MAX_MANIFESTS", "Pusher", "Upload"]
 
 MAX_HEX = 64
-"""Digits of a digest in the tag of such an index."""
+"""Maximum number of hex digits in a referrers tag."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pusher:
-    """Pushes images from one store. Whoever opened the session and the store closes them."""
+    """Pushes images from a store. The caller closes the session and the store."""
 
     session: Session
     store: BlobSource
@@ -84,24 +84,24 @@ class Pusher:
         platform: Platform | None = None,
         mount_from: Sequence[str] = (),
     ) -> Descriptor:
-        """Push an image and return the descriptor of what the reference then names.
+        """Push an image and return its root descriptor.
 
         Args:
             root: the manifest or index to push
-            reference: what to call it; without a tag it is pushed by digest
+            reference: the destination; without a tag, the image is pushed by digest
             endpoint: the registry
-            platform: of an index, push only the image for it; without, all, or the only one that is here
-            mount_from: repositories of the same registry that may have its blobs
+            platform: the platform to push; by default all, or the only one in the store
+            mount_from: repositories in the same registry to try mounting blobs from
 
         Raises:
-            IncompleteImageError: the store lacks part of it.
-            ClientError: the registry does not take it.
+            IncompleteImageError: part of the image is missing from the store.
+            ClientError: the registry rejected the push.
         """
         tree = await self._gather(root, platform)
         top, *_ = tree.manifests.values()
         if reference.digest not in {None, top.descriptor.digest}:
             raise IncompleteImageError(
-                f"{reference} names another digest than the image, {top.descriptor.digest}: leave it out"
+                f"{reference} does not match the image's digest {top.descriptor.digest}: omit the digest"
             )
         sources = Endpoints([endpoint], self.config, self.rng, self.progress)
         target = _TargetRepository(self, sources, reference.repository, mount_from)
@@ -109,14 +109,14 @@ class Pusher:
             [(target.push_blob, blob, role) for blob, role in tree.blobs.items()],
             at_once=self.config.blobs_at_once,
         )
-        # Children before parents: a registry refuses a manifest that names what it lacks.
+        # Push children first: a registry rejects a manifest that references missing content.
         for digest, manifest in reversed(tree.manifests.items()):
             tag = reference.tag if manifest is top else None
             await target.push_manifest(manifest, tag or str(digest))
         return top.descriptor
 
     async def _gather(self, root: Digest, platform: Platform | None) -> Tree:
-        """Return what is to be pushed, whole."""
+        """Collect the manifests and blobs to push."""
         top = await self._read(root)
         if platform is not None:
             selection = Selection(str(root), platform, read=self._find, platform_of=self._platform_of)
@@ -127,14 +127,15 @@ class Pusher:
         try:
             await tree.visit(top)
         except IncompleteImageError:
-            # `docker save` writes the index of all platforms, and the image of its own.
+            # `docker save` writes the multi-platform index but only the local platform's image.
             images = [entry for entry in top.parsed.manifests if not entry.is_attestation]
             here = [(entry, found) for entry in images if (found := await self._find(entry)) is not None]
             if len(here) != 1:
                 raise
             [(entry, only)] = here
             self.session.tell(
-                f"only {entry.platform or only.descriptor.digest} of the image is here: it is pushed alone"
+                f"the layout has only {entry.platform or only.descriptor.digest}: pushing it without the "
+                "index"
             )
             tree = Tree(self._read_entry)
             await tree.visit(only)
@@ -175,7 +176,7 @@ class _TargetRepository:
             reader = await pusher.store.open(blob.digest)
         except ContentNotFoundError as exc:
             if blob.urls:
-                # It lies elsewhere, and stays there: the manifest says where.
+                # A foreign layer is not uploaded. The manifest lists its URLs.
                 return
             raise IncompleteImageError(
                 f"the layout lacks {blob.digest}, a {role.value} of the image: pull the image into it again"
@@ -210,8 +211,8 @@ class _TargetRepository:
             is_there = await self._names_it(endpoint, reference, blob.digest)
             if is_there and subject is None:
                 return Outcome.HELD
-            # Only the answer to a push tells whether the registry lists by itself what is about an image.
-            # Some let no tag be pushed twice.
+            # Only a PUT response shows whether the registry supports referrers. Repeat the push by digest,
+            # because tags may be immutable.
             name = str(blob.digest) if is_there else reference
             ask = manifest_ask("PUT", repository, name, content=manifest.content, kind=blob.media_type)
             answer, _ = await session.call(endpoint, ask, max_bytes=MAX_ERROR_BYTES)
@@ -228,7 +229,7 @@ class _TargetRepository:
         try:
             answer, _ = await self.pusher.session.call(endpoint, ask, max_bytes=MAX_ERROR_BYTES)
         except (NotThereError, DeniedError):
-            # Who may write need not be allowed to read.
+            # Push permission does not imply pull permission.
             return False
         return bool(answer.headers.get("docker-content-digest") == str(digest))
 
@@ -245,18 +246,17 @@ READ_BYTES = 256 * 1024
 """Bytes that are read from the store at a time."""
 
 _RANGE = re.compile(r"(?:bytes=)?0-([0-9]{1,19})")
-"""How a registry says what it has; both ways of writing it are met."""
+"""The Range header of an upload status. Registries send it with or without `bytes=`."""
 
 _BINARY = "application/octet-stream"
 
 
 @dataclass(eq=False)
 class Upload:
-    """One blob on its way into a repository: not twice, mounted if possible, whole or in parts.
+    """Uploads one blob, unless the registry already has it or can mount it.
 
-    The distribution specification leaves the way to the registry: some refuse parts, some
-    refuse a large body in one piece. So the whole is tried first, and after a failure the rest
-    goes up in parts from where the registry says it is. Where those are refused, the whole is sent again.
+    Some registries reject chunked uploads and others reject large bodies. A monolithic upload is tried first.
+    After a failure the upload switches to resumable chunks, and back again if those are rejected.
     """
 
     session: Session
@@ -265,29 +265,28 @@ class Upload:
     _: KW_ONLY
     blob: Descriptor
     reader: BlobReader
-    """The open blob; whoever opened it closes it."""
+    """The open blob. The caller closes it."""
 
     repository: str
     mount_from: Sequence[str] = ()
 
     def __post_init__(self) -> None:
-        """Begin with the whole of it."""
         self._location = ""
-        """Where the registry wants what is to come; empty while no upload is open."""
+        """The upload session's URL. Empty if no session is open."""
         self._in_parts = False
         self._has_refused = False
-        """The registry takes no other way than the present one."""
+        """Whether the registry has rejected the other upload mode."""
         self._chunk_bytes = self.config.chunk_bytes
         self.position = 0
-        """How many bytes the registry has taken for good."""
+        """Number of bytes that the registry has acknowledged."""
         self.outcome = Outcome.MOVED
 
     async def attempt(self, endpoint: Endpoint) -> None:
-        """Do what is missing until the registry has the blob.
+        """Start or resume the upload.
 
         Raises:
-            TransientError: try again; what the registry has taken is not sent again.
-            ClientError: it does not take it.
+            TransientError: the upload was interrupted. Another attempt resumes it.
+            ClientError: the registry rejected the blob.
         """
         if self._location:
             await self._find_position(endpoint)
@@ -300,7 +299,7 @@ class Upload:
         try:
             await self._send(endpoint)
         except RegistryProtocolError:
-            # A limit on bodies, as a rule (413); or it takes no parts, as Google's and GitHub's.
+            # Usually a body size limit (413), or no support for chunks (Google's and GitHub's registries).
             if self._has_refused:
                 raise
             self._has_refused = True
@@ -312,19 +311,19 @@ class Upload:
         try:
             await self._call(endpoint, "HEAD", f"/v2/{self.repository}/blobs/{self.blob.digest}")
         except (NotThereError, DeniedError):
-            # Who may write need not be allowed to read.
+            # Push permission does not imply pull permission.
             return False
         return True
 
     async def _begin(self, endpoint: Endpoint) -> bool:
-        """Open an upload; returns whether the registry had the blob in another repository instead."""
+        """Mount the blob or open an upload session. Return whether it was mounted."""
         url = f"/v2/{self.repository}/blobs/uploads/"
         for source in self.mount_from:
             query = [("mount", str(self.blob.digest)), ("from", source)]
             try:
                 answer = await self._call(endpoint, "POST", url, query=query, also=source)
             except DeniedError:
-                # We may push here and not read there; then it is an upload like any other.
+                # We may lack read access to the source repository.
                 continue
             if answer.status == HTTPStatus.CREATED:
                 return True
@@ -347,7 +346,7 @@ class Upload:
             )
         except TransientError:
             if not self._in_parts:
-                # Parts are smaller, and can be resumed.
+                # Chunks are smaller and can be resumed.
                 self._start_over(in_parts=not self._has_refused)
             raise
 
@@ -357,7 +356,7 @@ class Upload:
         self._location, self.position = "", 0
 
     async def _find_position(self, endpoint: Endpoint) -> None:
-        """Ask how much of it the registry has; an upload that it has forgotten begins anew."""
+        """Query the upload's offset, and start over if the session has expired."""
         try:
             answer = await self._call(endpoint, "GET")
         except TransientError:
@@ -368,18 +367,18 @@ class Upload:
             return
         match = _RANGE.fullmatch(answer.headers.get("range", ""))
         taken = 0 if match is None else int(match[1]) + 1
-        # `0-0` is said of one byte and of none alike; one byte more or less is cheap to send.
+        # `0-0` can mean one byte or none. Assume none.
         self.position = taken if 1 < taken <= self.blob.size else 0
         self._follow(endpoint, answer)
 
     def _follow(self, endpoint: Endpoint, answer: Answer) -> None:
         location = answer.headers.get("location") or self._location
         if not location:
-            raise RegistryProtocolError(f"{endpoint.host} began an upload and did not say where to")
+            raise RegistryProtocolError(f"{endpoint.host} sent no Location header for the upload")
         try:
             self._location = str(answer.url.join(location))
         except httpx.InvalidURL as exc:
-            raise RegistryProtocolError(f"{endpoint.host} began an upload at no address") from exc
+            raise RegistryProtocolError(f"{endpoint.host} sent an invalid URL for the upload") from exc
         least = answer.headers.get("oci-chunk-min-length", "")
         if least.isascii() and least.isdigit() and len(least) < 12:
             self._chunk_bytes = max(self._chunk_bytes, int(least))
@@ -394,7 +393,7 @@ class Upload:
         part: tuple[int, int] | None = None,
         also: str = "",
     ) -> Answer:
-        """Send a request, to the open upload unless `url` says otherwise, with a part of the blob."""
+        """Send a request to `url` or the upload session, with the byte range `part` as its body."""
         headers = {"Content-Length": "0"} if method == "POST" else {}
         body = None
         if part is not None:
@@ -426,10 +425,9 @@ class Upload:
 
 @dataclass(eq=False)
 class _Part(httpx.AsyncByteStream):
-    """A part of a blob as the body of a request.
+    """A byte range of a blob, streamed as a request body.
 
-    Not a generator: a registry that answers early leaves a body in the middle, and nobody
-    would end it.
+    An async generator would be left unfinalised when the registry responds before reading the whole body.
     """
 
     reader: BlobReader
@@ -447,7 +445,7 @@ class _Part(httpx.AsyncByteStream):
         data = await self.reader.read_at(self.start, min(READ_BYTES, self.stop - self.start))
         if not data:
             raise IncompleteImageError(
-                f"the layout's {self.blob.digest} was cut short: pull the image into it again"
+                f"the layout's {self.blob.digest} is truncated: pull the image into it again"
             )
         self.on_read(len(data))
         self.start += len(data)
@@ -457,7 +455,7 @@ class _Part(httpx.AsyncByteStream):
 async def _add_referrer(
     session: Session, endpoint: Endpoint, repository: str, manifest: ManifestDocument, subject: Digest
 ) -> None:
-    """List a manifest among what is about `subject`; one that is listed already stays as it is."""
+    """Add a manifest to the referrers index of `subject`, unless it is already listed."""
     tag = f"{subject.algorithm}-{subject.hex[:MAX_HEX]}"
     content = json.dumps({"schemaVersion": 2, "mediaType": types.OCI_INDEX, "manifests": []}).encode()
     with suppress(NotThereError):
@@ -465,8 +463,7 @@ async def _add_referrer(
         _, content = await session.call(endpoint, ask, max_bytes=MAX_MANIFEST_BYTES)
     if not _is_index(content):
         raise RegistryProtocolError(
-            f"{endpoint.host} has something else under the tag {repository}:{tag}, "
-            "where signatures and the like are listed: remove that tag"
+            f"the referrers tag {repository}:{tag} on {endpoint.host} is not an image index: remove that tag"
         )
     document, entry = json.loads(content), _entry(manifest)
     listed = document["manifests"] or []

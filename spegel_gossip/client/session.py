@@ -1,4 +1,4 @@
-"""Requests to registries: where they go, what each server may see of us, and how long they may take."""
+"""Sends registry requests, handling redirects, authentication and timeouts."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ MAX_REDIRECTS = 10
 MAX_TOKEN_ANSWER_BYTES = 256 * 1024
 
 Body = Callable[[], httpx.AsyncByteStream] | bytes
-"""What a request carries; a stream is a function, because a request may be sent twice."""
+"""A request body. A stream is given as a factory, because the request may be resent."""
 
 _Result = TypeVar("_Result")
 
@@ -49,15 +49,14 @@ class Ask:
 
     method: str
     url: str
-    """A path below the endpoint, or where the registry itself sent us."""
+    """A path relative to the endpoint, or an absolute URL supplied by the registry."""
 
     what: str
-    """Names the thing in an error: "the manifest v1 of team/app"."""
+    """Describes the request in error messages, as in "manifest v1 of team/app"."""
 
     scopes: Scopes
     wanted: frozenset[int] = frozenset({200, 201, 202, 204})
-    """Statuses that are answers; all others raise. The specification names one for each request, and not
-    all registries heed it."""
+    """Statuses that count as success. Registries do not always use the one in the specification."""
 
     headers: Mapping[str, str] = field(default_factory=dict)
     query: Sequence[tuple[str, str]] = ()
@@ -65,12 +64,11 @@ class Ask:
 
 
 class Session:
-    """Connections to registries and what they know of us; close it by leaving its context."""
+    """Registry connections and cached tokens. Use as an async context manager."""
 
     def __init__(
         self, config: ClientConfig, credentials: CredentialSource, *, tell: Tell = tell_nobody
     ) -> None:
-        """Make a session; nothing is connected yet."""
         self._config = config
         self._http = transport.Clients(config)
         self._credentials = credentials
@@ -80,20 +78,18 @@ class Session:
         self._tls_on_loopback: dict[str, bool] = {}
 
     async def __aenter__(self) -> Self:
-        """Enter the context."""
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Close every connection."""
         await self._http.aclose()
 
     @asynccontextmanager
     async def open(self, endpoint: Endpoint, ask: Ask) -> AsyncIterator[Answer]:
-        """Send a request and give its answer, the body still to be read.
+        """Send a request and yield the response with its body unread.
 
         Raises:
-            TransientError: try again.
-            ClientError: do not.
+            TransientError: the request failed and may be retried.
+            ClientError: the request failed permanently.
         """
         answer = await self._find(endpoint, ask)
         try:
@@ -102,10 +98,10 @@ class Session:
             await answer.aclose()
 
     async def call(self, endpoint: Endpoint, ask: Ask, *, max_bytes: int) -> tuple[Answer, bytes]:
-        """Send a request and read its answer whole.
+        """Send a request and read the whole response.
 
         Raises:
-            RegistryProtocolError: the answer is longer than `max_bytes`.
+            RegistryProtocolError: the body exceeds `max_bytes`.
             ClientError: as for `open`.
         """
         async with self.open(endpoint, ask) as answer:
@@ -119,14 +115,14 @@ class Session:
         at_most: float = math.inf,
         begins: trio.Event | None = None,
     ) -> _Result:
-        """Return what a step returns; a person hears of it when that takes long (`progress.wait_for`)."""
+        """Call `progress.wait_for` with this session's settings."""
         patient_for = self._config.patient_for
         return await wait_for(
             step, what, tell=self.tell, patient_for=patient_for, at_most=at_most, begins=begins
         )
 
     async def _find(self, endpoint: Endpoint, ask: Ask) -> Answer:
-        """Return the wanted answer from where the endpoint has its repositories."""
+        """Try each of the endpoint's API roots, and remember the one that works."""
         known = self._roots.get(endpoint.url)
         failures: list[ClientError] = []
         for root in endpoint.roots if known is None else (known,):
@@ -137,7 +133,7 @@ class Session:
             except ClientError as exc:
                 failures.append(exc)
                 continue
-            # Where a registry's API is not, there may be a web page for everything.
+            # A wrong root may return an HTML page with status 200 for every path.
             if answer.status in ask.wanted and not (failures and answer.is_page):
                 self._roots[endpoint.url] = root
                 return answer
@@ -148,7 +144,7 @@ class Session:
         raise failures[0]
 
     async def _follow(self, endpoint: Endpoint, root: ApiRoot, ask: Ask) -> Answer:
-        """Send a request, and send it on where the answer says so."""
+        """Send a request and follow redirects."""
         base = await self._base(endpoint)
         url = _keep_tls(base, _url(endpoint, root, ask), host=endpoint.host)
         own_scopes = tuple(scope.replace(":", f":{root.prefix}", 1) for scope in ask.scopes)
@@ -163,7 +159,7 @@ class Session:
             await answer.aclose()
             url = _keep_tls(url, following.url, host=endpoint.host)
             ask = replace(ask, method=following.method)
-        raise RegistryProtocolError(f"{endpoint.host} redirects without end when asked for {ask.what}")
+        raise RegistryProtocolError(f"too many redirects from {endpoint.host} for {ask.what}")
 
     async def _authorized(self, server: Endpoint, ask: Ask) -> Answer:
         """Send a request to one server, and answer its challenge."""
@@ -184,7 +180,7 @@ class Session:
         return answer
 
     def _authenticator(self, server: Endpoint, scopes: Scopes) -> Authenticator:
-        # A login may be for a part of a registry only.
+        # Credentials may be scoped to a repository path.
         repository = scopes[0].split(":")[1] if scopes else ""
         known = self._authenticators.get((server.url, repository))
         if known is None:
@@ -195,15 +191,15 @@ class Session:
 
     async def _login(self, server: Endpoint, repository: str) -> Login | None:
         if not server.is_chosen and server.url.startswith("http:") and not is_loopback(server.host):
-            # Somebody sent us there, and everybody on the way could read it.
+            # Never send credentials in plaintext to a server that the user did not choose.
             return None
         return await self.wait_for(
             lambda: find_credentials(self._credentials, server.credentials_name, repository),
-            f"the login of {server.credentials_name}, which a credential helper keeps",
+            f"the credential helper for {server.credentials_name}",
         )
 
     async def _base(self, endpoint: Endpoint) -> httpx.URL:
-        """Return scheme and host of an endpoint; whether this machine speaks TLS at a port is tried."""
+        """Return an endpoint's origin. A loopback registry is probed for TLS support."""
         base = httpx.URL(endpoint.url).copy_with(path="/")
         if endpoint.is_mirror or base.scheme == "https" or not is_loopback(endpoint.host):
             return base
@@ -220,7 +216,7 @@ class Session:
         content = ask.body if isinstance(ask.body, bytes) else None
         request = self._http.build_request(ask.method, url, headers=headers, content=content)
         if callable(ask.body):
-            what, has_gone = f"the answer of {_host(url)} to {ask.what}", trio.Event()
+            what, has_gone = f"the response of {_host(url)} to {ask.what}", trio.Event()
             # Given as content, httpx would wrap it in a generator of its own.
             request.stream = _Body(ask.body(), has_gone)
         send = partial(transport.send, self._http, request)
@@ -244,8 +240,8 @@ class Session:
         answer = await self.wait_for(send, what, at_most=self._config.step_timeout)
         try:
             if answer.status in {httpx.codes.BAD_REQUEST, httpx.codes.UNAUTHORIZED}:
-                # What a refused refresh token and a wrong password look like (RFC 6749, section 5.2).
-                raise DeniedError(f"the token server {host} refuses the login")
+                # These statuses mean a rejected refresh token or password (RFC 6749, section 5.2).
+                raise DeniedError(f"the token server {host} rejected the credentials")
             if answer.status != httpx.codes.OK:
                 raise await _error(answer, what="a token")
             return await self._read(answer, MAX_TOKEN_ANSWER_BYTES, what=what)
@@ -254,7 +250,7 @@ class Session:
 
 
 class _Body(httpx.AsyncByteStream):
-    """A body that tells when all of it has gone."""
+    """A request body that sets an event once it has been fully sent."""
 
     def __init__(self, body: httpx.AsyncByteStream, has_gone: trio.Event) -> None:
         self._chunks = aiter(body)
@@ -275,7 +271,7 @@ async def _error(answer: Answer, *, what: str) -> ClientError:
     try:
         body = await answer.read(max_bytes=MAX_ERROR_BYTES)
     except (TransientError, RegistryProtocolError):
-        # Its words would have been nice; its status is what counts.
+        # The status is enough to report the error.
         body = b""
     return error_of(
         answer.status,
@@ -289,16 +285,16 @@ async def _error(answer: Answer, *, what: str) -> ClientError:
 
 def _url(endpoint: Endpoint, root: ApiRoot, ask: Ask) -> httpx.URL:
     try:
-        # A Location may be relative; a path of our own stands below the endpoint's.
+        # Paths under /v2/ are relative to the endpoint's API root.
         url = httpx.URL(root.url + ask.url.removeprefix("/v2/") if ask.url.startswith("/v2/") else ask.url)
     except httpx.InvalidURL as exc:
-        raise RegistryProtocolError(f"{endpoint.host} sends us to no address: {ask.url[:200]!r}") from exc
+        raise RegistryProtocolError(f"{endpoint.host} sent an invalid URL: {ask.url[:200]!r}") from exc
     return _with_query(url, [*ask.query, *([("ns", endpoint.registry)] if endpoint.is_mirror else [])])
 
 
 def _with_query(url: httpx.URL, query: Sequence[tuple[str, str]]) -> httpx.URL:
-    # Unlike httpx's own merging this keeps two parameters of one name, such as two scopes,
-    # and the bytes of what was there: the address of an upload may be signed.
+    # Unlike httpx's merging, this keeps repeated parameters, such as scopes, and preserves the existing query
+    # byte for byte, because an upload URL may be signed.
     if not query:
         return url
     return url.copy_with(query=b"&".join(part for part in (url.query, urlencode(query).encode()) if part))
@@ -313,21 +309,21 @@ def _origin(url: httpx.URL) -> tuple[str, bytes]:
 
 
 def _scopes_of(url: httpx.URL) -> Scopes:
-    """Return what a token must allow there, as far as the address tells; a challenge says the rest."""
+    """Infer token scopes from a URL. The server's challenge may add more."""
     match = _CONTENT_PATH.fullmatch(url.path)
     return () if match is None else (f"repository:{match[1]}:pull",)
 
 
 def _keep_tls(come_from: httpx.URL, go_to: httpx.URL, *, host: str) -> httpx.URL:
-    """Return where to go on; from TLS nothing goes on without it.
+    """Return the URL to follow, refusing a downgrade from HTTPS to HTTP.
 
-    A registry behind a proxy that ends TLS often does not know its own address: that one is corrected.
+    A registry behind a TLS-terminating proxy often reports its own URL as http://. That URL is upgraded.
     """
     if come_from.scheme != "https" or go_to.scheme == "https":
         return go_to
     if go_to.host == come_from.host and go_to.port in {None, come_from.port}:
         return go_to.copy_with(scheme="https", port=come_from.port)
     raise RegistryProtocolError(
-        f"{host} sends us to {go_to.host} without TLS: nothing was sent there; "
-        "its operator has to correct its public address (X-Forwarded-Proto behind a proxy)"
+        f"refusing a redirect from {host} to {go_to.host} without TLS: the registry's operator must correct "
+        "its public URL (X-Forwarded-Proto behind a proxy)"
     )

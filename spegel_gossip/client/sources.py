@@ -1,6 +1,6 @@
-"""Getting things from whoever gives them: the mirrors while they help, then the registry with patience.
+"""Fallback and retries: each mirror is used while it makes progress, then the registry.
 
-Between attempts is an exponential back-off with jitter, bounded, and the registry's word goes first.
+Retries use bounded exponential backoff with jitter, unless the registry sends Retry-After.
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ _Result = TypeVar("_Result")
 
 
 class Patience:
-    """What is left of it, for one thing that is tried again and again."""
+    """The retry budget of one operation."""
 
     def __init__(self, config: ClientConfig, rng: random.Random) -> None:
-        """Start with all of it."""
         self._config = config
         self._rng = rng
         self._in_a_row = 0
@@ -35,9 +34,9 @@ class Patience:
     def delay_after(self, failure: TransientError, *, has_progressed: bool = False) -> float | None:
         """Return the seconds to wait before the next attempt, or None to give up.
 
-        Without the registry's own word the delay before attempt n + 1 is drawn evenly from
-        the upper half of min(max_delay, first_delay * 2 ** (n - 1)): many clients that were
-        cut off together must not come back together.
+        Without Retry-After, the delay before attempt n + 1 is drawn uniformly from the upper half of
+        min(max_delay, first_delay * 2 ** (n - 1)), so that clients that failed together do not retry
+        together.
         """
         self._in_all += 1
         self._in_a_row = 1 if has_progressed else self._in_a_row + 1
@@ -53,10 +52,10 @@ class Patience:
 
 @dataclass(slots=True)
 class Endpoints:
-    """The endpoints of one pull or push, and which of them proved useless."""
+    """The endpoints of one pull or push. Remembers which mirrors are unreachable."""
 
     endpoints: Sequence[Endpoint]
-    """In the order in which they are asked; the last is the registry itself."""
+    """The mirrors in order, followed by the registry."""
 
     config: ClientConfig
     rng: random.Random
@@ -65,22 +64,20 @@ class Endpoints:
     _told: dict[tuple[str, type[ClientError]], None] = field(default_factory=dict, init=False)
 
     def elsewhere(self, url: str) -> Endpoints:
-        """Return the server of an address alone, asked with the same patience."""
+        """Return endpoints for a single external URL, with the same retry settings."""
         return Endpoints([endpoint_of_url(url)], self.config, self.rng, self.progress)
 
     async def get(
         self, attempt: Callable[[Endpoint], Awaitable[_Result]], *, position: Callable[[], int] = lambda: 0
     ) -> _Result:
-        """Return what the first endpoint gives for which `attempt` succeeds.
+        """Run `attempt` against each endpoint in turn and return the first result.
 
         Args:
-            attempt: asks one endpoint once; called again after a failure, it goes on from
-                where it was
-            position: how many bytes there are so far
+            attempt: makes one attempt, resuming after any earlier failure
+            position: returns the number of bytes transferred so far
 
         Raises:
-            ClientError: the last endpoint failed for good; what the others said was told
-                to the progress.
+            ClientError: the last endpoint failed permanently. Mirror failures go to the progress listener.
         """
         *mirrors, registry = self.endpoints
         for mirror in mirrors:
@@ -99,7 +96,7 @@ class Endpoints:
         *,
         is_last: bool,
     ) -> _Result:
-        """Ask one endpoint again and again; where others are left, only while it brings something."""
+        """Retry one endpoint. A mirror is retried only while it makes progress."""
         patience = Patience(self.config, self.rng)
         was_wrong = not is_last
         while True:
@@ -107,7 +104,7 @@ class Endpoints:
             try:
                 return await attempt(endpoint)
             except WrongBytesError:
-                # Once may be the fault of what an earlier run left, or of a proxy on the way.
+                # Retry once: the cause may be a corrupt prefix from an earlier run, or a proxy.
                 if was_wrong:
                     raise
                 was_wrong = True
@@ -121,13 +118,13 @@ class Endpoints:
                     await trio.sleep(delay)
 
     def _pass_over(self, mirror: Endpoint, failure: ClientError) -> None:
-        """Tell once of each kind of trouble with a mirror: an image has many blobs."""
+        """Skip a mirror, reporting each kind of failure once rather than for every blob."""
         if isinstance(failure, TransientError) and failure.is_unreachable:
             self._unreachable[mirror.url] = None
         kind = (mirror.url, type(failure))
         if kind not in self._told:
             self._told[kind] = None
-            # A mirror that has nothing yet is in no trouble: somebody has to be the first.
+            # A miss is normal on the first pull of an image.
             is_first = isinstance(failure, NotThereError)
             self.progress.pass_over(
                 mirror.host, "it does not have all of this image yet" if is_first else str(failure)
@@ -135,7 +132,7 @@ class Endpoints:
 
 
 Sources = Endpoints
-"""Its name in 0.1."""
+"""Alias kept for compatibility with release 0.1."""
 
 Job = tuple[Callable[..., Awaitable[None]], *tuple[Any, ...]]
 """An async function and its arguments."""

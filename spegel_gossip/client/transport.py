@@ -1,4 +1,4 @@
-"""httpx as it is used here, and what its failures mean."""
+"""Wraps httpx and translates its exceptions into client errors."""
 
 from __future__ import annotations
 
@@ -22,23 +22,22 @@ from spegel_gossip.oci.reference import MAX_PORT
 from spegel_gossip.version import __version__
 
 MAX_CAUSES = 10
-"""Exceptions behind an exception that are looked at; httpx wraps httpcore's, which wraps the system's."""
+"""Maximum number of chained exceptions to inspect. httpx wraps httpcore's, which wrap the OS error."""
 
 HANDSHAKE_TIMEOUT = 2.0
-"""Seconds for a handshake within this machine: some servers without TLS wait for the end of a line."""
+"""Timeout in seconds of the loopback TLS probe. Some plain HTTP servers wait forever for a newline."""
 
 _UNKNOWN_NAME = frozenset({socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)})
 
 
 class Clients:
-    """HTTP clients: one for this machine itself, and one for each proxy and each set of certificates.
+    """One httpx client for loopback, and one per combination of proxy and certificates.
 
-    This machine is never reached through a proxy, which has another machine behind `127.0.0.1`. Its
-    certificates are not checked: what `kubectl port-forward` and `ssh -L` bring here has another name.
+    Loopback bypasses proxies, for which `127.0.0.1` is a different machine. Its certificates are not
+    verified, because a server behind `kubectl port-forward` or `ssh -L` has another name.
     """
 
     def __init__(self, config: ClientConfig) -> None:
-        """Take what the environment says; a client is made when the first request needs it."""
         self.config = config
         self._here = _new_client(config, unchecked_tls_context())
         self._proxies = Proxies()
@@ -52,21 +51,20 @@ class Clients:
         headers: Mapping[str, str],
         content: httpx.AsyncByteStream | bytes | None = None,
     ) -> httpx.Request:
-        """Return a request that `send` takes."""
         return self._here.build_request(method, url, headers=headers, content=content)
 
     async def send(self, request: httpx.Request) -> httpx.Response:
-        """Send one request; the body of its answer is unread.
+        """Send a request and return the response with its body unread.
 
         Raises:
-            httpx.InvalidURL: no machine can have such an address.
-            ConfigError: the environment's proxy or certificates cannot be used.
+            httpx.InvalidURL: the URL is invalid.
+            ConfigError: the proxy or certificates in the environment are unusable.
         """
         _check_port(request.url)
         return await self._client_of(request.url).send(request, stream=True)
 
     def way_to(self, url: httpx.URL) -> str:
-        """Return what a failure to reach an address is about: its host, and the proxy if there is one."""
+        """Describe a URL's host, and any proxy in use, for an error message."""
         host = url.netloc.decode("ascii")
         proxy = None if is_loopback(host) else self._proxies.proxy_of(str(url))
         if proxy is None:
@@ -90,29 +88,27 @@ class Clients:
             return _new_client(self.config, context, proxy=proxy)
         except (ValueError, httpx.InvalidURL) as exc:
             raise ConfigError(
-                f"the proxy in HTTP_PROXY, HTTPS_PROXY or ALL_PROXY cannot be used ({exc}): "
-                "give an http://, https:// or socks5:// address, or unset it"
+                f"the proxy in HTTP_PROXY, HTTPS_PROXY or ALL_PROXY cannot be used ({exc}): set it to an "
+                "http://, https:// or socks5:// URL, or unset it"
             ) from exc
 
     async def aclose(self) -> None:
-        """Close every connection."""
         for client in (self._here, *self._others.values()):
             await client.aclose()
 
 
 def _check_port(url: httpx.URL) -> None:
-    # The system would take the rest of a division by 65536, and connect to somebody else.
+    # The OS would reduce the port modulo 65536 and connect to the wrong service.
     if url.port is not None and not 0 < url.port <= MAX_PORT:
-        raise httpx.InvalidURL(f"{url.port} is no port")
+        raise httpx.InvalidURL(f"invalid port {url.port}")
 
 
 def _new_client(
     config: ClientConfig, context: ssl.SSLContext, *, proxy: str | None = None
 ) -> httpx.AsyncClient:
-    """Return a client that follows no redirect by itself.
+    """Create a client without automatic redirects, compression or read timeout.
 
-    Bodies come as they are stored (no transfer compression), certificates are judged by
-    the system's authorities. How long an answer may take is up to whoever waits for it.
+    Callers apply their own read timeouts.
     """
     return httpx.AsyncClient(
         headers={"User-Agent": f"spegel-gossip/{__version__}", "Accept-Encoding": "identity"},
@@ -126,10 +122,9 @@ def _new_client(
 
 
 class Answer:
-    """An answer whose body is still to be read; closed by whoever sent the request."""
+    """A streaming HTTP response. The caller must close it."""
 
     def __init__(self, response: httpx.Response, host: str, *, config: ClientConfig | None = None) -> None:
-        """Take over a response; `host` names who sent it in errors."""
         self._config = config or ClientConfig()
         self._waited = 0.0
         self._received = 0
@@ -142,25 +137,27 @@ class Answer:
 
     @property
     def is_page(self) -> bool:
-        """Whether it is a web page, which no registry has."""
+        """Whether the response is HTML, which the registry API never returns."""
         return str(self.headers.get("content-type", "")).lower().startswith("text/html")
 
     @property
     def redirected(self) -> httpx.Request | None:
-        """The request that would follow a redirect; only its method and address count."""
+        """The redirect to follow, if any. Only its method and URL are used."""
         return self._response.next_request
 
     async def read_some(self) -> bytes:
-        """Return the next bytes as they are on the wire, empty at the end: a digest is that of those.
+        """Return the next chunk, or b"" at the end.
+
+        Chunks are not decoded, as the digest covers raw bytes.
 
         Raises:
-            TransientError: the connection ended before the body did, or hardly anything comes.
+            TransientError: the connection closed early or stalled.
         """
         patience = self._config.stall_timeout
         is_first = self._raw is None
         if self._raw is None:
             self._raw = self._response.aiter_raw()
-            # As for the head: a cache may send that at once, and then fetch the blob.
+            # A pull-through cache may send the headers at once and only then fetch the blob.
             patience = self._config.store_timeout
         asked_at = trio.current_time()
         try:
@@ -179,13 +176,13 @@ class Answer:
         return data
 
     def _check_pace(self, waited: float, received: int) -> None:
-        """Take one byte now and then for what it is: silence. Only the time spent waiting counts."""
+        """Treat a trickle of bytes as a stall. Only time spent waiting for the network counts."""
         self._waited += waited
         self._received += received
         if self._waited >= self._config.stall_timeout:
             if self._received < self._config.stall_bytes:
                 raise TransientError(
-                    f"{self.host} sent {self._received} bytes in {self._waited:.0f} s: try again later"
+                    f"{self.host} sent only {self._received} bytes in {self._waited:.0f} s: try again later"
                 )
             self._waited, self._received = 0.0, 0
 
@@ -193,14 +190,16 @@ class Answer:
         """Return the whole body.
 
         Raises:
-            RegistryProtocolError: it is longer than `max_bytes`.
-            TransientError: the connection ended before it did.
+            RegistryProtocolError: the body exceeds `max_bytes`.
+            TransientError: the connection closed early.
         """
         content = bytearray()
         while data := await self.read_some():
             content += data
             if len(content) > max_bytes:
-                raise RegistryProtocolError(f"{self.host} sent more than {max_bytes} bytes where less is due")
+                raise RegistryProtocolError(
+                    f"response from {self.host} is too large: more than {max_bytes} bytes"
+                )
         return bytes(content)
 
     async def aclose(self) -> None:
@@ -208,8 +207,8 @@ class Answer:
         with trio.CancelScope(shield=True):
             await self._response.aclose()
             if self._raw is not None:
-                # What is suspended in the middle of a closed body ends by an error. Left to the
-                # garbage collector it would end at some time, in some task.
+                # Run the suspended generator to its error now. The garbage collector would finalise it at an
+                # arbitrary time, in an arbitrary task.
                 with suppress(httpx.HTTPError, httpx.StreamError):
                     async for _ in self._raw:
                         pass
@@ -228,11 +227,11 @@ async def speaks_tls(host: str, port: int) -> bool:
 
 
 async def send(clients: Clients, request: httpx.Request) -> Answer:
-    """Send one request and return its answer, with the body unread.
+    """Send a request and return the response with its body unread.
 
     Raises:
-        TransientError: try again.
-        RegistryProtocolError: do not.
+        TransientError: the request failed and may be retried.
+        RegistryProtocolError: the request failed permanently.
     """
     host = request.url.netloc.decode("ascii")
     try:
@@ -240,14 +239,12 @@ async def send(clients: Clients, request: httpx.Request) -> Answer:
     except httpx.TransportError as exc:
         raise failure_of(exc, clients.way_to(request.url)) from exc
     except (httpx.InvalidURL, UnicodeError) as exc:
-        # A port beyond the last one, or a part of a name that is longer than DNS has them.
-        raise RegistryProtocolError(
-            f"no machine can have the address of {host}, or of its proxy ({exc}): correct it"
-        ) from exc
+        # The port is out of range, or a DNS label is too long.
+        raise RegistryProtocolError(f"invalid URL for {host} or its proxy ({exc}): correct it") from exc
 
 
 def failure_of(error: httpx.TransportError, host: str) -> ClientError:
-    """Return what a failure of the connection means for whoever asked."""
+    """Convert an httpx transport error to a client error."""
     for cause in _causes(error):
         match cause:
             case ssl.SSLCertVerificationError(verify_code=10):  # X509_V_ERR_CERT_HAS_EXPIRED
@@ -256,13 +253,13 @@ def failure_of(error: httpx.TransportError, host: str) -> ClientError:
                 )
             case ssl.SSLCertVerificationError():
                 return RegistryProtocolError(
-                    f"the certificate of {host} is not trusted ({cause.verify_message}): add its authority "
-                    "to the system's, or name a file of authorities in SSL_CERT_FILE"
+                    f"the certificate of {host} is not trusted ({cause.verify_message}): add its CA to the "
+                    "system trust store, or point SSL_CERT_FILE to a CA bundle"
                 )
             case ssl.SSLError() if isinstance(error, httpx.ConnectError):
                 return RegistryProtocolError(
-                    f"{host} does not speak TLS as we know it ({cause.reason or cause}): "
-                    "for a registry without TLS give --plain-http"
+                    f"TLS handshake with {host} failed ({cause.reason or cause}): for a registry without "
+                    "TLS, use --plain-http"
                 )
             case socket.gaierror() if cause.errno in _UNKNOWN_NAME:
                 return RegistryProtocolError(f"no such host: {host}: check the name")
@@ -270,18 +267,18 @@ def failure_of(error: httpx.TransportError, host: str) -> ClientError:
                 continue
     match error:
         case httpx.ConnectTimeout():
-            return TransientError(f"{host} does not answer: check the network", is_unreachable=True)
+            return TransientError(f"connection to {host} timed out: check the network", is_unreachable=True)
         case httpx.ConnectError() | httpx.ProxyError():
             return TransientError(
-                f"cannot connect to {host} ({_detail(error)}): check that it runs",
+                f"cannot connect to {host} ({_detail(error)}): check that it is running",
                 is_unreachable=True,
             )
         case httpx.TimeoutException():
-            return TransientError(f"{host} stopped in the middle and stayed silent: try again later")
+            return TransientError(f"the transfer with {host} stalled: try again later")
         case httpx.UnsupportedProtocol():
-            return RegistryProtocolError(f"{host} sends us somewhere that is not HTTP")
+            return RegistryProtocolError(f"{host} redirected to a URL that is not HTTP")
         case httpx.RemoteProtocolError() if "URL in location" in str(error):
-            return RegistryProtocolError(f"{host} sends us to no address ({error})")
+            return RegistryProtocolError(f"{host} redirected to an invalid URL ({error})")
         case _:
             return TransientError(f"the connection to {host} broke ({_detail(error)}): try again later")
 

@@ -1,7 +1,7 @@
-"""Whose certificates are believed: the system's authorities, those in SSL_CERT_FILE, and a registry's own.
+"""TLS trust: the system's CAs, SSL_CERT_FILE and per-registry certificates.
 
-docker and podman keep a folder for each registry, by its host and port: `*.crt` are authorities for it
-alone, `NAME.cert` with `NAME.key` is what it wants to see of us.
+Docker and Podman keep a directory per registry, named by host and port. In it, `*.crt` files are CAs for that
+registry, and `NAME.cert` with `NAME.key` is a client certificate.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from spegel_gossip.util.textfiles import byte_order_mark
 AUTHORITIES_ENVVAR = "SSL_CERT_FILE"
 
 MAX_AUTHORITIES_BYTES = 16 * 1024 * 1024
-"""Of such a file that are read; Mozilla's whole list has 230 KiB."""
+"""Maximum number of bytes read from a CA bundle. Mozilla's has 230 KiB."""
 
 FOLDERS = ("/etc/docker/certs.d", "~/.config/containers/certs.d", "/etc/containers/certs.d")
 
@@ -28,7 +28,7 @@ _PEM_LINE = 64
 
 
 def unchecked_tls_context() -> ssl.SSLContext:
-    """Return what speaks TLS with whoever answers: for this machine alone."""
+    """Return a TLS context without certificate verification, for loopback only."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -36,28 +36,28 @@ def unchecked_tls_context() -> ssl.SSLContext:
 
 
 def folders_of(host: str, parents: Sequence[str] = FOLDERS) -> tuple[Path, ...]:
-    """Return the folders with certificates for one registry alone; `host` has its port unless that is 443."""
+    """Return a registry's certificate directories. `host` includes the port unless it is 443."""
     if host in {"", ".", ".."} or "/" in host:
         return ()
     found = (Path(parent).expanduser() / host for parent in parents)
-    # Docker may have made /etc/docker for root alone: `Path.is_dir` raises there, and podman passes over it.
+    # /etc/docker may be readable only by root. `Path.is_dir` would raise; skip it as Podman does.
     return tuple(folder for folder in found if os.path.isdir(folder))  # noqa: PTH112
 
 
 def checked_tls_context(folders: Sequence[Path] = ()) -> ssl.SSLContext:
-    """Return what speaks TLS with those whom a trusted authority vouches for.
+    """Return a verifying TLS context that also uses the certificates in `folders`.
 
     Raises:
-        ConfigError: there is a file of certificates, and it has none for us.
+        ConfigError: a certificate file is unreadable or invalid.
     """
     context = ssl.create_default_context()
     named = os.environ.get(AUTHORITIES_ENVVAR)
     paths = ssl.get_default_verify_paths()
     if named:
-        # OpenSSL passes over a file that it cannot read, and over a first line with a byte-order mark.
+        # OpenSSL would silently ignore an unreadable file, or a first line with a byte-order mark.
         _load(context, Path(named), f"{AUTHORITIES_ENVVAR}: ")
     elif not (paths.cafile or paths.capath):
-        # A bare container has no authorities of its own; httpx brings Mozilla's.
+        # A minimal container has no CA store, so use Mozilla's, which httpx depends on.
         import certifi
 
         context.load_verify_locations(certifi.where())
@@ -65,11 +65,11 @@ def checked_tls_context(folders: Sequence[Path] = ()) -> ssl.SSLContext:
         for path in sorted(folder.glob("*.crt")):
             _load(context, path)
         for path in sorted(folder.glob("*.cert")):
-            _show(context, path)
+            _load_client_certificate(context, path)
     return context
 
 
-def _show(context: ssl.SSLContext, path: Path) -> None:
+def _load_client_certificate(context: ssl.SSLContext, path: Path) -> None:
     key = path.with_suffix(".key")
     try:
         context.load_cert_chain(path, key if key.exists() else None, password="")
@@ -83,16 +83,16 @@ def _load(context: ssl.SSLContext, path: Path, where: str = "") -> None:
             raw = file.read(MAX_AUTHORITIES_BYTES)
     except OSError as exc:
         raise ConfigError(
-            f"{where}cannot read {path} ({exc.strerror}): it should have certificates in PEM"
+            f"{where}cannot read {path} ({exc.strerror}): expected a file of PEM certificates"
         ) from exc
     try:
         context.load_verify_locations(cadata=authorities_in(raw))
     except (ssl.SSLError, ValueError) as exc:
-        raise ConfigError(f"{where}{path} has no certificate that can be read: give it in PEM") from exc
+        raise ConfigError(f"{where}{path} has no valid certificate: use PEM format") from exc
 
 
 def authorities_in(raw: bytes) -> str | bytes:
-    """Return the certificates of a file as OpenSSL takes them, whatever stands between them.
+    """Extract a file's certificates in a form that OpenSSL accepts, ignoring other text.
 
     Windows saves them as DER, and text with a byte-order mark; comments may be in any encoding.
     """

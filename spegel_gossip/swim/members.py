@@ -166,7 +166,7 @@ class MemberTable:
             self._entries[claim.name] = entry
         else:
             self._unindex(entry)
-            if _is_another_time(entry.member, member):
+            if _restarts_state_timer(entry.member, member):
                 entry.since_at = since_at
             if entry.member.record.addresses != claim.record.addresses:
                 if entry is self.own:
@@ -244,7 +244,7 @@ class MemberTable:
                 del self._by_address[address]
 
 
-def _is_another_time(old: Member, new: Member) -> bool:
+def _restarts_state_timer(old: Member, new: Member) -> bool:
     """Return whether a change restarts the member's time in state, as a new state or boot does."""
     if old.state is not new.state:
         return True

@@ -82,7 +82,7 @@ class Prober:
 
     def handle_timer(self, now: float) -> None:
         """Advance the probe round: send ping-reqs, suspect the target or start the next round."""
-        if not self._ask_others_when_due(now) and self._round_at is not None and self._round_at <= now:
+        if not self._probe_indirectly_when_due(now) and self._round_at is not None and self._round_at <= now:
             if self._probe is not None and not self._probe.is_answered:
                 self._suspect(self._probe, now)
             self._begin_round(now)
@@ -154,7 +154,7 @@ class Prober:
         seq = self._courier.ping(target, to=entry.address, now=now)
         self._probe = _Probe(target, seq, now, now + self._config.probe_timeout)
 
-    def _ask_others_when_due(self, now: float) -> bool:
+    def _probe_indirectly_when_due(self, now: float) -> bool:
         """Send ping-reqs if the direct ack is overdue, and return whether they were sent.
 
         If they go out late, the verdict is delayed by the same amount: after a short pause, the target's ack

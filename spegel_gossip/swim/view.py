@@ -83,7 +83,7 @@ class View:
 
         A joining member learns the whole table this way, and need not gossip it back to the cluster.
         """
-        self._hear(self._softened(claim, peer), now, spread=spread)
+        self._hear(self._downgrade_death(claim, peer), now, spread=spread)
 
     def suspect(self, name: str, now: float) -> None:
         """Suspect a member after a failed probe."""
@@ -129,7 +129,7 @@ class View:
                     self.table.remove(entry.name)
             self._reap_at = now + REAP_INTERVAL if self.table.has_ex_members else None
 
-    def _softened(self, claim: Claim, peer: str) -> Claim:
+    def _downgrade_death(self, claim: Claim, peer: str) -> Claim:
         """Downgrade a death reported by push-pull to a suspicion (departure 3).
 
         Otherwise the two sides of a healed partition would remove each other's live members.

@@ -1,7 +1,6 @@
-"""Both peer sockets: sealed datagrams and signed HTTP/1.1, behind one port number.
+"""The peer protocol: encrypted UDP datagrams and signed HTTP/1.1 requests on one port number.
 
-Handlers are registered by kind (datagrams) and by path (HTTP); this package knows
-neither membership nor the directory. What arrives here is hostile until it has
-been opened or its signature checked; what a handler gets comes from a member of
-the cluster (in plaintext mode: from anybody who can reach the port).
+Handlers register by datagram kind or HTTP path, so this package knows nothing of membership or routing. They
+only receive input that was authenticated with the cluster key, except in plaintext mode. To "seal" is to
+encrypt and authenticate with AES-GCM, and to "open" is the reverse.
 """

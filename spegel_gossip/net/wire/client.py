@@ -1,7 +1,6 @@
-"""Requests to other members: signed, over connections that are kept.
+"""Sends signed requests to peers over pooled connections.
 
-A request may be sent twice (a kept connection that had died, a clock that was corrected), so every
-request between peers is one that may be repeated.
+A request is resent after a stale connection or a clock correction, so all peer requests must be idempotent.
 """
 
 from __future__ import annotations
@@ -43,12 +42,12 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 MAX_REMEMBERED = 8192
-"""Peers of whom something is remembered: the clock's offset, the address that works."""
+"""Maximum number of peers whose clock offset and last working address are cached."""
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
-    """What to ask of whom."""
+class OutgoingRequest:
+    """A request to a peer, before it is signed."""
 
     to: Peer
     method: str
@@ -56,19 +55,19 @@ class Question:
     headers: Mapping[str, str]
     body: bytes
     is_sealed: bool
-    """Whether both bodies are to be sealed, if there is a key."""
+    """Whether to encrypt the request and response bodies when a key is configured."""
 
     is_anew: bool = False
-    """Whether it goes over a connection of its own."""
+    """Whether to bypass the connection pool."""
 
     @property
     def peer(self) -> str:
-        """How to call the peer in errors and tables: its name, or a nameless seed's address."""
+        """The peer's name, or the addresses of a seed whose name is unknown."""
         return self.to.name or ", ".join(str(address) for address in self.to.addresses) or "nobody"
 
 
 class Signer:
-    """Signs each attempt with a new nonce and the time as its recipient's clock has it."""
+    """Signs each attempt with a fresh nonce and a timestamp adjusted to the recipient's clock."""
 
     def __init__(self, credentials: Credentials, sealer: BodySealer, clock: Callable[[], float]) -> None:
         self._credentials = credentials
@@ -76,22 +75,22 @@ class Signer:
         self._clock = clock
         self._offsets: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
 
-    def sign(self, question: Question) -> tuple[str, bytes]:
+    def sign(self, request: OutgoingRequest) -> tuple[str, bytes]:
         """Return the nonce, and the bytes to send."""
         mine = self._credentials
         nonce = secrets.token_hex(16)
-        body = question.body
-        is_signed = mine.seals_for(question.peer)
-        is_sealed = question.is_sealed and is_signed
+        body = request.body
+        is_signed = mine.seals_for(request.peer)
+        is_sealed = request.is_sealed and is_signed
         if is_sealed and body:
             body = self._sealer.seal(body, context=request_context(nonce))
-        now = self._clock() + self._offsets.get(question.peer, 0.0)
-        headers = {name.lower(): value for name, value in question.headers.items()}
+        now = self._clock() + self._offsets.get(request.peer, 0.0)
+        headers = {name.lower(): value for name, value in request.headers.items()}
         headers |= {
-            "host": signing.encode_name(question.to.name) or "seed",
+            "host": signing.encode_name(request.to.name) or "seed",
             signing.CLUSTER: f"{mine.cluster_hash:016x}",
             signing.SENDER: signing.encode_name(mine.name),
-            signing.RECIPIENT: signing.encode_name(question.to.name),
+            signing.RECIPIENT: signing.encode_name(request.to.name),
             signing.TIME: str(round(now * 1000)),
             signing.NONCE: nonce,
         }
@@ -102,25 +101,25 @@ class Signer:
             headers["content-length"] = str(len(body))
         if mine.keyring is not None and is_signed:
             headers[signing.SIGNATURE] = signing.sign_request(
-                mine.keyring.primary, mine.cluster, question.method, question.path, headers
+                mine.keyring.primary, mine.cluster, request.method, request.path, headers
             )
-        return nonce, render_request(question.method, question.path, headers, body)
+        return nonce, render_request(request.method, request.path, headers, body)
 
-    def signs(self, question: Question) -> bool:
-        """Return whether a request is signed, as we know its recipient now."""
-        return self._credentials.seals_for(question.peer)
+    def signs(self, request: OutgoingRequest) -> bool:
+        """Return whether requests to this recipient are currently signed."""
+        return self._credentials.seals_for(request.peer)
 
-    def learn_mode(self, question: Question, *, was_signed: bool) -> bool:
-        """Speak to a peer that refused us the other way from now on; False if there is only one way."""
+    def learn_mode(self, request: OutgoingRequest, *, was_signed: bool) -> bool:
+        """Switch a peer between signed and plaintext after a 401. Return False if only one is allowed."""
         mine = self._credentials
         if mine.keyring is None or not mine.accepts_plaintext:
             return False
-        # What it said meanwhile may have taught us already, so the refused way counts.
-        mine.heard(question.peer, sealed=not was_signed)
+        # Invert the mode that was rejected. The stored mode may have changed in the meantime.
+        mine.heard(request.peer, sealed=not was_signed)
         return True
 
     def why_refused(self, response: PeerResponse) -> str:
-        """Return what a refusal says about the peer."""
+        """Explain a 401 or 403 response."""
         mine = self._credentials
         theirs = response.headers.get(signing.CLUSTER)
         if theirs is not None and theirs != f"{mine.cluster_hash:016x}":
@@ -128,16 +127,16 @@ class Signer:
         if response.status == 401 and mine.keyring is None:
             return f"it {Mismatch.NO_KEY_HERE}"
         if response.status == 401:
-            # Releases that do not say their cluster refuse either with the same answer.
+            # Older releases omit the cluster header, so the two causes look the same.
             return f"it {Mismatch.KEY_OR_CLUSTER if theirs is None else Mismatch.KEY}"
-        return "it is another node now, or of another cluster"
+        return "the address now belongs to another node or cluster"
 
     def set_clock_offset(self, peer: str, seconds: float) -> None:
-        """Take in by how much a member's clock is ahead of ours."""
+        """Record how far a peer's clock is ahead of ours."""
         self._offsets[peer] = seconds
 
-    def learn_clock(self, question: Question, response: PeerResponse) -> bool:
-        """Take over the recipient's time from a refusal; False if it did not prove one."""
+    def learn_clock(self, request: OutgoingRequest, response: PeerResponse) -> bool:
+        """Learn a peer's clock offset from a 401. Return False if it has no validly signed time."""
         mine = self._credentials
         time_ms = response.headers.get(signing.TIME, "")
         signature = response.headers.get(signing.SIGNATURE, "")
@@ -146,18 +145,18 @@ class Signer:
         if not signing.is_signed_time(mine.keyring, mine.cluster, response.nonce, time_ms, signature):
             return False
         offset = int(time_ms) / 1000 - self._clock()
-        self.set_clock_offset(question.peer, offset)
+        self.set_clock_offset(request.peer, offset)
         metrics.CLOCKS_CORRECTED.inc()
         log.warning(
-            "the clock of a member is off from ours, which is allowed for: set both by NTP",
-            peer=question.peer,
+            "compensating for a peer's clock skew: synchronise both nodes with NTP",
+            peer=request.peer,
             seconds=round(offset),
         )
         return True
 
 
 CONNECT_TIMEOUT = 1.5
-"""Seconds for each address of a member: the kernel sends a first packet that is lost again after one."""
+"""Connect timeout per address, in seconds. It allows for one SYN retransmission, after 1 s."""
 
 CALL_TIMEOUT = 5.0
 
@@ -165,23 +164,23 @@ _REFUSALS = frozenset({401, 403})
 
 
 class _StaleConnectionError(Exception):
-    """The connection turned out to be closed before it gave a byte."""
+    """The connection was closed before any response byte arrived."""
 
 
 class PeerClient:
-    """Asks other members; one for the process, so that connections are shared."""
+    """The HTTP client for peers. Use one per process, so that connections are shared."""
 
     def __init__(
         self, credentials: Credentials, *, clock: Callable[[], float], tls: PeerTls | None = None
     ) -> None:
-        """Take the clock as unix seconds, and what encrypts connections, if anything does."""
+        """`clock` returns Unix seconds."""
         self._sealer = BodySealer(credentials)
         self._signer = Signer(credentials, self._sealer, clock)
         self._pool = ConnectionPool()
         self._tls = tls
         self._working: BoundedTable[str, Address] = BoundedTable(MAX_REMEMBERED)
         self.on_unreachable: Callable[[str], None] = lambda _name: None
-        """Told of each member that gave no connection or no answer; must not block."""
+        """Called with a peer's name after a connection failure or timeout. Must not block."""
 
     async def call(
         self,
@@ -191,75 +190,75 @@ class PeerClient:
         *,
         headers: Mapping[str, str] = NO_HEADERS,
         body: bytes | None = None,
-        timeout: float = CALL_TIMEOUT,  # noqa: ASYNC109 # running out is the peer's failure, not a cancellation
+        timeout: float = CALL_TIMEOUT,  # noqa: ASYNC109 # a timeout is a peer failure, not a cancellation
         anew: bool = False,
     ) -> PeerAnswer:
-        """Ask and return the whole answer; both bodies are sealed when there is a key.
+        """Send a request and read the whole response. With a cluster key, both bodies are encrypted.
 
         Args:
-            to: whom; its name may be empty for a seed, on paths below `/gossip/`
-            method: in capitals
-            path: with the query, as it travels
-            headers: more of them; those that begin with `Spegel-Gossip-` are signed too
-            body: None for none
-            timeout: seconds for everything, connecting included
-            anew: over a connection of its own, which shows that one can be made
+            to: the peer; its name may be empty for a seed, on paths under `/gossip/`
+            method: the HTTP method in upper case
+            path: the encoded path and query
+            headers: extra headers; those starting with `Spegel-Gossip-` are signed
+            body: the request body, if any
+            timeout: total seconds, including connecting
+            anew: open a new connection, to test that connecting works
 
         Raises:
-            PeerUnreachableError: no connection, or no answer in time.
-            PeerRefusedError: it does not accept us.
-            PeerProtocolError: it answered nonsense, or in clear where it had to seal.
+            PeerUnreachableError: the connection failed or the request timed out.
+            PeerRefusedError: the peer rejected our credentials.
+            PeerProtocolError: the response is malformed, or unencrypted where it must not be.
         """
-        question = Question(to, method, path, headers, body or b"", is_sealed=True, is_anew=anew)
-        with self._telling(to):
+        request = OutgoingRequest(to, method, path, headers, body or b"", is_sealed=True, is_anew=anew)
+        with self._reporting_failures(to):
             with trio.move_on_after(timeout):
-                response = await self._exchange(question)
+                response = await self._exchange(request)
                 drained = False
                 try:
-                    data = b"" if method == "HEAD" else await read_body(response, peer=question.peer)
+                    data = b"" if method == "HEAD" else await read_body(response, peer=request.peer)
                     drained = True
                 finally:
                     response.close(drained=drained)
-                return self._open_answer(question, response, data)
-            raise PeerUnreachableError(question.peer, f"no answer within {timeout:g} s")
+                return self._open_answer(request, response, data)
+            raise PeerUnreachableError(request.peer, f"no response within {timeout:g} s")
 
     async def open(
         self, to: Peer, method: str, path: str, *, headers: Mapping[str, str] = NO_HEADERS
     ) -> PeerResponse:
-        """Ask and return as soon as the response head is in; the caller reads the body and closes.
+        """Send a request and return once the response headers arrive.
 
-        It waits for as long as the caller lets it.
+        The caller applies a timeout, reads the body and closes the response.
 
         Raises:
-            PeerUnreachableError: no connection, or none that gives an answer.
-            PeerRefusedError: it does not accept us.
-            PeerProtocolError: it answered nonsense.
+            PeerUnreachableError: the connection failed.
+            PeerRefusedError: the peer rejected our credentials.
+            PeerProtocolError: the response is malformed.
         """
-        with self._telling(to):
-            return await self._exchange(Question(to, method, path, headers, b"", is_sealed=False))
+        with self._reporting_failures(to):
+            return await self._exchange(OutgoingRequest(to, method, path, headers, b"", is_sealed=False))
 
     def set_clock_offset(self, peer: str, seconds: float) -> None:
-        """Sign what goes to a member with the time by its own clock, so many seconds ahead of ours."""
+        """Record how far a peer's clock is ahead of ours, for the timestamps of signed requests."""
         self._signer.set_clock_offset(peer, seconds)
 
     def close(self) -> None:
-        """Close the connections that are kept."""
+        """Close all pooled connections."""
         self._pool.close()
 
     @contextmanager
-    def _telling(self, to: Peer) -> Iterator[None]:
+    def _reporting_failures(self, to: Peer) -> Iterator[None]:
         try:
             yield
         except PeerUnreachableError:
             self.on_unreachable(to.name)
             raise
 
-    def _open_answer(self, question: Question, response: PeerResponse, data: bytes) -> PeerAnswer:
+    def _open_answer(self, request: OutgoingRequest, response: PeerResponse, data: bytes) -> PeerAnswer:
         sender = signing.decode_name(response.headers.get(signing.SENDER, ""))
-        if question.to.name and sender != question.to.name:
-            raise PeerProtocolError(question.peer, f"{sender!r} answered in its place")
+        if request.to.name and sender != request.to.name:
+            raise PeerProtocolError(request.peer, f"the response came from a different node, {sender!r}")
         # The answer to HEAD has no body that could be sealed.
-        has_body = question.method != "HEAD" and response.status not in BODYLESS
+        has_body = request.method != "HEAD" and response.status not in BODYLESS
         if not self._sealer.has_key or not has_body:
             return PeerAnswer(response.status, response.headers, data, sender)
         if response.headers.get(signing.SEALED) == "1":
@@ -267,50 +266,50 @@ class PeerClient:
                 context = answer_context(response.nonce, response.status)
                 data = self._sealer.open_untrusted(data, sender=sender, context=context)
             except DecodeError as exc:
-                raise PeerProtocolError(question.peer, str(exc)) from exc
+                raise PeerProtocolError(request.peer, str(exc)) from exc
         elif not self._sealer.accepts_plaintext:
-            raise PeerProtocolError(question.peer, f"answered {response.status} in clear")
+            raise PeerProtocolError(request.peer, f"unencrypted response with status {response.status}")
         return PeerAnswer(response.status, response.headers, data, sender)
 
-    async def _exchange(self, question: Question) -> PeerResponse:
-        was_signed = self._signer.signs(question)
-        response = await self._attempt(question)
+    async def _exchange(self, request: OutgoingRequest) -> PeerResponse:
+        was_signed = self._signer.signs(request)
+        response = await self._attempt(request)
         if response.status == 401:
             response.close(drained=False)
-            if self._signer.learn_clock(question, response) or self._signer.learn_mode(
-                question, was_signed=was_signed
+            if self._signer.learn_clock(request, response) or self._signer.learn_mode(
+                request, was_signed=was_signed
             ):
-                response = await self._attempt(question)
+                response = await self._attempt(request)
         if response.status in _REFUSALS:
             response.close(drained=False)
-            raise PeerRefusedError(question.peer, self._signer.why_refused(response), status=response.status)
+            raise PeerRefusedError(request.peer, self._signer.why_refused(response), status=response.status)
         return response
 
-    async def _attempt(self, question: Question) -> PeerResponse:
-        """Send once over a kept connection if there is one, and over a new one if there is not."""
-        addresses = self._addresses(question)
-        for address in () if question.is_anew else addresses:
+    async def _attempt(self, request: OutgoingRequest) -> PeerResponse:
+        """Send the request on a pooled connection, falling back to a new one."""
+        addresses = self._addresses(request)
+        for address in () if request.is_anew else addresses:
             kept = self._pool.take(address)
             if kept is not None:
                 try:
-                    return await self._converse(question, address, kept)
+                    return await self._round_trip(request, address, kept)
                 except _StaleConnectionError:
                     break
-        address, sock = await self._connect(question, addresses)
+        address, sock = await self._connect(request, addresses)
         try:
-            return await self._converse(question, address, sock)
+            return await self._round_trip(request, address, sock)
         except _StaleConnectionError as exc:
-            raise PeerUnreachableError(question.peer, "it closed the connection without an answer") from exc
+            raise PeerUnreachableError(request.peer, "connection closed without a response") from exc
 
-    async def _converse(
-        self, question: Question, address: Address, sock: trio.socket.SocketType
+    async def _round_trip(
+        self, request: OutgoingRequest, address: Address, sock: trio.socket.SocketType
     ) -> PeerResponse:
         """Send the request and read the response head; the socket is closed if that fails."""
-        nonce, data = self._signer.sign(question)
+        nonce, data = self._signer.sign(request)
         response = None
         try:
             await send_all(sock, data)
-            response = await read_response_head(sock, peer=question.peer, nonce=nonce)
+            response = await read_response_head(sock, peer=request.peer, nonce=nonce)
         except OSError as exc:
             raise _StaleConnectionError from exc
         finally:
@@ -319,21 +318,21 @@ class PeerClient:
         if response is None:
             raise _StaleConnectionError
         metrics.REQUESTS.labels("sent", f"{response.status // 100}xx").inc()
-        if not question.is_anew:
+        if not request.is_anew:
             response.release_to(self._pool, address)
         return response
 
-    def _addresses(self, question: Question) -> list[Address]:
-        """Return the peer's addresses, the one that worked last in front."""
-        working = self._working.get(question.peer)
-        addresses = list(question.to.addresses)
+    def _addresses(self, request: OutgoingRequest) -> list[Address]:
+        """Return the peer's addresses, starting with the one that worked last."""
+        working = self._working.get(request.peer)
+        addresses = list(request.to.addresses)
         if working in addresses:
             addresses.remove(working)
             addresses.insert(0, working)
         return addresses
 
     async def _connect(
-        self, question: Question, addresses: list[Address]
+        self, request: OutgoingRequest, addresses: list[Address]
     ) -> tuple[Address, trio.socket.SocketType]:
         failures = []
         for address in addresses:
@@ -342,19 +341,15 @@ class PeerClient:
                 if self._tls is not None:
                     sock = await self._tls.connect(sock)
             except OSError as exc:
-                failures.append(f"{address}: {_words(exc)}")
+                failures.append(f"{address}: {_describe(exc)}")
                 continue
-            self._working[question.peer] = address
+            self._working[request.peer] = address
             return address, sock
-        raise PeerNotConnectedError(question.peer, "; ".join(failures) or "it has no address")
+        raise PeerNotConnectedError(request.peer, "; ".join(failures) or "no address is known")
 
 
 async def _connect_to(address: Address) -> trio.socket.SocketType:
-    """Connect within `CONNECT_TIMEOUT`.
-
-    Raises:
-        OSError: it did not work, or took too long.
-    """
+    """Connect within `CONNECT_TIMEOUT`, or raise `OSError`."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     sock = trio.socket.socket(family, socket.SOCK_STREAM)
     connected = False
@@ -371,7 +366,7 @@ async def _connect_to(address: Address) -> trio.socket.SocketType:
     return sock
 
 
-def _words(exc: OSError) -> str:
+def _describe(exc: OSError) -> str:
     if exc.errno and not isinstance(exc, ssl.SSLError):
-        return os.strerror(exc.errno)  # trio's words repeat the address
+        return os.strerror(exc.errno)  # trio's message repeats the address
     return str(exc.strerror or exc)

@@ -1,7 +1,6 @@
-"""Who this process is on the wire: its name, its keys, and who was turned away for having others.
+"""This node's identity and keys, and a record of the nodes rejected for having different ones.
 
-What a stranger says of itself proves nothing, and anybody who reaches the port can say it. So it is
-shown and never acted on.
+A rejected node's name is unauthenticated, so it is only displayed and never acted on.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 MAX_STRANGERS = 64
-"""Names that are remembered; while there are so many, further ones are not logged."""
+"""Maximum number of rejected nodes tracked. Further ones are not logged."""
 
 FORGOTTEN_AFTER = 3600.0
-"""Seconds after which one that did not come again is forgotten."""
+"""Seconds of silence after which a rejected node's entry may be evicted."""
 
 
 class Mismatch(StrEnum):
-    """What another node has that differs from ours, in words that follow its name."""
+    """How a rejected node's configuration differs. Each value reads as a phrase after its name."""
 
     KEY = "has another cluster key"
     NO_KEY = "has no cluster key"
@@ -44,7 +43,7 @@ class Mismatch(StrEnum):
 
     @property
     def remedy(self) -> str:
-        """What to do if it should be a member."""
+        """The fix, assuming that the node belongs in this cluster."""
         match self:
             case Mismatch.KEY | Mismatch.NO_KEY | Mismatch.NO_KEY_HERE:
                 return "give all nodes the same --cluster-key-file"
@@ -56,98 +55,97 @@ class Mismatch(StrEnum):
 
 @dataclass(slots=True)
 class Stranger:
-    """Somebody who was turned away."""
+    """A node that was rejected because of its cluster key or cluster name."""
 
     name: str
-    """As it calls itself."""
+    """Self-reported and unauthenticated."""
 
     mismatch: Mismatch
     heard_at: float
 
 
 class Strangers:
-    """Remembers and logs them, each once."""
+    """Tracks rejected nodes and logs each one once."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """Take a clock that only goes forward, in seconds."""
         self._clock = clock
         self._known: dict[str, Stranger] = {}
 
     def turned_away(self, name: str, mismatch: Mismatch) -> None:
-        """Take in that something from somebody was not accepted."""
+        """Record that a node's message was rejected."""
         if not (name and name.isprintable()):
-            return  # no node, but noise on the port
+            return  # noise on the port, not a node
         now = self._clock()
         known = self._known.get(name)
         if known is not None:
             known.heard_at = now
             if mismatch in {known.mismatch, Mismatch.KEY_OR_CLUSTER}:
-                return  # nothing new, or less than is known
+                return  # no more specific than the known reason
         elif len(self._known) >= MAX_STRANGERS:
             self._known = {one.name: one for one in self.recent(FORGOTTEN_AFTER)}
             if len(self._known) >= MAX_STRANGERS:
                 return
         self._known[name] = Stranger(name, mismatch, now)
         log.warning(
-            "a node was turned away; if it belongs to this cluster, it cannot take part",
+            "rejected a node with a different cluster key or name",
             name=name,
             problem=mismatch.value,
             remedy=mismatch.remedy,
         )
 
     def joined(self, name: str) -> None:
-        """Forget one that has become a member: it has our key and our cluster's name by now."""
+        """Remove a node that has since joined the cluster."""
         self._known.pop(name, None)
 
     def recent(self, seconds: float) -> list[Stranger]:
-        """Return who came within so many seconds."""
+        """Return the nodes rejected within the last `seconds`."""
         earliest = self._clock() - seconds
         return [one for one in self._known.values() if one.heard_at >= earliest]
 
 
 MAX_CIPHERS = 16_384
-"""Derived ciphers kept: two uses and two boots of 4,000 members. One costs 10 us to derive again."""
+"""Cipher cache size: two uses and two boots for 4,000 members. A miss costs 10 microseconds."""
 
 
 COUNTER_START_BITS = 48
 
 
 def first_counter() -> int:
-    """Return where a counter that serves as nonce begins.
+    """Return a random starting value for a nonce counter.
 
-    At 0 a boot that came back (the clock set back, and a state directory that cannot be
-    written) would use every nonce again under the same key. At random it would need
-    two lives whose counters overlap, out of 2^48.
+    A boot number can repeat if the clock is set back and the state directory is read-only. Starting at 0
+    would then reuse every nonce under the same key. Random starts in 2^48 are unlikely to overlap.
     """
     return secrets.randbits(COUNTER_START_BITS)
 
 
 @dataclass(slots=True)
 class Credentials:
-    """What proves who we are; one object for all of the wire.
+    """This node's identity and keys, shared by all peer traffic.
 
-    `keyring` may be replaced while the process runs: everything derived is looked up
-    by key, so the next datagram uses the new one.
+    `keyring` may be replaced at run time. Derived ciphers are cached by key, so the change applies at once.
     """
 
     name: str
     """Our member name."""
 
     boot: int
-    """This life of the process (u64)."""
+    """Identifies this run of the process (u64)."""
 
     cluster: str
-    """The cluster's name; members of another are not listened to."""
+    """The cluster name. Messages from other clusters are rejected."""
 
     keyring: Keyring | None
-    """None: plaintext mode, nothing is sealed or signed."""
+    """None in plaintext mode, where nothing is encrypted or signed."""
 
     accepts_plaintext: bool = False
-    """With a keyring: a cluster is on its way from plaintext to sealed, or back. Both are
-    understood, and every peer is spoken to as it speaks, so that nobody is shut out."""
+    """Whether to accept plaintext despite having a keyring, while migrating to or from encryption.
+
+    Each peer is then addressed in the mode that it last used.
+    """
 
     strangers: Strangers = field(init=False, default_factory=Strangers)
-    """Who was turned away because it has others than these."""
+    """Nodes rejected for having a different key or cluster name."""
 
     ciphers: CipherCache = field(init=False)
     _sealing: BoundedTable[str, None] = field(init=False, default_factory=lambda: BoundedTable(MAX_CIPHERS))
@@ -156,11 +154,11 @@ class Credentials:
         self.ciphers = CipherCache(self.cluster)
 
     def seals_for(self, peer: str) -> bool:
-        """Return whether what a peer gets is sealed and signed."""
+        """Return whether traffic to a peer is encrypted and signed."""
         return self.keyring is not None and (not self.accepts_plaintext or peer in self._sealing)
 
     def heard(self, peer: str, *, sealed: bool) -> None:
-        """Note how a peer speaks; counts only while both ways are accepted."""
+        """Record whether a peer encrypts. Only relevant while `accepts_plaintext` is set."""
         if not self.accepts_plaintext:
             return
         if not sealed:
@@ -170,15 +168,14 @@ class Credentials:
 
     @property
     def cluster_hash(self) -> int:
-        """The cluster's name as 64 bits."""
+        """The 64-bit hash of the cluster name."""
         return name_hash(self.cluster)
 
 
 class CipherCache:
     """Ciphers by (cluster key, sender, boot, use), derived with HKDF-SHA256.
 
-    A key for each life of each sender, so that a counter can be the nonce and no
-    nonce budget is ever spent (docs/security.md).
+    Each boot of each sender has its own key, so a counter is a safe nonce (docs/security.md).
     """
 
     def __init__(self, cluster: str) -> None:
@@ -186,13 +183,9 @@ class CipherCache:
         self._ciphers: BoundedTable[tuple[bytes, str, int, bytes], AESGCM] = BoundedTable(MAX_CIPHERS)
 
     def derive(self, key: bytes, *, name: str, boot: int, use: bytes = b"") -> AESGCM:
-        """Return the cipher; it is remembered only by `keep`.
+        """Return the cipher for a sender's name and boot. Call `keep` to cache it.
 
-        Args:
-            key: one of the cluster keys
-            name: the sender's name
-            boot: the sender's boot
-            use: nothing for datagrams; another purpose gets another key
+        `use` separates keys by purpose, and is empty for datagrams.
         """
         found = self._ciphers.get((key, name, boot, use))
         if found is not None:
@@ -201,31 +194,30 @@ class CipherCache:
         return AESGCM(HKDF(SHA256(), KEY_BYTES, salt, self._info + use).derive(key))
 
     def keep(self, cipher: AESGCM, key: bytes, *, name: str, boot: int, use: bytes = b"") -> None:
-        """Remember a cipher that opened something.
+        """Cache a cipher after it has authenticated a message.
 
-        Only then, or anybody could fill the cache with names that do not exist.
+        Caching earlier would let an attacker fill the cache with made-up names.
         """
         self._ciphers.setdefault((key, name, boot, use), cipher)
 
 
-LOOK_INTERVAL = 10.0
-"""Seconds between two looks. The kubelet brings a changed secret within a minute or so."""
+RELOAD_INTERVAL = 10.0
+"""Seconds between keyring reloads. The kubelet takes about a minute to update a mounted Secret."""
 
 
 async def run_keyring_reload(path: Path, credentials: Credentials) -> None:
-    """Take over the file's keys whenever they differ from those in use.
+    """Reload the keyring file periodically, keeping the current keys if it is missing or invalid.
 
-    The file is read rather than watched: a secret's volume swaps a symbolic link two
-    directories up, and the file is one page. A file that is gone or damaged changes
-    nothing: the keys in use go on working.
+    The file is polled rather than watched: it is small, and a Secret volume is updated by swapping a symbolic
+    link two directories up.
     """
     problem = ""
     while True:
-        await trio.sleep(LOOK_INTERVAL)
+        await trio.sleep(RELOAD_INTERVAL)
         found = await trio.to_thread.run_sync(_load, path)
         if isinstance(found, str):
             if found != problem:
-                log.warning("the keyring was not read again, the keys in use stay", problem=found)
+                log.warning("cannot reload the keyring; keeping the current keys", problem=found)
             problem = found
             continue
         problem = ""
@@ -235,7 +227,7 @@ async def run_keyring_reload(path: Path, credentials: Credentials) -> None:
 
 
 def _load(path: Path) -> Keyring | str:
-    """Return the keyring, or why there is none."""
+    """Return the keyring or an error message."""
     try:
         return load_keyring(path)
     except ConfigError as exc:

@@ -1,12 +1,11 @@
-"""Datagrams between members: sealed, opened once, and handed out by kind.
+"""UDP datagrams between members: encryption, replay protection and dispatch by kind.
 
-    clear header   version u8 (0 plaintext, 1 sealed), sender's name (u8 length, UTF-8), boot u64,
-                   counter u64
-    inner          cluster hash u64, target's name hash u64 (0: whoever listens here), kind u8, body
+    header  version u8 (0 plaintext, 1 sealed), sender name (u8 length, UTF-8), boot u64, counter u64
+    inner   cluster hash u64, target name hash u64 (0: any recipient), kind u8, body
 
-The inner part is sealed with AES-256-GCM; the clear header is its associated data and the counter its
-nonce, under a key derived for this life of the sender. All numbers are big-endian. The target is named
-because addresses are used again: a ping for the pod that had this address yesterday is not answered.
+The inner part is sealed with AES-256-GCM, using the header as associated data, the counter as nonce and a key
+derived for the sender's boot. Numbers are big-endian. The target is named because addresses are reused: a pod
+must not answer a ping meant for the previous holder of its address.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from spegel_gossip.util.bounded import BoundedTable
 
 
 class EnvelopeError(DecodeError):
-    """A datagram that is not for us; `reason` is one of a fixed few, for the metrics."""
+    """A datagram was rejected. `reason` comes from a fixed set and is used as a metric label."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
@@ -42,7 +41,7 @@ class EnvelopeError(DecodeError):
 
 
 WINDOW = 2048
-"""Counters behind the newest one that may still arrive, in any order.
+"""Size of the replay window: how far a counter may lag behind the newest and still be accepted.
 
 A sender numbers all its datagrams with one counter, so we see gaps; at 1,000
 datagrams a second this is two seconds of reordering.
@@ -50,15 +49,14 @@ datagrams a second this is two seconds of reordering.
 
 MAX_SENDERS = 16_384
 BOOTS_PER_SENDER = 2
-"""The newest boots of a name that are listened to.
+"""Number of most recent boots accepted per sender name.
 
-Two, because the last datagrams of a life may arrive after the first of the next, and
-because two processes with one name must both be heard for the conflict to be seen.
+Datagrams can be reordered across a restart, and detecting a name conflict requires hearing both processes.
 """
 
 
 class ReplayWindow:
-    """The counters seen of one life of one sender."""
+    """A sliding window of the counters received from one boot of one sender."""
 
     __slots__ = ("_newest", "_seen")
 
@@ -67,7 +65,7 @@ class ReplayWindow:
         self._seen = 0  # bit i: counter `newest - i` was seen
 
     def accept(self, counter: int) -> bool:
-        """Mark a counter; False if it was seen, or is too old to know."""
+        """Record a counter. Return False if it is a duplicate or older than the window."""
         ahead = counter - self._newest
         if ahead > 0:
             kept = self._seen << ahead if ahead < WINDOW else 0
@@ -81,14 +79,14 @@ class ReplayWindow:
 
 
 class ReplayGuard:
-    """The windows of all senders. Ask it only about what was authenticated."""
+    """Replay windows for all senders. Use it only for authenticated datagrams."""
 
     def __init__(self) -> None:
         self._boots: BoundedTable[str, dict[int, ReplayWindow]] = BoundedTable(MAX_SENDERS)
 
     def accept(self, name: str, boot: int, counter: int) -> bool:
-        """Mark a datagram as seen; False if it is a replay, or of a life older than the last two."""
-        # Put back each time, so that who is silent for longest is forgotten first.
+        """Record a datagram. Return False if it is a replay or predates the sender's last two boots."""
+        # Reinsert the entry, so that the least recently heard sender is evicted first.
         windows = self._boots[name] = self._boots.get(name, {})
         window = windows.get(boot)
         if window is None:
@@ -102,48 +100,48 @@ class ReplayGuard:
 
 
 class DatagramKind(IntEnum):
-    """The part of the program a datagram is for. On the wire: only append."""
+    """Selects a datagram's handler. Values are append-only."""
 
     GOSSIP = 1
     DIRECTORY = 2
-    """The swarm's messages too: `swarm.codec.is_fetch_message` tells them apart."""
+    """Also carries the swarm's messages."""
 
 
 MAX_DATAGRAM = 1200
-"""Bytes of a whole datagram: passes every overlay network unfragmented (QUIC's choice, RFC 9000 14.1)."""
+"""Maximum datagram size. It avoids fragmentation on overlay networks (as in QUIC, RFC 9000 14.1)."""
 
 PLAINTEXT = 0
 SEALED = 1
 ANYBODY = 0
-"""The target hash of a datagram for whoever listens: gossip to a seed whose name is not known."""
+"""The target hash that matches any recipient, used for gossip to a seed whose name is unknown."""
 
 TAG_BYTES = 16
-_LIFE = struct.Struct("!QQ")  # boot, counter
+_BOOT_AND_COUNTER = struct.Struct("!QQ")  # boot, counter
 _INNER = struct.Struct("!QQB")  # cluster, target, kind
 
 _MISMATCHES = {
-    "key": Mismatch.KEY_OR_CLUSTER,  # both go into the key that seals
+    "key": Mismatch.KEY_OR_CLUSTER,  # the encryption key is derived from both
     "sealed": Mismatch.NO_KEY_HERE,
     "unsealed": Mismatch.NO_KEY,
     "cluster": Mismatch.CLUSTER,
 }
-"""Reasons to drop a datagram that tell how its sender is configured."""
+"""Drop reasons that indicate a configuration mismatch."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenedDatagram:
-    """A datagram that is authentic and for us."""
+    """An authenticated datagram addressed to this node."""
 
     name: str
     boot: int
     kind: int
-    """A `DatagramKind`, or a number of a newer release."""
+    """A `DatagramKind`, or an unknown value from a newer release."""
 
     body: bytes
 
 
 class Envelope:
-    """Seals what we send and opens what arrives."""
+    """Encrypts outgoing datagrams, and authenticates and decrypts incoming ones."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
@@ -151,27 +149,26 @@ class Envelope:
         self._counter = first_counter()
         self._name = credentials.name.encode()
         self._name_hash = name_hash(credentials.name)
-        self.max_body = MAX_DATAGRAM - (2 + len(self._name) + _LIFE.size + _INNER.size + TAG_BYTES)
-        """Bytes of a body that fit into a datagram of ours; the same sealed and in clear."""
+        self.max_body = MAX_DATAGRAM - (
+            2 + len(self._name) + _BOOT_AND_COUNTER.size + _INNER.size + TAG_BYTES
+        )
+        """Maximum body size, with or without encryption."""
 
     def seal(self, kind: DatagramKind, body: bytes, *, target: str) -> bytes:
-        """Return the datagram.
-
-        Args:
-            kind: what the body is about
-            body: at most `max_body` bytes
-            target: the member it is for; empty for whoever listens
+        """Build a datagram for member `target`. An empty target matches any recipient.
 
         Raises:
-            ValueError: the body is too long.
+            ValueError: the body exceeds `max_body`.
         """
         if len(body) > self.max_body:
-            raise ValueError(f"a body of {len(body)} bytes; {self.max_body} fit")
+            raise ValueError(f"datagram body of {len(body)} bytes exceeds the limit of {self.max_body}")
         mine = self._credentials
         self._counter += 1
         is_sealed = mine.seals_for(target)
         version = SEALED if is_sealed else PLAINTEXT
-        header = bytes((version, len(self._name))) + self._name + _LIFE.pack(mine.boot, self._counter)
+        header = (
+            bytes((version, len(self._name))) + self._name + _BOOT_AND_COUNTER.pack(mine.boot, self._counter)
+        )
         inner = _INNER.pack(mine.cluster_hash, name_hash(target) if target else ANYBODY, kind) + body
         if mine.keyring is None or not is_sealed:
             return header + inner
@@ -181,10 +178,10 @@ class Envelope:
         return header + cipher.encrypt(_nonce(self._counter), inner, header)
 
     def open_untrusted(self, data: bytes) -> OpenedDatagram:
-        """Return what a datagram holds.
+        """Authenticate and decrypt a datagram.
 
         Raises:
-            EnvelopeError: for everything that is not an authentic, new datagram for us.
+            EnvelopeError: the datagram is malformed, forged, replayed or meant for another node.
         """
         header = _parse_header_untrusted(data)
         try:
@@ -246,14 +243,14 @@ def _parse_header_untrusted(data: bytes) -> tuple[int, str, int, int, int]:
     version, name_bytes = data[0], data[1]
     if version not in {PLAINTEXT, SEALED}:
         raise EnvelopeError("version")
-    inner_at = 2 + name_bytes + _LIFE.size
+    inner_at = 2 + name_bytes + _BOOT_AND_COUNTER.size
     if not 0 < name_bytes <= MAX_NAME_BYTES or len(data) < inner_at:
         raise EnvelopeError("garbage")
     try:
         name = data[2 : 2 + name_bytes].decode()
     except UnicodeDecodeError as exc:
         raise EnvelopeError("garbage") from exc
-    boot, counter = _LIFE.unpack_from(data, 2 + name_bytes)
+    boot, counter = _BOOT_AND_COUNTER.unpack_from(data, 2 + name_bytes)
     return version, name, boot, counter, inner_at
 
 
@@ -262,10 +259,10 @@ def _nonce(counter: int) -> bytes:
 
 
 BURST = 64
-"""Datagrams taken from the socket in one turn; then others on the loop have theirs."""
+"""Datagrams read before yielding to the event loop."""
 
 MAX_ADDRESSES = 4096
-"""Senders' addresses kept in their checked form; checking one takes as long as opening its datagram."""
+"""Size of the cache of validated sender addresses. Validation costs as much as decryption."""
 
 _SEND_FAILURES = {
     errno.EAGAIN: "buffer_full",
@@ -275,7 +272,7 @@ _SEND_FAILURES = {
     errno.ENETDOWN: "unreachable",
     errno.EADDRNOTAVAIL: "unreachable",
     errno.EAFNOSUPPORT: "unreachable",
-    errno.EPERM: "forbidden",  # what a local firewall rule answers
+    errno.EPERM: "forbidden",  # blocked by a local firewall rule
     errno.EACCES: "forbidden",
     errno.EMSGSIZE: "too_large",
 }
@@ -284,7 +281,7 @@ _Counters = tuple[Counter, Counter]
 
 
 def _counters(direction: str) -> dict[int, _Counters]:
-    # Looked up once and not for each datagram, which costs more than to count it.
+    # Resolve the labels once: the lookup costs more than the increment.
     return {
         kind.value: (
             metrics.DATAGRAMS.labels(kind.name.lower(), direction),
@@ -300,51 +297,46 @@ _RECEIVED = _counters("received")
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """Who sent a datagram; name and boot are authentic when a key is set."""
+    """A datagram's sender. With a cluster key, name and boot are authenticated."""
 
     name: str
     boot: int
     address: Address
-    """Where it came from, which need not be an address the member advertises."""
+    """The source address, which the member does not necessarily advertise."""
 
 
 DatagramHandler = Callable[[bytes, Sender], None]
 
 
 class Datagrams:
-    """The one owner of the UDP socket."""
+    """Sends and receives all datagrams on the peer UDP socket."""
 
     def __init__(self, sock: socket.socket, credentials: Credentials) -> None:
-        """Take a bound, non-blocking socket; whoever opened it closes it."""
+        """`sock` must be bound and non-blocking. The caller closes it."""
         self._sock = sock
         self._is_v6 = sock.family == socket.AF_INET6
         self._envelope = Envelope(credentials)
         self._handlers: dict[int, DatagramHandler] = {}
         self._log_dropped = QuietLog("datagram dropped")
         self._log_unsent = QuietLog("datagram not sent")
-        self._log_failed = QuietLog("datagram failed")
+        self._log_failed = QuietLog("unhandled exception in datagram handler")
         self.max_body = self._envelope.max_body
-        """Bytes of a body that fit into one datagram of ours."""
+        """Maximum body size in bytes."""
 
     def handle(self, kind: DatagramKind, handler: DatagramHandler) -> None:
-        """Have all datagrams of one kind passed to `handler`, as they arrive.
+        """Register the handler for a kind of datagram.
 
-        It runs on the receiving task, so it must not take long. It may raise
-        `DecodeError`: the datagram is counted and dropped. Any other exception is a bug,
-        which is logged; the datagram is dropped as well.
+        The handler runs in the receive task and must be quick. If it raises `DecodeError`, the datagram is
+        counted as dropped. Any other exception is also logged as a bug.
         """
         if kind in self._handlers:
             raise RuntimeError(f"{kind.name} has a handler already")
         self._handlers[kind] = handler
 
     def send(self, kind: DatagramKind, body: bytes, *, to: Address, target: str) -> None:
-        """Send without waiting; what the kernel does not take is counted and lost, as UDP is.
+        """Send at most `max_body` bytes without blocking. Failures are counted, not raised.
 
-        Args:
-            kind: who handles it there
-            body: at most `max_body` bytes
-            to: where
-            target: the member it is for; empty only for a seed whose name is not known
+        `target` is the recipient's name. It is empty only for a seed whose name is unknown.
         """
         data = self._envelope.seal(kind, body, target=target)
         host = f"::ffff:{to.host}" if self._is_v6 and ":" not in to.host else to.host
@@ -363,12 +355,12 @@ class Datagrams:
             await trio.lowlevel.wait_readable(self._sock)
             for _ in range(BURST):
                 try:
-                    # One byte more, so that a datagram that is too long is seen to be.
+                    # Read one extra byte to detect oversized datagrams.
                     data, source = self._sock.recvfrom(MAX_DATAGRAM + 1)
                 except BlockingIOError:
                     break
                 except OSError as exc:
-                    # Errors that ICMP brought for something we sent: not about this datagram.
+                    # An ICMP error for a datagram that we sent earlier.
                     metrics.DROPPED.labels("socket").inc()
                     self._log_dropped(reason=str(exc))
                     break
@@ -391,7 +383,7 @@ class Datagrams:
         except ConfigError as exc:  # a source port of 0, which only a forger sends
             self._drop("source", exc, host, port)
             return
-        except Exception as exc:  # noqa: BLE001 - one datagram that meets a bug must not end the node
+        except Exception as exc:  # noqa: BLE001 - a bug in a handler must not stop the node
             metrics.DROPPED.labels("internal").inc()
             self._log_failed.failed(exc, sender=f"{host} port {port}")
             return
@@ -410,12 +402,12 @@ class Datagrams:
 
 @lru_cache(maxsize=MAX_ADDRESSES)
 def checked_address(host: str, port: int) -> Address:
-    """Return an address that the kernel gave, as `Address.make` does."""
+    """A cached `Address.make`, for addresses reported by the kernel."""
     return Address.make(host, port)
 
 
 def _why_unsent(exc: OSError) -> str:
-    # A v6 address and a socket that is v4 only: the resolver says so, not the kernel.
+    # Sending to an IPv6 address from an IPv4-only socket fails in the resolver, not in the kernel.
     if isinstance(exc, socket.gaierror):
         return "unreachable"
     return _SEND_FAILURES.get(exc.errno or 0, "other")

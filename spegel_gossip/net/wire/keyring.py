@@ -1,9 +1,8 @@
-"""The cluster keys: which encrypts, which decrypt, and the file in which they stand.
+"""The cluster keys and the file that stores them.
 
-A key is replaced in three roll-outs, each a change of the file: the new key is appended (everybody can
-read it), moved to the front (everybody writes it), and the old one removed. So the first encrypts and
-all decrypt. A mounted secret cannot be written: whoever changes the secret changes the file, and the node
-reads it again within seconds.
+The first key encrypts, and all keys decrypt. Rotation takes three roll-outs: append the new key, move it to
+the front, and remove the old key. A mounted Secret is read-only, so edit the Secret instead. The node reloads
+the file within seconds.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 KEY_BYTES = 32
 MAX_KEYS = 8
-"""Every key is tried on a datagram that does not open, so their number bounds that work."""
+"""Bounds the work per invalid datagram, since every key is tried."""
 
 MAX_FILE_BYTES = 64 * 1024
 
@@ -37,12 +36,12 @@ class Keyring:
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.keys) <= MAX_KEYS:
-            raise ValueError(f"a keyring has 1-{MAX_KEYS} keys, not {len(self.keys)}")
+            raise ValueError(f"a keyring must have 1-{MAX_KEYS} keys, got {len(self.keys)}")
         if any(len(key) != KEY_BYTES for key in self.keys):
-            raise ValueError(f"a cluster key has {KEY_BYTES} bytes")
+            raise ValueError(f"a cluster key must have {KEY_BYTES} bytes")
 
     def __repr__(self) -> str:
-        # The generated one would write the keys into the first traceback.
+        # The default repr would leak the keys into tracebacks.
         return f"Keyring(<{len(self.keys)} keys>)"
 
     @property
@@ -52,19 +51,17 @@ class Keyring:
 
 
 def new_key() -> str:
-    """Return a fresh key, as it stands in a keyring file."""
+    """Generate a key, base64-encoded as in a keyring file."""
     return base64.b64encode(secrets.token_bytes(KEY_BYTES)).decode()
 
 
 def parse_keyring(text: str, *, source: str) -> Keyring:
-    """Parse a keyring file: a base64 key a line, blank lines and `#` comments aside.
+    """Parse a keyring with one base64 key per line, ignoring blank lines and `#` comments.
 
-    Args:
-        text: the file's content
-        source: how to call it in an error
+    `source` names the text in error messages.
 
     Raises:
-        ConfigError: a line is no key, or there is none, or there are too many.
+        ConfigError: a key is invalid, or there are no keys or too many.
     """
     keys: list[bytes] = []
     for number, line in enumerate(text.splitlines(), start=1):
@@ -73,7 +70,9 @@ def parse_keyring(text: str, *, source: str) -> Keyring:
             continue
         keys.append(_parse_key(word, where=f"{source} line {number}"))
     if not keys:
-        raise ConfigError(f"--cluster-key-file: {source} holds no key; `spegel-gossip keyring new` makes one")
+        raise ConfigError(
+            f"--cluster-key-file: {source} holds no key; generate one with `spegel-gossip keyring new`"
+        )
     if len(keys) > MAX_KEYS:
         raise ConfigError(
             f"--cluster-key-file: {source} holds {len(keys)} keys; remove old ones until {MAX_KEYS} are left"
@@ -85,7 +84,7 @@ def load_keyring(path: Path) -> Keyring:
     """Read a keyring file.
 
     Raises:
-        ConfigError: the file cannot be read or is no keyring; the message names the remedy.
+        ConfigError: the file is unreadable or invalid.
     """
     try:
         with path.open("rb") as file:
@@ -97,7 +96,7 @@ def load_keyring(path: Path) -> Keyring:
         ) from exc
     except OSError as exc:
         raise ConfigError(
-            f"--cluster-key-file: cannot read {path} ({exc.strerror}); make it a file that this user may read"
+            f"--cluster-key-file: cannot read {path} ({exc.strerror}); check the path and its permissions"
         ) from exc
     if len(raw) > MAX_FILE_BYTES:
         raise ConfigError(
@@ -116,40 +115,40 @@ def _parse_key(word: str, *, where: str) -> bytes:
     except (binascii.Error, ValueError) as exc:
         # The line itself stays out of the message: it may be a key with one letter wrong.
         raise ConfigError(
-            f"--cluster-key-file: {where} is not base64; `spegel-gossip keyring new` makes a key"
+            f"--cluster-key-file: {where} is not base64; generate a key with `spegel-gossip keyring new`"
         ) from exc
     if len(key) != KEY_BYTES:
         raise ConfigError(
-            f"--cluster-key-file: {where} is a key of {len(key)} bytes instead of {KEY_BYTES}; "
-            f"`spegel-gossip keyring new` makes one"
+            f"--cluster-key-file: {where} is a key of {len(key)} bytes instead of {KEY_BYTES}; generate one "
+            "with `spegel-gossip keyring new`"
         )
     return key
 
 
 FINGERPRINT_DIGITS = 16
-"""Hexadecimal digits by which people know a key: 64 bits, and nothing of the key itself."""
+"""Length of a key fingerprint in hex digits."""
 
 
 class KeyringChangeError(SpegelGossipError, ValueError):
-    """What was asked of the keyring cannot be; the message says what can."""
+    """The requested keyring change is not possible."""
 
 
 def fingerprint(key: bytes) -> str:
-    """Return what people call a key: it may be shown, compared, and typed."""
+    """Return a short identifier for a key that is safe to display."""
     return sha256(b"spegel-gossip key\0" + key).hexdigest()[:FINGERPRINT_DIGITS]
 
 
 @dataclass(frozen=True, slots=True)
 class KeyringFile:
-    """The keyring file of this node. Every method blocks for the disk: call it from a thread.
+    """Edits the keyring file, preserving its comments, mode and owner.
 
-    Comments stay where they are, and so do the file's mode and owner.
+    All methods block on disk I/O, so call them from a thread.
     """
 
     path: Path
 
     def add(self, text: str) -> Keyring:
-        """Append a key, which from now on decrypts; one that is there already stays where it is.
+        """Append a decryption key, unless it is already present.
 
         Raises:
             KeyringChangeError: the text is not one key, there is no room, or the file cannot be written.
@@ -160,7 +159,7 @@ class KeyringFile:
         except ConfigError as exc:
             raise KeyringChangeError(str(exc).removeprefix("--cluster-key-file: ")) from exc
         if len(added) != 1:
-            raise KeyringChangeError(f"one key is added at a time, not {len(added)}")
+            raise KeyringChangeError(f"add one key at a time, not {len(added)}")
         keyring = load_keyring(self.path)
         if added[0] in keyring.keys:
             return keyring
@@ -169,7 +168,7 @@ class KeyringFile:
         return self._write([*self._lines(), next(line for line in text.splitlines() if _key_of(line))])
 
     def use(self, wanted: str) -> Keyring:
-        """Have the key with this fingerprint encrypt: it comes to the front.
+        """Make the key with this fingerprint the primary key by moving it to the front.
 
         Raises:
             KeyringChangeError: there is no such key, or the file cannot be written.
@@ -183,21 +182,23 @@ class KeyringFile:
         return self._write([*rest[:first], *chosen, *rest[first:]])
 
     def remove(self, wanted: str) -> Keyring:
-        """Forget the key with this fingerprint.
+        """Remove the key with this fingerprint.
 
         Raises:
             KeyringChangeError: there is no such key, it encrypts, or the file cannot be written.
             ConfigError: the file cannot be read.
         """
         if self._find(wanted) == 0:
-            raise KeyringChangeError("that key encrypts: use another one before you remove it")
+            raise KeyringChangeError(
+                "cannot remove the key that encrypts: switch to another with `keyring use` first"
+            )
         return self._write([line for line in self._lines() if not _is(line, wanted)])
 
     def _find(self, wanted: str) -> int:
         known = [fingerprint(key) for key in load_keyring(self.path).keys]
         if wanted not in known:
             raise KeyringChangeError(
-                f"there is no key {wanted[:FINGERPRINT_DIGITS]!r}: there are {', '.join(known)}"
+                f"there is no key {wanted[:FINGERPRINT_DIGITS]!r}: the keyring has {', '.join(known)}"
             )
         return known.index(wanted)
 
@@ -205,7 +206,7 @@ class KeyringFile:
         return decode_text(self.path.read_bytes()).splitlines()
 
     def _write(self, lines: list[str]) -> Keyring:
-        """Replace the file whole or not at all; a link to it stays a link."""
+        """Replace the file atomically, following symbolic links."""
         path = self.path.resolve()
         temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
         try:

@@ -1,4 +1,4 @@
-"""What the two peer sockets tell of their traffic. No metric's label takes a value that a peer can choose."""
+"""Metrics and rate-limited logging for peer traffic. Peers cannot choose label values."""
 
 from __future__ import annotations
 
@@ -18,45 +18,45 @@ DATAGRAM_BYTES = Counter(
 )
 DROPPED = Counter(
     "spegel_gossip_wire_datagrams_dropped",
-    "Datagrams that arrived and were dropped: not ours, damaged, replayed; or, as internal, by a bug.",
+    "Received datagrams that were dropped, by reason. The reason internal indicates a bug.",
     ["reason"],
 )
 UNSENT = Counter(
     "spegel_gossip_wire_datagrams_unsent",
-    "Datagrams that the kernel would not take.",
+    "Datagrams that could not be sent, by reason.",
     ["reason"],
 )
 REQUESTS = Counter(
     "spegel_gossip_wire_requests",
-    "Requests between peers that were answered, by the answer's class.",
+    "Completed peer requests, by direction and status class.",
     ["direction", "status"],
 )
 REFUSED = Counter(
     "spegel_gossip_wire_requests_refused",
-    "Requests that arrived and were not served: 401 and 403 answers, garbage, full tables.",
+    "Incoming peer requests that were rejected, by reason.",
     ["reason"],
 )
 CLOCKS_CORRECTED = Counter(
     "spegel_gossip_wire_clocks_corrected",
-    "Times that another member's clock was found more than half a minute off ours, and allowed for.",
+    "Times a request was re-signed because a peer's clock was more than 30 seconds off.",
 )
 DISPLACED = Counter(
     "spegel_gossip_wire_connections_displaced",
-    "Connections on which nothing was asked that were closed to make room for a new one.",
+    "Idle peer connections closed because the connection limit was reached.",
 )
 CONNECTIONS = Gauge(
     "spegel_gossip_wire_connections",
-    "TCP connections from peers that are open now.",
+    "Open TCP connections from peers.",
 )
 
 log = structlog.get_logger(__name__)
 
 QUIET_INTERVAL = 60.0
-"""Seconds between two lines; what happens in between is counted only."""
+"""Minimum seconds between log lines for the same event."""
 
 
 class QuietLog:
-    """Logs one event at most once a minute, with the number left out since."""
+    """Logs an event at most once a minute, with the number of suppressed occurrences."""
 
     def __init__(self, event: str) -> None:
         self._event = event
@@ -64,18 +64,18 @@ class QuietLog:
         self._left_out = 0
 
     def __call__(self, **facts: object) -> None:
-        """Log at debug, or count what was not logged."""
-        if self._may_speak():
+        """Log at debug level."""
+        if self._may_log():
             log.debug(self._event, left_out=self._left_out, **facts)
             self._left_out = 0
 
     def failed(self, bug: Exception, **facts: object) -> None:
-        """Log a bug of ours at error, with its traceback, or count it."""
-        if self._may_speak():
+        """Log an unhandled exception at error level, with its traceback."""
+        if self._may_log():
             log.error(self._event, left_out=self._left_out, exc_info=bug, **facts)
             self._left_out = 0
 
-    def _may_speak(self) -> bool:
+    def _may_log(self) -> bool:
         now = trio.current_time()
         if now < self._silent_until_at:
             self._left_out += 1

@@ -1,4 +1,4 @@
-"""What comes back from a peer, what can go wrong, and the connections that are kept for the next request."""
+"""Peer responses, peer errors and the connection pool."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from spegel_gossip.swim.address import Address
 
 
 class WireError(SpegelGossipError):
-    """A conversation with a peer failed; ask another one.
+    """A request to a peer failed.
 
     `peer` is its name, or its address where the name is not known.
     """
@@ -26,15 +26,15 @@ class WireError(SpegelGossipError):
 
 
 class PeerUnreachableError(WireError):
-    """No connection, or no answer in time: skip this peer for a while."""
+    """The connection failed or the request timed out."""
 
 
 class PeerNotConnectedError(PeerUnreachableError):
-    """None of its addresses takes a connection."""
+    """None of the peer's addresses accepted a connection."""
 
 
 class PeerRefusedError(WireError):
-    """It answered 401 or 403: another key, another cluster, or another member lives there now."""
+    """The peer returned 401 or 403: its key, cluster or name is not the expected one."""
 
     def __init__(self, peer: str, reason: str, *, status: int) -> None:
         self.status = status
@@ -42,18 +42,18 @@ class PeerRefusedError(WireError):
 
 
 class PeerProtocolError(WireError):
-    """It answered, but nonsense."""
+    """The peer's response is malformed."""
 
 
 IDLE_TIMEOUT = 30.0
-"""Seconds a connection is kept; below the server's, so that it is rarely closed under us."""
+"""Seconds to keep an idle connection. Shorter than the server's timeout, so the client closes first."""
 
 MAX_IDLE_PER_PEER = 16
 MAX_IDLE = 256
 
 
 class ConnectionPool:
-    """Sockets on which a whole answer was read, the least recently used first."""
+    """Idle keep-alive connections, least recently used first."""
 
     def __init__(self) -> None:
         self._idle: dict[trio.socket.SocketType, tuple[Address, float]] = {}
@@ -69,7 +69,6 @@ class ConnectionPool:
         return None
 
     def put(self, address: Address, sock: trio.socket.SocketType) -> None:
-        """Keep a connection."""
         self._idle[sock] = (address, trio.current_time() + IDLE_TIMEOUT)
         same = [other for other, (to, _) in self._idle.items() if to == address]
         if len(same) > MAX_IDLE_PER_PEER:
@@ -78,7 +77,6 @@ class ConnectionPool:
             self._close(next(iter(self._idle)))
 
     def close(self) -> None:
-        """Close everything that is idle."""
         for sock in list(self._idle):
             self._close(sock)
 
@@ -93,7 +91,7 @@ class ConnectionPool:
 
 
 def _is_quiet(sock: trio.socket.SocketType) -> bool:
-    """Whether nothing came: an idle connection that is readable was closed, or the peer is confused."""
+    """Return whether an idle socket has nothing to read. If it has, it is closed or out of sync."""
     poll = select.poll()
     poll.register(sock.fileno(), select.POLLIN)
     return not poll.poll(0)
@@ -102,26 +100,26 @@ def _is_quiet(sock: trio.socket.SocketType) -> bool:
 HEAD_READ_BYTES = 16 * 1024
 MAX_HEAD_BYTES = 16 * 1024
 MAX_BODY_BYTES = 16 * 1024 * 1024
-"""The largest small body, either way. A push-pull between 5,000 members stays below 1 MiB."""
+"""Maximum size of a buffered request or response body. A push-pull of 5,000 members is under 1 MiB."""
 
 _READ_BYTES = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class PeerAnswer:
-    """A whole small answer, its body opened."""
+    """A fully read and decrypted response."""
 
     status: int
     headers: Mapping[str, str]
-    """By lower-case name."""
+    """Header names are lower-cased."""
 
     body: bytes
     sender: str
-    """Who answered; authentic when the answer was sealed."""
+    """The responding member's name, authenticated if the body was encrypted."""
 
 
 class PeerResponse:
-    """An answer whose head is in and whose body is still to be read, from the socket itself."""
+    """A streaming response, whose body the caller reads directly from the socket."""
 
     def __init__(
         self,
@@ -136,34 +134,30 @@ class PeerResponse:
         self.status = status
         self.headers = headers
         self.content_length = content_length
-        """What the head says, also in the answer to HEAD."""
+        """The Content-Length header, also in a response to HEAD."""
 
         self.head = rest
-        """Body bytes that came along with the head; they precede those of the socket."""
+        """The first body bytes, which were read together with the headers."""
 
         self.socket = sock
         self.nonce = nonce
-        """Of the request that this answers."""
+        """The request's nonce."""
 
         self._release_to: tuple[ConnectionPool, Address] | None = None
         self._is_closed = False
 
     def release_to(self, pool: ConnectionPool, address: Address) -> None:
-        """Say where the connection goes when it is drained."""
+        """Set the pool that receives the connection once the body is fully read."""
         if self.headers.get("connection", "").lower() != "close":
             self._release_to = (pool, address)
 
     async def aclose(self, *, drained: bool) -> None:
-        """End it; a second call does nothing.
-
-        Args:
-            drained: the whole body was read, so the connection can be used again
-        """
+        """Close the response, and pool the connection if the whole body was read. Idempotent."""
         self.close(drained=drained)
         await trio.lowlevel.cancel_shielded_checkpoint()
 
     def close(self, *, drained: bool) -> None:
-        """Do what `aclose` does, where nothing can be awaited."""
+        """The synchronous form of `aclose`."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -175,29 +169,21 @@ class PeerResponse:
 
 
 async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: str) -> PeerResponse | None:
-    """Read up to the end of the response head, and not beyond what came with it.
-
-    Args:
-        sock: the connection, on which the request was sent
-        peer: whom to name in errors
-        nonce: of the request
-
-    Returns:
-        None if the connection ended before the first byte.
+    """Read the response headers. Return None if the connection closes before the first byte.
 
     Raises:
-        PeerProtocolError: what came is no response of ours.
+        PeerProtocolError: the response is malformed.
     """
     data, status, headers = await sock.recv(HEAD_READ_BYTES), 0, NO_HEADERS
     if not data:
         return None
-    while status < 200:  # before it there may be others, which say that the answer takes a while
+    while status < 200:  # skip interim 1xx responses
         while (end := data.find(b"\r\n\r\n") + 4) < 4:
             if len(data) > MAX_HEAD_BYTES or not data.startswith(b"HTTP/"[: len(data)]):
-                raise PeerProtocolError(peer, "no HTTP answer")
+                raise PeerProtocolError(peer, "not an HTTP response")
             more = await sock.recv(HEAD_READ_BYTES)
             if not more:
-                raise PeerProtocolError(peer, "it ended the answer before its head")
+                raise PeerProtocolError(peer, "connection closed in the response headers")
             data += more
         try:
             status, headers = parse_answer_head_untrusted(data[:end])
@@ -206,28 +192,28 @@ async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: 
         data = data[end:]
     length = headers.get("content-length", "0" if status in BODYLESS else None)
     if length is None:
-        raise PeerProtocolError(peer, "an answer without Content-Length")
+        raise PeerProtocolError(peer, "response without Content-Length")
     if len(data) > int(length):
-        raise PeerProtocolError(peer, "more bytes than Content-Length says")
+        raise PeerProtocolError(peer, "response body exceeds its Content-Length")
     return PeerResponse(status, headers, data, int(length), sock=sock, nonce=nonce)
 
 
 async def read_body(response: PeerResponse, *, peer: str) -> bytes:
-    """Read the whole small body.
+    """Read the whole body into memory.
 
     Raises:
         PeerProtocolError: it is larger than `MAX_BODY_BYTES`, or ends early.
         PeerUnreachableError: the connection broke.
     """
     if response.content_length > MAX_BODY_BYTES:
-        raise PeerProtocolError(peer, f"a body of {response.content_length} bytes")
+        raise PeerProtocolError(peer, f"response body too large: {response.content_length} bytes")
     chunks = [response.head]
     left = response.content_length - len(response.head)
     try:
         while left > 0:
             data = await response.socket.recv(min(left, _READ_BYTES))
             if not data:
-                raise PeerProtocolError(peer, f"its answer ended {left} bytes early")
+                raise PeerProtocolError(peer, f"the response ended {left} bytes early")
             chunks.append(data)
             left -= len(data)
     except OSError as exc:

@@ -1,6 +1,6 @@
-"""The TCP listener: signed requests from other members, handed out by path, and the answers to them.
+"""The peer HTTP server, which verifies signed requests and routes them by path.
 
-A request's head is checked before its body is read, so a stranger costs one head.
+The signature is checked before the body is read, so unauthenticated requests are cheap to reject.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from spegel_gossip.swim.address import Address
 
 @dataclass(frozen=True, slots=True)
 class PeerRequest:
-    """A request that may be served: signed for us by a member, its body opened."""
+    """An authenticated peer request with its body decrypted."""
 
     method: str
     path: str
@@ -44,7 +44,7 @@ class PeerRequest:
 
     query: Mapping[str, str]
     headers: Mapping[str, str]
-    """By lower-case name."""
+    """Header names are lower-cased."""
 
     body: bytes
     sender: str
@@ -52,10 +52,10 @@ class PeerRequest:
 
 
 class PeerExchange:
-    """The answer to one request: either `answer`, or `start`, the bytes, and `finish`."""
+    """Responds to one request. Call `answer`, or stream a body between `start` and `finish`."""
 
     def __init__(self, exchange: Exchange, sealer: BodySealer, *, me: str) -> None:
-        """Answer as the member `me`, sealed where the request asks for that."""
+        """`me` is this member's name."""
         headers = exchange.request.headers
         self._exchange = exchange
         self._sealer = sealer
@@ -71,15 +71,10 @@ class PeerExchange:
         *,
         sealed: bool = False,
     ) -> None:
-        """Send a small answer.
+        """Send a buffered response. Content-Length is added, and HEAD gets no body.
 
-        The answer to `PeerClient.call` is sealed anyway when there is a key.
-
-        Args:
-            status: the HTTP status
-            headers: without Content-Length
-            body: not sent for HEAD, but its length is
-            sealed: never in clear, however the question was asked
+        With a cluster key, the body is encrypted if the request asks for it, as `PeerClient.call` does.
+        `sealed` encrypts it regardless, unless plaintext peers are accepted.
         """
         fields = {**headers, signing.SENDER: signing.encode_name(self._me)}
         wants_sealed = self._wants_sealed or (sealed and not self._sealer.accepts_plaintext)
@@ -90,7 +85,7 @@ class PeerExchange:
         await self._exchange.answer(status, fields, body)
 
     async def refuse(self, status: int, headers: Mapping[str, str]) -> None:
-        """Send a refusal to somebody who may be nobody: bare, and the last answer on the connection."""
+        """Reject an unauthenticated request with an empty response, and close the connection."""
         self._wants_sealed = False
         self._exchange.is_last = True
         await self.answer(status, headers=headers)
@@ -98,12 +93,12 @@ class PeerExchange:
     async def start(
         self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes = b""
     ) -> trio.socket.SocketType:
-        """Send the head of an answer, and return the socket for the body (`Exchange.start`)."""
+        """Send the response headers and return the socket for the body (see `Exchange.start`)."""
         _count(status)
         return await self._exchange.start(status, headers, content_length=content_length, first=first)
 
     def finish(self, *, sent: int) -> None:
-        """Say how many bytes of the body went out; after fewer than promised the connection ends with FIN."""
+        """Report the body bytes sent. If the body is short, the connection is closed with a FIN."""
         self._exchange.finish(sent=sent)
 
 
@@ -118,7 +113,7 @@ PeerHandler = Callable[[PeerRequest, PeerExchange], Awaitable[None]]
 
 
 class PeerServer:
-    """The one owner of the TCP listener."""
+    """Serves peer requests on the TCP listener."""
 
     def __init__(
         self,
@@ -129,20 +124,12 @@ class PeerServer:
         tls: PeerTls | None = None,
         limits: Limits = LIMITS,
     ) -> None:
-        """Take a listening socket; whoever opened it closes it.
-
-        Args:
-            listener: listening
-            credentials: this node's
-            clock: unix seconds
-            tls: encrypts every connection; None for none
-            limits: of connections
-        """
+        """`clock` returns Unix seconds. The caller closes `listener`."""
         self._credentials = credentials
         self._verifier = RequestVerifier(credentials, clock)
         self._sealer = BodySealer(credentials)
         self._routes: dict[str, PeerHandler] = {}
-        self._counting = _Counting()
+        self._counting = _ConnectionMetrics()
         self._server = HttpServer(
             listener,
             self._serve,
@@ -157,11 +144,11 @@ class PeerServer:
         await self._server.run(task_status=task_status)
 
     async def drain(self) -> None:
-        """Take no new request, and return when those under way are answered; the caller bounds the wait."""
+        """Stop accepting requests and wait for active ones to finish. The caller applies a timeout."""
         await self._server.drain()
 
     def route(self, path_prefix: str, handler: PeerHandler) -> None:
-        """Have requests whose path begins with `path_prefix` served; the longest prefix wins.
+        """Register a handler for a path prefix. The longest matching prefix wins.
 
         A handler that raises `DecodeError` answers 400.
         """
@@ -172,7 +159,7 @@ class PeerServer:
     async def _serve(self, exchange: Exchange) -> None:
         request, address = exchange.request, _address_of(exchange.peer)
         if address is None:
-            raise BadRequestError(400, "a forged address")
+            raise BadRequestError(400, "invalid source address")
         answer = self._answer_of(exchange)
         try:
             sender = self._verifier.check(request.method, request.target, request.headers)
@@ -235,8 +222,8 @@ def _address_of(name: object) -> Address | None:
     return None
 
 
-class _Counting(Observer):
-    """Counts what becomes of connections from peers."""
+class _ConnectionMetrics(Observer):
+    """Records metrics for peer connections."""
 
     def __init__(self) -> None:
         self._log_refused = QuietLog("peer request refused")

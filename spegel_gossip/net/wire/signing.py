@@ -1,13 +1,12 @@
-"""What protects a request between members: its signature, its sealed body, and the check on arrival.
+"""Signing, body encryption and verification of peer requests.
 
-Everything that can change what a request means is signed: method, target, Range, and every
-`Spegel-Gossip-` header, among them sender, recipient, cluster, time, nonce and the body's hash. The
-recipient keeps a recorded request from working elsewhere, time and nonce from working twice.
+The signature covers the method, the target, Range and every `Spegel-Gossip-` header. Those include sender,
+recipient, cluster, time, nonce and body hash. The recipient prevents replay to another node. The time and
+nonce prevent replay to the same node.
 
-A sealed body is version u8 (1), boot u64, counter u64, and AES-256-GCM of the body. Like a datagram's, the
-key belongs to one life of the sender and the counter is the nonce; it is another key, since it is another
-counter. The associated data names the request, so that an answer cannot be passed off as the answer to
-another question.
+A sealed body is: version u8 (1), boot u64, counter u64, AES-256-GCM ciphertext. As for datagrams, the key is
+specific to the sender's boot and the counter is the nonce. Bodies have their own counter and therefore their
+own key. The associated data identifies the request, so responses cannot be swapped.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ from spegel_gossip.swim.names import MAX_NAME_BYTES
 PREFIX = "spegel-gossip-"
 CLUSTER = PREFIX + "cluster"  # the cluster's name hash, 16 hex digits
 SENDER = PREFIX + "sender"  # percent-encoded
-RECIPIENT = PREFIX + "recipient"  # percent-encoded; empty: whoever listens there
+RECIPIENT = PREFIX + "recipient"  # percent-encoded; empty: any recipient
 TIME = PREFIX + "time"  # unix milliseconds, by the recipient's clock as far as known
 NONCE = PREFIX + "nonce"  # 32 hex digits
-BODY_HASH = PREFIX + "body-sha256"  # hex, of the body as it travels; absent: no body
-SEALED = PREFIX + "sealed"  # "1": the body is sealed, and the answer's must be
+BODY_HASH = PREFIX + "body-sha256"  # hex, of the body as sent; absent if there is none
+SEALED = PREFIX + "sealed"  # "1": both the request and response bodies are sealed
 SIGNATURE = PREFIX + "signature"  # hex
 
 MAX_TIME_DIGITS = 16
@@ -55,14 +54,9 @@ def decode_name(value: str) -> str:
 
 
 def sign_request(key: bytes, cluster: str, method: str, target: str, headers: Mapping[str, str]) -> str:
-    """Return the signature of a request.
+    """Return a request's signature. `target` is the encoded path and query.
 
-    Args:
-        key: a cluster key
-        cluster: the cluster's name
-        method: in capitals
-        target: path and query as they travel
-        headers: all headers by lower-case name; those that are not signed are ignored
+    Header names must be in lower case. Headers outside the signed set are ignored.
     """
     signed = sorted(
         f"{name}:{value}"
@@ -73,7 +67,7 @@ def sign_request(key: bytes, cluster: str, method: str, target: str, headers: Ma
 
 
 def sign_time(key: bytes, cluster: str, nonce: str, time_ms: str) -> str:
-    """Return the signature of a server's clock, as the answer to the request with that nonce."""
+    """Sign a server's current time, bound to the request with this nonce."""
     return _mac(key, cluster, "time", nonce, time_ms)
 
 
@@ -89,7 +83,7 @@ def signing_key_of_request(
 
 
 def is_signed_time(keyring: Keyring, cluster: str, nonce: str, time_ms: str, signature: str) -> bool:
-    """Return whether a member of the cluster said so."""
+    """Return whether a timestamp is signed with one of the cluster keys."""
     return any(
         hmac.compare_digest(signature.encode(), sign_time(key, cluster, nonce, time_ms).encode())
         for key in keyring.keys
@@ -97,13 +91,13 @@ def is_signed_time(keyring: Keyring, cluster: str, nonce: str, time_ms: str, sig
 
 
 def _mac(key: bytes, cluster: str, *lines: str) -> str:
-    # Header values, targets and methods hold no newline: whoever parses or renders a head refuses them.
+    # Joining is unambiguous: the HTTP parser and renderer reject newlines in all these values.
     return hmac.new(_signing_key(key, cluster), "\n".join(lines).encode(), sha256).hexdigest()
 
 
 @lru_cache(maxsize=4 * MAX_KEYS)
 def _signing_key(key: bytes, cluster: str) -> bytes:
-    # Not the cluster key itself: that one only ever feeds the derivation.
+    # The cluster key is only ever used to derive other keys.
     return HKDF(SHA256(), KEY_BYTES, None, b"signing\0" + cluster.encode()).derive(key)
 
 
@@ -113,7 +107,7 @@ _HEADER = struct.Struct("!BQQ")  # version, boot, counter
 
 
 class BodySealer:
-    """Seals and opens HTTP bodies; one for all connections of the process."""
+    """Encrypts and decrypts HTTP bodies."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
@@ -121,24 +115,19 @@ class BodySealer:
 
     @property
     def has_key(self) -> bool:
-        """Whether bodies are sealed at all: not in plaintext mode."""
+        """Whether a cluster key is configured."""
         return self._credentials.keyring is not None
 
     @property
     def accepts_plaintext(self) -> bool:
-        """Whether bodies may also be in clear: a peer that cannot seal could not open them."""
+        """Whether unencrypted bodies are allowed, for peers that have no key yet."""
         return self._credentials.accepts_plaintext
 
     def seal(self, body: bytes, *, context: str) -> bytes:
-        """Return the body as it travels.
-
-        Args:
-            body: anything
-            context: what it belongs to; needed again to open it
-        """
+        """Encrypt a body. The same `context` is required to decrypt it."""
         mine = self._credentials
         if mine.keyring is None:
-            raise RuntimeError("nothing is sealed without a key")
+            raise RuntimeError("cannot encrypt without a cluster key")
         self._counter += 1
         key = mine.keyring.primary
         cipher = mine.ciphers.derive(key, name=mine.name, boot=mine.boot, use=USE)
@@ -147,16 +136,16 @@ class BodySealer:
         return header + cipher.encrypt(self._counter.to_bytes(12, "big"), body, header + context.encode())
 
     def open_untrusted(self, data: bytes, *, sender: str, context: str) -> bytes:
-        """Return the body of what `sender` sealed.
+        """Decrypt a body from `sender`.
 
         Raises:
-            DecodeError: it did not, or not in this context.
+            DecodeError: the body is malformed, or its key, sender or context does not match.
         """
         mine = self._credentials
         if mine.keyring is None:
-            raise DecodeError("a sealed body, and no key to open it")
+            raise DecodeError("received an encrypted body, but no cluster key is configured")
         if len(data) < _HEADER.size or data[0] != BODY_VERSION:
-            raise DecodeError("no sealed body")
+            raise DecodeError("malformed encrypted body")
         _, boot, counter = _HEADER.unpack_from(data)
         header, sealed = data[: _HEADER.size], data[_HEADER.size :]
         for key in mine.keyring.keys:
@@ -167,44 +156,43 @@ class BodySealer:
                 continue
             mine.ciphers.keep(cipher, key, name=sender, boot=boot, use=USE)
             return body
-        raise DecodeError(f"the body from {sender} does not open")
+        raise DecodeError(f"cannot decrypt the body from {sender}")
 
 
 def request_context(nonce: str) -> str:
-    """Return what the body of the request with that nonce is bound to."""
+    """Return the associated data for a request body."""
     return f"request {nonce}"
 
 
 def answer_context(nonce: str, status: int) -> str:
-    """Return what the body of the answer to that request is bound to."""
+    """Return the associated data for a response body."""
     return f"answer {nonce} {status}"
 
 
 MAX_NONCES = 65_536
-"""Two thousand requests a second for a whole window; 8 MB. Only signed requests get in."""
+"""Capacity of the nonce cache (8 MB): 2,000 signed requests per second for a whole window."""
 
-MAX_NONCES_OF_ONE = MAX_NONCES // 4
-"""Of one sender: a member that asks without end shuts itself out, and not the others."""
+MAX_NONCES_PER_SENDER = MAX_NONCES // 4
+"""Limit per sender, so that one flooding member cannot lock out the others."""
 
-LONGEST_LIFE = 61
-"""Seconds until a nonce expires, at most: a request's time is up to a window ahead, and lasts one."""
+MAX_NONCE_LIFETIME = 61
+"""Maximum nonce lifetime in seconds: a timestamp can be one window ahead, and is valid for another."""
 
 
 class NonceState(Enum):
-    """What is known of a nonce."""
+    """The result of a nonce check."""
 
     NEW = "new"
     SEEN = "seen"
     NO_ROOM = "no_room"
-    """It cannot be remembered, so what it came with must not be served: it could come again."""
+    """The cache is full. The request must be rejected, because a replay could not be detected."""
 
 
 class NonceMemory:
-    """Nonces seen, each until its request's time is out of the window.
+    """Remembers each nonce until its request's timestamp leaves the skew window.
 
-    They are kept by the second in which they expire. A request's time is signed with
-    its nonce, so one that comes again is looked for in its own second only, and what
-    is over goes by the second.
+    Nonces are bucketed by the second in which they expire. The timestamp is signed together with the nonce,
+    so a replay always lands in the same bucket, and buckets expire as a whole.
     """
 
     def __init__(self) -> None:
@@ -216,10 +204,9 @@ class NonceMemory:
         return self._count
 
     def accept(self, nonce: str, *, sender: str, expires_at: float, now: float) -> NonceState:
-        """Remember a nonce, if it is new and there is room.
+        """Remember a nonce if it is new and there is room.
 
-        None that is still good is ever forgotten for another: whoever recorded a request
-        could have it served again once enough others had come.
+        Unexpired nonces are never evicted, since that would allow a replay after a flood.
         """
         for second in [one for one in self._seconds if one < int(now)]:
             self._forget(second)
@@ -227,11 +214,11 @@ class NonceMemory:
         if nonce in self._seconds.get(second, ()):
             return NonceState.SEEN
         if self._count >= MAX_NONCES:
-            # Our clock was set back: what seemed to expire soon is far ahead now, and would
-            # be refused for its time.
-            for ahead in [one for one in self._seconds if one > int(now) + LONGEST_LIFE]:
+            # If our clock was set back, some entries lie far in the future. Their requests would fail the
+            # skew check anyway.
+            for ahead in [one for one in self._seconds if one > int(now) + MAX_NONCE_LIFETIME]:
                 self._forget(ahead)
-        if self._count >= MAX_NONCES or self._held[sender] >= MAX_NONCES_OF_ONE:
+        if self._count >= MAX_NONCES or self._held[sender] >= MAX_NONCES_PER_SENDER:
             return NonceState.NO_ROOM
         self._seconds.setdefault(second, {})[nonce] = sender
         self._held[sender] += 1
@@ -246,19 +233,19 @@ class NonceMemory:
 
 
 SKEW_WINDOW = 30.0
-"""Seconds a request's time may be off ours, either way."""
+"""Maximum difference in seconds between a request's timestamp and the local clock."""
 
 NAMELESS_PREFIX = "/gossip/"
-"""Only gossip may be sent to whoever listens at an address: nobody else talks to strangers."""
+"""The only paths that accept requests without a recipient name, because joining needs that."""
 
 _NONCE_DIGITS = 32
 
 
 class RequestRefusedError(SpegelGossipError):
-    """A request that must not be served.
+    """A request failed verification.
 
-    `reason` is one of a fixed few, for the metrics; the peer is told the status, the
-    hash of this cluster's name, and the time where that is what it lacks.
+    `reason` comes from a fixed set and is used as a metric label. The peer receives only the status, and the
+    cluster hash or the current time where that helps it.
     """
 
     def __init__(self, status: int, reason: str, headers: Mapping[str, str] | None = None) -> None:
@@ -272,18 +259,18 @@ class RequestVerifier:
     """Checks the head of each request, before its body is read."""
 
     def __init__(self, credentials: Credentials, clock: Callable[[], float]) -> None:
-        """Take the clock as unix seconds."""
+        """`clock` returns Unix seconds."""
         self._credentials = credentials
         self._clock = clock
         self._nonces = NonceMemory()
         self._our_cluster = f"{credentials.cluster_hash:016x}"
 
     def check(self, method: str, target: str, headers: Mapping[str, str]) -> str:
-        """Return the name of the member who sent a request.
+        """Verify a request and return its sender's name.
 
         Raises:
-            RequestRefusedError: it is not signed, for somebody else, too old, a replay, or cannot be
-                remembered.
+            RequestRefusedError: it is unsigned, misaddressed, expired or replayed, or the nonce cache is
+                full.
         """
         mine = self._credentials
         is_signed = SIGNATURE in headers
@@ -305,8 +292,8 @@ class RequestVerifier:
     def _stranger(
         self, status: int, reason: str, headers: Mapping[str, str], mismatch: Mismatch
     ) -> RequestRefusedError:
-        """Return the refusal of somebody who is no member; both sides can then say why."""
-        # The name goes into the signature: with another one, no key fits.
+        """Record a key or cluster mismatch, and return an error that lets the peer diagnose it too."""
+        # The signing key depends on the cluster name, so a different name also fails the signature.
         is_elsewhere = headers.get(CLUSTER) != self._our_cluster
         self._credentials.strangers.turned_away(
             _sender(headers), Mismatch.CLUSTER if is_elsewhere else mismatch
@@ -328,8 +315,8 @@ class RequestVerifier:
         now = self._clock()
         sent_at = int(time_ms) / 1000
         if abs(sent_at - now) > SKEW_WINDOW:
-            # Only to holders of the key, and signed together with their nonce: nobody
-            # else can move a peer's idea of our clock.
+            # Our time goes only to key holders and is signed with their nonce, so a third party cannot alter
+            # a peer's clock offset.
             ours = str(round(now * 1000))
             raise RequestRefusedError(
                 401,

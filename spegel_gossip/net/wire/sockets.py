@@ -1,4 +1,4 @@
-"""The two peer sockets, bound to one port number before anything is started."""
+"""Binds the peer UDP and TCP sockets to the same port."""
 
 from __future__ import annotations
 
@@ -10,43 +10,39 @@ from dataclasses import dataclass
 from spegel_gossip.errors import ConfigError
 
 RECEIVE_BUFFER_BYTES = 4 * 1024 * 1024
-"""Asked for, and cut by the kernel to net.core.rmem_max: a push of claims after a
-partition comes in bursts, and what does not fit is lost without a trace."""
+"""Requested UDP buffer size, which the kernel caps at net.core.rmem_max.
+
+Claims arrive in bursts after a partition, and overflow is dropped silently.
+"""
 
 LISTEN_BACKLOG = 512
 PORT_ATTEMPTS = 16
-"""How often another free port is tried when the kernel chose one that UDP has taken."""
+"""Attempts to find an ephemeral port that is free for both TCP and UDP."""
 
 _NO_IPV6 = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPROTONOSUPPORT})
 
 
 @dataclass(frozen=True, slots=True)
 class PeerSockets:
-    """The bound sockets, non-blocking; whoever opened them closes them."""
+    """The bound, non-blocking peer sockets."""
 
     udp: socket.socket
     tcp: socket.socket
-    """Listening."""
 
     port: int
 
     def close(self) -> None:
-        """Give the port back."""
         self.udp.close()
         self.tcp.close()
 
 
 def open_peer_sockets(host: str, port: int) -> PeerSockets:
-    """Bind UDP and TCP to one port.
+    """Bind UDP and TCP to one port. Port 0 picks any port that is free for both.
 
-    `::` means both families; where the kernel has no IPv6 it becomes `0.0.0.0`.
-
-    Args:
-        host: an IP address, without brackets
-        port: 0 for any port that is free for both
+    `host` is an IP address without brackets. `::` is dual-stack, and falls back to `0.0.0.0` without IPv6.
 
     Raises:
-        ConfigError: the address cannot be had; says why and what to do.
+        ConfigError: the address cannot be bound.
     """
     try:
         ip = ipaddress.ip_address(host)
@@ -60,7 +56,7 @@ def open_peer_sockets(host: str, port: int) -> PeerSockets:
         if exc.errno in _NO_IPV6 and ip == ipaddress.IPv6Address("::"):
             return open_peer_sockets("0.0.0.0", port)  # noqa: S104 # both peer sockets face the cluster
         remedy = {
-            errno.EADDRINUSE: "stop what listens there or choose another port",
+            errno.EADDRINUSE: "stop the process that uses it or choose another port",
             errno.EADDRNOTAVAIL: "use an address of this node, or [::]",
             errno.EACCES: "choose a port above 1023",
         }.get(exc.errno or 0, "choose another address")

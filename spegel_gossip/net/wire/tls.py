@@ -1,12 +1,11 @@
-"""TLS between peers, where blob bytes must not travel in clear.
+"""Optional mutual TLS between peers, which encrypts blob transfers.
 
-Linux can do TLS in the kernel, Python cannot ask for it. So each connection gets a
-socket pair, and two tasks carry bytes between its far end and the TLS stream: whoever
-uses the near end (the HTTP server, sendfile, splice) knows nothing of it. The price is a copy
-through Python and the encryption itself; `benchmarks/blobs.py` says how much.
+Python cannot enable kernel TLS. Instead, each connection gets a socket pair, and two tasks relay bytes
+between one end and the TLS stream. The HTTP server and splice use the other end as a plain socket. This costs
+the encryption and a copy through Python, which `benchmarks/blobs.py` measures.
 
-Both sides show a certificate of the same authority. Names in certificates are not
-looked at: who a member is, is proved by the cluster key, in every request.
+Both sides present a certificate from the same CA. Host names are not checked, because every request is
+authenticated with the cluster key.
 """
 
 from __future__ import annotations
@@ -28,41 +27,41 @@ from spegel_gossip.net.http.connection import send_all
 log = structlog.get_logger(__name__)
 
 HANDSHAKE_TIMEOUT: Final = 2.0
-"""Seconds for both sides to agree: two round trips, and a signature on a busy node."""
+"""Seconds allowed for a handshake: two round trips and a signature on a busy node."""
 
-LOOK_INTERVAL: Final = 10.0
-"""Seconds between two looks at the files; a renewed certificate has days to be noticed."""
+RELOAD_INTERVAL: Final = 10.0
+"""Seconds between checks for renewed certificates."""
 
 CHUNK: Final = 256 << 10
-"""Bytes carried at once: sixteen TLS records, and a turn of a quarter of a millisecond."""
+"""Bytes relayed per step: 16 TLS records, which take about 0.25 ms."""
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files: this node's certificate and its key, and the authority of all nodes' certificates."""
+    """Paths of the PEM certificate, private key and CA certificate."""
 
     certificate: Path
     key: Path
     authority: Path
 
     def fingerprint(self) -> tuple[tuple[int, int, int], ...]:
-        """Return what changes when one of them does.
+        """Return file metadata that changes whenever one of the files does.
 
         Raises:
-            OSError: one is not there.
+            OSError: a file is missing.
         """
         stats = [path.stat() for path in (self.certificate, self.key, self.authority)]
         return tuple((one.st_ino, one.st_size, one.st_mtime_ns) for one in stats)
 
 
 class PeerTls:
-    """Certificates in use, and the tasks that carry bytes; one for the process."""
+    """Holds the TLS contexts and runs the relay tasks of all connections."""
 
     def __init__(self, files: TlsFiles) -> None:
-        """Read the files.
+        """Load the certificates.
 
         Raises:
-            ConfigError: one cannot be read, or they do not fit together.
+            ConfigError: a file is unreadable, or the key does not match the certificate.
         """
         self._files = files
         self._server, self._client = _contexts(files)
@@ -70,7 +69,7 @@ class PeerTls:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Carry bytes, and read the files again when they change, until cancelled."""
+        """Run the relay tasks and reload changed certificates, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -80,19 +79,15 @@ class PeerTls:
                 self._nursery = None
 
     async def accept(self, sock: trio.socket.SocketType) -> trio.socket.SocketType:
-        """Return the plain end of a connection that somebody made to us; `sock` is ours from now on.
+        """Take ownership of an incoming connection, do the handshake and return a plaintext socket.
 
         Raises:
-            OSError: they could not agree, or not in time; `sock` is closed.
+            OSError: the handshake failed or timed out. `sock` is closed.
         """
         return await self._open(sock, self._server, server_side=True)
 
     async def connect(self, sock: trio.socket.SocketType) -> trio.socket.SocketType:
-        """Return the plain end of a connection that we made; `sock` is ours from now on.
-
-        Raises:
-            OSError: they could not agree, or not in time; `sock` is closed.
-        """
+        """Like `accept`, for an outgoing connection."""
         return await self._open(sock, self._client, server_side=False)
 
     async def _open(
@@ -108,12 +103,12 @@ class PeerTls:
                 await channel.handshake()
                 agreed = True
         except ssl.SSLError as exc:
-            raise OSError(f"no TLS: {exc}") from exc
+            raise OSError(f"TLS handshake failed: {exc}") from exc
         finally:
             if not agreed:
                 sock.close()
         if not agreed:
-            raise TimeoutError(f"no TLS within {HANDSHAKE_TIMEOUT:g} s")
+            raise TimeoutError(f"TLS handshake timed out after {HANDSHAKE_TIMEOUT:g} s")
         near, far = trio.socket.socketpair()
         for end in (near, far):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHUNK)
@@ -123,7 +118,7 @@ class PeerTls:
     async def _reload(self) -> None:
         problem = ""
         while True:
-            await trio.sleep(LOOK_INTERVAL)
+            await trio.sleep(RELOAD_INTERVAL)
             try:
                 found = self._files.fingerprint()
                 if found == self._read:
@@ -131,7 +126,9 @@ class PeerTls:
                 self._server, self._client = await trio.to_thread.run_sync(_contexts, self._files)
             except (ConfigError, OSError) as exc:
                 if str(exc) != problem:
-                    log.warning("the TLS files were not read again, those in use stay", problem=str(exc))
+                    log.warning(
+                        "cannot reload the TLS files; keeping the current certificates", problem=str(exc)
+                    )
                 problem = str(exc)
             else:
                 problem = ""
@@ -140,10 +137,9 @@ class PeerTls:
 
 
 class _Channel:
-    """One connection: its socket, and TLS's state machine between two buffers in memory.
+    """One TLS connection, driven through memory BIOs.
 
-    Not trio's SSLStream, which hands bytes over record by record: 16 KiB a turn of the
-    loop, five times the CPU.
+    trio's SSLStream handles one 16 KiB record per loop iteration, which takes five times the CPU.
     """
 
     def __init__(self, sock: trio.socket.SocketType, context: ssl.SSLContext, *, server_side: bool) -> None:
@@ -153,10 +149,10 @@ class _Channel:
         self._sending = trio.Lock()
 
     async def handshake(self) -> None:
-        """Agree with the other side.
+        """Perform the TLS handshake.
 
         Raises:
-            ssl.SSLError: it is not one of us.
+            ssl.SSLError: the handshake failed, for example on an untrusted certificate.
             OSError: the connection broke.
         """
         while True:
@@ -165,18 +161,18 @@ class _Channel:
             except ssl.SSLWantReadError:
                 await self._flush()
             except ssl.SSLError:
-                await self._flush()  # the alert that says why
+                await self._flush()  # send the TLS alert
                 raise
             else:
                 await self._flush()
                 return
             data = await self._sock.recv(CHUNK)
             if not data:
-                raise ConnectionResetError("it closed the connection")
+                raise ConnectionResetError("connection closed during the TLS handshake")
             self._incoming.write(data)
 
     async def carry(self, far: trio.socket.SocketType) -> None:
-        """Carry bytes both ways until both have ended, or one is broken."""
+        """Relay bytes in both directions until both end or either fails."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._until_broken, self._decrypt, far, nursery.cancel_scope)
@@ -206,14 +202,14 @@ class _Channel:
 
     async def _hand_over(self, far: trio.socket.SocketType) -> None:
         plain = self._read()
-        await self._flush()  # TLS may have something to say of its own
+        await self._flush()  # reading can produce TLS control messages
         await send_all(far, plain)
 
     async def _encrypt(self, far: trio.socket.SocketType) -> None:
         while data := await far.recv(CHUNK):
             self._tls.write(data)
             await self._flush()
-        # A FIN without TLS's own farewell: lengths are in the heads, so nothing can be cut unseen.
+        # No close_notify is needed: Content-Length reveals any truncation.
         self._sock.shutdown(socket.SHUT_WR)
 
     def _read(self) -> bytes:
@@ -240,14 +236,15 @@ def _contexts(files: TlsFiles) -> tuple[ssl.SSLContext, ssl.SSLContext]:
             context.load_cert_chain(files.certificate, files.key)
         except (OSError, ssl.SSLError) as exc:
             raise ConfigError(
-                f"--peer-tls-cert {files.certificate} and --peer-tls-key {files.key} cannot be used ({exc}): "
-                "give a PEM certificate and the key that belongs to it"
+                f"--peer-tls-cert {files.certificate} and --peer-tls-key {files.key} cannot be used "
+                f"({exc}): provide a PEM certificate and its private key"
             ) from exc
         try:
             context.load_verify_locations(files.authority)
         except (OSError, ssl.SSLError) as exc:
             raise ConfigError(
-                f"--peer-tls-ca {files.authority} cannot be used ({exc}): give the authority's PEM file"
+                f"--peer-tls-ca {files.authority} cannot be used ({exc}): provide the CA certificate in PEM "
+                "format"
             ) from exc
         contexts.append(context)
     return contexts[0], contexts[1]

@@ -1,11 +1,11 @@
-"""An OCI image layout on disk, written by `pull` and by any other program while a node shares it.
+"""An OCI image layout on disk, which `pull` and other programs may write while a node serves it.
 
 store       the content store
-follower    follows what others write
-directory   the directory: locked, its index replaced in one step
-index       `index.json`, and the images in it
-writer      puts blobs and tags in
-puller      has an image pulled into it
-collection  removes what nothing names
-archive     layouts in tar archives
+follower    tracks changes on disk
+directory   creation, locking and atomic index updates
+index       parses and edits `index.json`
+writer      adds blobs and tags
+puller      pulls an image into the layout
+collection  garbage collection
+archive     unpacks tar archives
 """

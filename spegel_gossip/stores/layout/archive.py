@@ -1,8 +1,8 @@
-"""Image layouts in tar archives, and `docker save`'s own older form, unpacked into a directory.
+"""Unpacks a tar archive, in OCI or legacy `docker save` format, into an image layout.
 
-`docker buildx --output type=oci`, `docker save` and `skopeo copy … oci-archive:` write a layout. Older
-dockers and podman write `manifest.json` instead, which names a config and uncompressed layers. Every file
-becomes a blob under its digest, so that nothing in an archive chooses where it is written.
+`docker buildx --output type=oci`, `docker save` and `skopeo copy … oci-archive:` write a layout. Older Docker
+releases and Podman write `manifest.json` instead, which lists a config and uncompressed layers. Every file is
+stored under its digest, so an archive cannot choose the paths that are written.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory
 from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES, ImageIndex
 
 MAX_FILES = 200_000
-"""Files in one archive."""
 
 READ_BYTES = 1024 * 1024
 
@@ -45,15 +44,15 @@ _LAYER = "application/vnd.oci.image.layer.v1.tar"
 
 
 def unpack(archive: Path, into: Path, *, check_cancelled: Callable[[], None] = lambda: None) -> None:
-    """Make a layout of an archive: for worker threads.
+    """Unpack an archive into a new layout. Blocks, so run it in a worker thread.
 
     Args:
-        archive: plain, or packed by gzip, bzip2, xz or zstd
+        archive: a tar file, optionally compressed with gzip, bzip2, xz or zstd
         into: an empty directory
-        check_cancelled: called now and then; what it raises ends the work
+        check_cancelled: called periodically, and raises to abort
 
     Raises:
-        ContentStoreUnavailableError: it is no such archive, is damaged, or there is no room for it.
+        ContentStoreUnavailableError: the archive is invalid or corrupt, or the disk is full.
     """
     unpacking = _Unpacking(into, check_cancelled)
     try:
@@ -61,12 +60,12 @@ def unpack(archive: Path, into: Path, *, check_cancelled: Callable[[], None] = l
             unpacking.take(members)
     except (tarfile.TarError, EOFError, zlib.error, LZMAError) as exc:
         raise ContentStoreUnavailableError(
-            f"{archive} is neither a directory nor a whole archive of an OCI image layout ({exc})"
+            f"{archive} is neither a directory nor a complete archive of an OCI image layout ({exc})"
         ) from exc
     except OSError as exc:
         raise ContentStoreUnavailableError(
-            f"{archive} cannot be unpacked into {into}: {exc.strerror or exc}; "
-            "TMPDIR may name a directory with more room"
+            f"{archive} cannot be unpacked into {into}: {exc.strerror or exc}; set TMPDIR to a directory "
+            "with more space"
         ) from exc
     unpacking.finish(archive)
 
@@ -77,19 +76,21 @@ def _opened(archive: Path) -> Iterator[IO[bytes]]:
         head = file.peek(len(_ZSTD))[: len(_ZSTD)]
         if head == _ZIP:
             raise ContentStoreUnavailableError(
-                f"{archive} is a zip archive: unpack it, and give the directory"
+                f"{archive} is a zip archive: unpack it, and pass the directory"
             )
         if head != _ZSTD:
             yield file
             return
         if not file.seekable():
             raise ContentStoreUnavailableError(
-                f"{archive} is packed by zstd: unpack it on its way, by `zstd -dc`"
+                f"{archive} is compressed with zstd: pipe it through `zstd -dc`"
             )
         os.lseek(file.fileno(), 0, os.SEEK_SET)
         program = shutil.which("zstd")
         if program is None:
-            raise ContentStoreUnavailableError(f"{archive} is packed by zstd: install zstd, or unpack it")
+            raise ContentStoreUnavailableError(
+                f"{archive} is compressed with zstd: install zstd, or decompress it first"
+            )
         with subprocess.Popen([program, "-dcq"], stdin=file, stdout=subprocess.PIPE) as process:  # noqa: S603
             if process.stdout is None:
                 raise AssertionError
@@ -100,7 +101,7 @@ def _opened(archive: Path) -> Iterator[IO[bytes]]:
 
 
 class _Unpacking:
-    """What came out of one archive so far."""
+    """The state of unpacking one archive."""
 
     def __init__(self, into: Path, check_cancelled: Callable[[], None]) -> None:
         self._layout = LayoutDirectory(into)
@@ -128,7 +129,7 @@ class _Unpacking:
                     self._files[name] = self._put(file, name)
 
     def _put(self, file: IO[bytes], name: str) -> Descriptor:
-        """Write a file as the blob that it is."""
+        """Store a file as a blob under its digest."""
         named = _digest_of(name)
         hasher = (named or Digest.of(b"")).hasher()
         arriving = self._layout.path / "arriving"
@@ -147,7 +148,7 @@ class _Unpacking:
         return Descriptor(digest, size, f"{_LAYER}+gzip" if head == _GZIP else _LAYER)
 
     def finish(self, archive: Path) -> None:
-        """Write the index, which comes from the archive or is made of docker's."""
+        """Write `index.json`, either from the archive or converted from Docker's `manifest.json`."""
         if INDEX_NAME in self._documents:
             (self._layout.path / INDEX_NAME).write_bytes(self._documents[INDEX_NAME][1])
             return
@@ -158,7 +159,7 @@ class _Unpacking:
                 index = self._with_image(index, image, folder)
         except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
             raise ContentStoreUnavailableError(
-                f"{archive} holds no OCI image layout, and no images of `docker save`"
+                f"{archive} holds no OCI image layout and no `docker save` images"
             ) from exc
         (self._layout.path / INDEX_NAME).write_bytes(index.encode())
 
@@ -195,7 +196,7 @@ def _described(blob: Descriptor, media_type: str) -> dict[str, object]:
 
 
 def _digest_of(name: str) -> Digest | None:
-    """Return the digest that a file must have, by its place in a layout."""
+    """Return the digest that a `blobs/ALGORITHM/HEX` path implies, or None for other paths."""
     folder, algorithm, digits = ["", "", *name.split("/")][-3:]
     return Digest.parse_or_none(f"{algorithm}:{digits}") if folder == "blobs" else None
 

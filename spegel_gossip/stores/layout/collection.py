@@ -1,8 +1,8 @@
-"""`gc`: what nothing names goes, what somebody may still need stays.
+"""Garbage collection for image layouts.
 
-Stays: everything that an entry of `index.json` reaches; what is young, since whoever
-put it in has yet to tag it; what ingests will become; and, of all these, the images
-they belong to, with their other parts: a pull may take longer than the grace.
+It keeps everything reachable from `index.json`, recent blobs that may not be tagged yet, and blobs being
+ingested. It also keeps the whole image of a recent or ingesting blob, because a pull can outlast the grace
+period.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from spegel_gossip.stores.layout.directory import (
 )
 
 DEFAULT_GRACE = 3_600.0
-"""Seconds for which what was put in or asked for is safe without a tag: longer than most pulls."""
+"""Seconds for which new or reused blobs are kept without a tag. Longer than most pulls."""
 
 
 @dataclass(frozen=True, slots=True)
 class Collected:
-    """What a collection removed."""
+    """The blobs and ingests that garbage collection removed."""
 
     blobs: tuple[Digest, ...]
     bytes: int
@@ -40,20 +40,21 @@ class Collected:
 
 
 def collect(layout: LayoutDirectory, *, before: float) -> Collected:
-    """Remove what nothing needs and nobody touched since `before`, unix seconds.
+    """Remove unreferenced content last modified before `before`, in Unix seconds.
 
     Raises:
-        LockedError: somebody else changes the layout; try again.
-        ContentStoreUnavailableError: it is no layout, or `index.json` cannot be read; nothing was removed.
-        OSError: the disk failed.
+        LockedError: another process is changing the layout. Retry.
+        ContentStoreUnavailableError: the layout or its index is invalid. Nothing was removed.
+        OSError: a disk operation failed.
     """
-    # Nobody tags meanwhile, nor learns that a blob is held which is about to go.
+    # The lock stops writers from tagging or reusing a blob that is about to be deleted.
     with locked(layout.path):
         layout.check()
         index = layout.read_index()
         if index.faults:
             raise ContentStoreUnavailableError(
-                f"{layout.path / INDEX_NAME}: {index.faults[0]}: correct it first, or its blobs would go"
+                f"{layout.path / INDEX_NAME}: {index.faults[0]}: correct it first, or its blobs would be "
+                "deleted"
             )
         roots = [entry.target.digest for entry in index.entries]
         arriving, ingests = _collect_ingests(layout, before)
@@ -75,7 +76,7 @@ def _stats(layout: LayoutDirectory) -> dict[Digest, os.stat_result]:
 
 
 def _collect_ingests(layout: LayoutDirectory, before: float) -> tuple[list[Digest], list[str]]:
-    """Remove the old ingests that nobody writes; return what the others become, and the removed ids."""
+    """Remove old, unlocked ingests. Return the digests of those kept and the ids of those removed."""
     staying: list[Digest] = []
     removed: list[str] = []
     for path in sorted(layout.content.ingests.iterdir()) if layout.content.ingests.is_dir() else ():
@@ -111,7 +112,7 @@ def _reachable(
     roots: Iterable[Digest],
     wanted: Iterable[Digest],
 ) -> dict[Digest, None]:
-    """Return what the roots reach, and the images that name something of `wanted`, with all their parts."""
+    """Return all blobs reachable from `roots`, or from any manifest that leads to a `wanted` blob."""
     parts = {digest: _parts(layout, digest, status.st_size) for digest, status in blobs.items()}
     upwards = dict.fromkeys(wanted)
     grows = True
@@ -134,12 +135,12 @@ def _reachable(
 
 
 def _parts(layout: LayoutDirectory, digest: Digest, size: int) -> tuple[Digest, ...]:
-    """Return what a blob names as its parts, if it is a manifest."""
+    """Return the digests that a blob references, if it is a manifest."""
     if size > MAX_MANIFEST_BYTES:
         return ()
     try:
         with Path(layout.content.blob_path(digest)).open("rb") as file:
-            # Most blobs are archives: one byte tells.
+            # Most blobs are layers, which the first byte rules out.
             head = file.read(1)
             if head != b"{" and not head.isspace():
                 return ()

@@ -1,14 +1,13 @@
-"""The layout's directory: made, recognised, locked, its index replaced in one step.
+"""Creates, validates and locks an image layout, and updates its index atomically.
 
-    oci-layout                          image-spec's mark
-    index.json                          what the tags name
-    blobs/<algorithm>/<hex>             committed blobs; read-only once they are verified
-    ingest/<id>/{data,ref,total}        blobs that are still arriving
+    oci-layout                    the marker file required by image-spec
+    index.json                    tags
+    blobs/<algorithm>/<hex>       committed blobs, made read-only ("sealed") once verified
+    ingest/<id>/{data,ref,total}  blobs being downloaded
 
-Processes lock the directory that they change, by flock(2). Such a lock needs no file of
-its own, which nobody could ever remove safely, and it ends with its holder, also by kill -9.
-
-Everything here blocks: it is called in worker threads.
+A process locks the directory that it changes with flock(2). That needs no lock file, which could never be
+removed safely, and the lock is released even after kill -9. The synchronous functions here block, so call
+them in worker threads.
 """
 
 from __future__ import annotations
@@ -35,8 +34,7 @@ from spegel_gossip.util.durable import replace_file, sync_directory
 T = TypeVar("T")
 
 LOCK_POLL_INTERVAL = 0.02
-"""Seconds between attempts at a lock that somebody else holds. flock could wait by itself, but only in a
-thread that nothing can cancel."""
+"""Seconds between attempts to take a lock. A blocking flock could not be cancelled."""
 
 LAYOUT_VERSION = "1.0.0"
 INDEX_NAME = "index.json"
@@ -45,10 +43,10 @@ HASH_STEP = 4 * 1024 * 1024
 """Bytes read at a time to be hashed."""
 
 MAX_INDEX_ATTEMPTS = 10
-"""Times that a change of the index is made anew because another program wrote it meanwhile."""
+"""Maximum attempts at an index update that races with another program."""
 
 Signature = tuple[int, int, int]
-"""A file's number, size and time of change."""
+"""A file's inode number, size and modification time."""
 
 INGEST_FILES = ("data", "ref", "total")
 
@@ -57,52 +55,52 @@ _WRITE_BITS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
 class LayoutDirectory:
-    """One image layout on disk. Holds no state: every process sees the same."""
+    """Operations on one image layout. All state is on disk, so every process sees the same."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.content = ContentRoot(path)
 
     def ingest_path(self, digest: Digest) -> Path:
-        """Return the directory of the one ingest that a blob can have."""
+        """Return a blob's ingest directory. A blob has at most one."""
         return self.content.ingests / f"{digest.algorithm}-{digest.hex}"
 
     def create(self) -> None:
-        """Make a layout of an absent or empty directory; what is missing in one that is there is added.
+        """Create a layout in a missing or empty directory, or complete a partial one.
 
         Raises:
-            LockedError: somebody else is at it; try again.
-            ContentStoreUnavailableError: it holds something else, or cannot be written.
+            LockedError: another process holds the lock. Retry.
+            ContentStoreUnavailableError: the directory holds other files or is not writable.
         """
         if self.path.is_file():
-            raise ContentStoreUnavailableError(f"{self.path} is a file: give a directory")
+            raise ContentStoreUnavailableError(f"{self.path} is a file: specify a directory")
         try:
             self.path.mkdir(exist_ok=True)
             with locked(self.path):
                 self._create()
         except FileNotFoundError as exc:
             raise ContentStoreUnavailableError(
-                f"no image layout can be made at {self.path}: make {self.path.parent} first"
+                f"cannot create an image layout at {self.path}: create {self.path.parent} first"
             ) from exc
         except OSError as exc:
             raise ContentStoreUnavailableError(
-                f"no image layout can be made at {self.path} ({exc.strerror or exc}): give another directory"
+                f"cannot create an image layout at {self.path} ({exc.strerror or exc}): use another directory"
             ) from exc
 
     def _create(self) -> None:
         if not (self.path / _MARK).exists():
-            # A store of containerd's has blobs/ and ingest/ too, and `gc` would empty it.
+            # containerd's content store also has blobs/ and ingest/, and `gc` would empty it.
             strange = [name for name in _contents(self.path) if not name.startswith(_MARK)]
             if self.content.blobs.is_dir() and not _contents(self.content.blobs):
-                # Somebody has chosen another disk for them.
+                # An empty blobs/ is a mount or link to another disk.
                 strange.remove(self.content.blobs.name)
             if strange:
                 raise ContentStoreUnavailableError(
-                    f"{self.path} holds {strange[0]!r} and is no image layout: give an empty directory"
+                    f"{self.path} contains {strange[0]!r} and is not an image layout: use an empty directory"
                 )
             self._replace(_MARK, json.dumps({"imageLayoutVersion": LAYOUT_VERSION}).encode() + b"\n")
         self.check()
-        # The index comes last: a layout that has it lacks nothing, and may be one that can only be read.
+        # The index is written last, so a layout that has one is complete. It may also be read-only.
         if not (self.path / INDEX_NAME).exists():
             for algorithm in ALGORITHMS:
                 (self.content.blobs / algorithm).mkdir(parents=True, exist_ok=True)
@@ -110,36 +108,28 @@ class LayoutDirectory:
             self._replace(INDEX_NAME, ImageIndex.empty().encode())
 
     def check(self) -> None:
-        """Make sure that this is an image layout of the version that is known.
-
-        Raises:
-            ContentStoreUnavailableError: it is not.
-        """
+        """Raise `ContentStoreUnavailableError` unless this is a layout of a supported version."""
         try:
             version = json.loads((self.path / _MARK).read_bytes())["imageLayoutVersion"]
         except (OSError, ValueError, KeyError, TypeError) as exc:
             raise ContentStoreUnavailableError(
-                f"{self.path} is no image layout: {_MARK} cannot be read ({exc})"
+                f"{self.path} is not an image layout: {_MARK} cannot be read ({exc})"
             ) from exc
         if version != LAYOUT_VERSION:
             raise ContentStoreUnavailableError(
-                f"{self.path} is an image layout of version {version!r}, not {LAYOUT_VERSION}: give another"
+                f"{self.path} has image layout version {version!r}: only {LAYOUT_VERSION} is supported"
             )
 
     def check_blobs(self) -> None:
-        """Make sure that the disk with the blobs is there.
-
-        Raises:
-            ContentStoreUnavailableError: it is not.
-        """
+        """Raise `ContentStoreUnavailableError` if `blobs/` is missing, as after an unmount."""
         if not self.content.blobs.is_dir():
-            raise ContentStoreUnavailableError(f"{self.content.blobs} is not there: make or mount it")
+            raise ContentStoreUnavailableError(f"{self.content.blobs} does not exist: create or mount it")
 
     def read_index(self) -> ImageIndex:
-        """Return what `index.json` says now.
+        """Read and parse `index.json`.
 
         Raises:
-            ContentStoreUnavailableError: it is not there or cannot be understood.
+            ContentStoreUnavailableError: the file is missing or invalid.
         """
         path = self.path / INDEX_NAME
         try:
@@ -152,11 +142,11 @@ class LayoutDirectory:
             ) from exc
 
     def change_index(self, change: Callable[[ImageIndex], ImageIndex]) -> None:
-        """Put a changed index in place, whole or not at all; the caller holds the layout's lock.
+        """Update the index atomically. The caller must hold the layout's lock.
 
-        Other programs (skopeo, podman) write the index without any lock. So what was read is looked at
-        again when the new file is on disk, and changed anew if somebody was faster: what remains of the race
-        is the instant between that look and the rename, and a program that read before it and writes after.
+        skopeo and Podman write the index without locking. The file is therefore checked again just before the
+        rename, and the change is reapplied if it differs. Two races remain: a write between that check and
+        the rename, and a program that reads before the rename and writes after it.
 
         Raises:
             ContentStoreUnavailableError: `index.json` cannot be read.
@@ -167,15 +157,15 @@ class LayoutDirectory:
             content = change(self.read_index()).encode()
             if self._replace(INDEX_NAME, content, is_due=partial(self._is_index, seen)):
                 return
-        # Whoever writes without end is no reason not to write at all.
+        # Do not let a busy writer starve this update.
         self._replace(INDEX_NAME, change(self.read_index()).encode())
 
     def index_signature(self) -> Signature | None:
-        """Return what changes whenever `index.json` does; None if it is not there."""
+        """Return a value that changes whenever `index.json` does, or None if the file is missing."""
         return _signature(self.path / INDEX_NAME)
 
     def blob_signature(self, digest: Digest) -> Signature | None:
-        """Return what changes whenever a blob's bytes do; None if it is not there."""
+        """Return a value that changes whenever a blob's file does, or None if the file is missing."""
         return _signature(self.content.blob_path(digest))
 
     def records(self, index: ImageIndex) -> list[ImageRecord]:
@@ -187,16 +177,16 @@ class LayoutDirectory:
         ]
 
     def recorded_at(self, entry: NamedEntry) -> float:
-        """Return when an entry got its name, unix seconds."""
+        """Return when an entry was tagged, in Unix seconds."""
         if entry.updated_at is not None:
             return entry.updated_at
-        # Another program's entry bears no time; its manifest came no later than its tag.
+        # Other programs record no time. The manifest's mtime is a lower bound.
         with suppress(OSError):
             return Path(self.content.blob_path(entry.target.digest)).stat().st_mtime
         return 0.0
 
     def sealed_size(self, digest: Digest) -> int | None:
-        """Return the size of a blob that was verified; None if there is none, or it was not yet."""
+        """Return the size of a verified (read-only) blob, or None if it is missing or unverified."""
         try:
             status = Path(self.content.blob_path(digest)).stat()
         except (FileNotFoundError, NotADirectoryError):
@@ -204,9 +194,9 @@ class LayoutDirectory:
         return None if status.st_mode & _WRITE_BITS else status.st_size
 
     def verified_size(self, digest: Digest) -> int | None:
-        """Return the size of a blob after hashing it, however long that takes; None if it is not that blob.
+        """Hash a blob and return its size, or None if it is missing or corrupt.
 
-        It is sealed by that, so that it is hashed once; what is wrong loses its seal.
+        A valid file is made read-only, so that it is not hashed again. A corrupt one is made writable.
         """
         hasher = digest.hasher()
         try:
@@ -216,7 +206,7 @@ class LayoutDirectory:
                 status = os.fstat(file.fileno())
                 is_right = hasher.hexdigest() == digest.hex and file.tell() == status.st_size
                 mode = stat.S_IMODE(status.st_mode)
-                # A layout that belongs to somebody else can still be read.
+                # chmod fails on another user's layout, which is still usable.
                 with suppress(OSError):
                     os.fchmod(file.fileno(), mode & ~_WRITE_BITS if is_right else mode | stat.S_IWUSR)
                 return status.st_size if is_right else None
@@ -224,31 +214,27 @@ class LayoutDirectory:
             return None
 
     def held_size(self, digest: Digest, total: int = 0) -> int | None:
-        """Return the size of a blob that is here and right; hashes it where nobody has yet.
+        """Return the size of a valid blob, hashing it if necessary.
 
-        Args:
-            digest: of the blob
-            total: the size that it should have, 0 if unknown; one of another size is hashed again, because a
-                copy of a layout that was interrupted has read-only files too
+        `total` is the expected size, or 0 if unknown. A read-only file of a different size is hashed again,
+        because an interrupted copy of a layout leaves truncated read-only files.
         """
         sealed = self.sealed_size(digest)
         is_believed = sealed is not None and total in {0, sealed}
         return sealed if is_believed else self.verified_size(digest)
 
     def touch_held(self, digest: Digest, total: int = 0) -> bool:
-        """Return whether a blob is here and right, and keep `gc` away from it for its grace.
+        """Return whether a blob is present and valid, and restart its `gc` grace period.
 
-        Args:
-            digest: of the blob
-            total: the size that it should have, 0 if unknown
+        `total` is the expected size, or 0 if unknown.
 
         Raises:
-            LockedError: the layout is being changed; try again.
-            OSError: the disk failed.
+            LockedError: the layout is being changed. Retry.
+            OSError: a disk operation failed.
         """
         if self.held_size(digest, total) is None:
             return False
-        # Under the lock, so that no collection is between its decision and its deed.
+        # The lock ensures that `gc` has not already chosen to delete the blob.
         with locked(self.path, is_shared=True):
             try:
                 os.utime(self.content.blob_path(digest))
@@ -266,7 +252,7 @@ class LayoutDirectory:
 
 
 def _contents(path: Path) -> list[str]:
-    """Return what is in a directory, without what systems keep on a new disk: `lost+found`, `.snapshot`."""
+    """List a directory, ignoring file system artefacts such as `lost+found` and `.snapshot`."""
     names = sorted(child.name for child in path.iterdir())
     return [name for name in names if name != "lost+found" and not name.startswith(".")]
 
@@ -280,20 +266,20 @@ def _signature(path: str | Path) -> Signature | None:
 
 
 class LockedError(Exception):
-    """Somebody else holds the lock now; never leaves this package."""
+    """The lock is held elsewhere. Handled within this package."""
 
 
 def lock_directory(path: Path, *, is_shared: bool = False) -> int:
-    """Lock a directory without waiting; return the descriptor that holds the lock until it is closed.
+    """Lock a directory without waiting. Closing the returned descriptor releases the lock.
 
     Raises:
-        LockedError: somebody else holds it, or has removed the directory meanwhile.
-        OSError: the directory is not there, or cannot be opened.
+        LockedError: the lock is held elsewhere, or the directory was just removed.
+        OSError: the directory cannot be opened.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-        # Its last holder may have removed it: then this is a lock on nothing.
+        # The previous holder may have removed the directory, which makes the lock worthless.
         is_ours = os.path.samestat(path.stat(), os.fstat(descriptor))
     except (BlockingIOError, FileNotFoundError):
         is_ours = False
@@ -308,12 +294,7 @@ def lock_directory(path: Path, *, is_shared: bool = False) -> int:
 
 @contextmanager
 def locked(path: Path, *, is_shared: bool = False) -> Iterator[None]:
-    """Hold the lock of a directory.
-
-    Raises:
-        LockedError: somebody else holds it.
-        OSError: the directory is not there, or cannot be opened.
-    """
+    """`lock_directory` as a context manager."""
     descriptor = lock_directory(path, is_shared=is_shared)
     try:
         yield
@@ -322,40 +303,28 @@ def locked(path: Path, *, is_shared: bool = False) -> Iterator[None]:
 
 
 def remove_ingest(path: Path) -> None:
-    """Remove an ingest's directory, the bytes first; the caller holds its lock.
-
-    Raises:
-        OSError: the disk failed.
-    """
+    """Remove an ingest directory, starting with its data. The caller must hold its lock."""
     for name in INGEST_FILES:
         (path / name).unlink(missing_ok=True)
     path.rmdir()
 
 
 async def in_thread(work: Callable[[], T], where: str | Path = "the image layout") -> T:
-    """Do what touches the disk in a worker thread, to its end even if cancelled.
-
-    Args:
-        work: what to do
-        where: names the place in an error that does not
+    """Run disk I/O in a worker thread. Once started, it completes even if the task is cancelled.
 
     Raises:
-        ContentStoreUnavailableError: the disk failed.
+        ContentStoreUnavailableError: the I/O failed. The message names the file, or else `where`.
     """
     try:
         return await trio.to_thread.run_sync(work)
     except OSError as exc:
         raise ContentStoreUnavailableError(
-            f"{exc.filename or where}: {exc.strerror or exc}: look at the disk"
+            f"{exc.filename or where}: {exc.strerror or exc}: check the disk"
         ) from exc
 
 
-async def patiently(work: Callable[[], T], where: str | Path = "the image layout") -> T:
-    """Do the same as often as it meets somebody else's lock.
-
-    Raises:
-        ContentStoreUnavailableError: the disk failed.
-    """
+async def retry_while_locked(work: Callable[[], T], where: str | Path = "the image layout") -> T:
+    """Like `in_thread`, but retry for as long as `work` raises `LockedError`."""
     while True:
         try:
             return await in_thread(work, where)

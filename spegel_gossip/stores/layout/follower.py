@@ -1,8 +1,8 @@
-"""Follows a layout that anybody may write: blobs, ingests, `index.json`.
+"""Tracks the blobs, ingests and `index.json` of a layout that any program may write.
 
-What our own writers commit is sealed, read-only, and believed at once. What anybody
-else puts into `blobs/` is hashed in a worker thread before it counts. So is a sealed blob
-that is not as long as a manifest says: an interrupted copy of a layout has read-only files too.
+Our writers commit blobs read-only, and those are trusted at once. Other files in `blobs/` are hashed in a
+worker thread first. So is a read-only blob whose size differs from its descriptor, because an interrupted
+copy of a layout leaves truncated read-only files.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory, S
 log = structlog.get_logger(__name__)
 
 ADD_BURST = 1_000
-"""Blobs taken in before the other tasks get a turn."""
+"""Blobs added before yielding to the event loop."""
 
 MAX_FAULTS = 10
-"""Entries of `index.json` that are named in the log because they cannot be used."""
+"""Maximum number of unusable `index.json` entries to log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LayoutConfig:
-    """The image layout of this node."""
+    """Settings of the layout store."""
 
     root: Path
     """The directory with `oci-layout` and `index.json`."""
 
     look_interval: float = 1.0
-    """Seconds between looks at `index.json` besides the kernel's news: a vanished mount tells nothing."""
+    """Seconds between polls of `index.json`. inotify does not report a vanished mount."""
 
     reconcile_interval: float = 300.0
-    """Seconds between two full comparisons with the disk; what no event told is noticed then."""
+    """Seconds between full rescans, which catch changes that produced no event."""
 
 
 class LayoutFollower:
-    """Keeps the inventory true to one layout."""
+    """Keeps the inventory in sync with one layout."""
 
     def __init__(self, config: LayoutConfig, layout: LayoutDirectory, inventory: Inventory) -> None:
         self._config = config
@@ -74,47 +74,51 @@ class LayoutFollower:
         self._is_index_read = False
         self._index_faults: tuple[str, ...] = ()
         self._has_index_failed = False
-        self._doubted: dict[Digest, object] = {}
-        """Blobs that must be hashed, each with an object that is replaced when the file changes again."""
+        self._unverified: dict[Digest, object] = {}
+        """Blobs awaiting verification, each with a token that is replaced if the file changes again."""
 
         self._wrong: dict[Digest, Signature] = {}
-        """Files of `blobs/` that are not what their names say, as long as nobody changes them."""
+        """Files that failed verification. They are skipped until their signature changes."""
 
         self._is_compared = trio.Event()
-        self._has_doubts = trio.Event()
+        self._has_unverified = trio.Event()
         self._verifying: dict[Digest, trio.Event] = {}
         self._nursery: trio.Nursery | None = None
         self._woken = trio.Event()
 
     def reconcile(self) -> None:
-        """Compare everything soon."""
+        """Schedule a full rescan."""
         self._reconcile_at = -math.inf
         self._woken.set()
 
     def remove_blobs(self, digests: Sequence[Digest]) -> None:
-        """Take note at once that blobs are gone, and with them the tags that rest on them."""
+        """Remove blobs from the inventory, along with the tags that depend on them."""
         for digest in digests:
             self._wrong.pop(digest, None)
         self._judge([digest for digest in digests if self._inventory.remove_blob(digest)])
 
     def doubt(self, digest: Digest) -> None:
-        """Have a blob hashed before it counts; until then it is not held."""
+        """Withdraw a blob and queue it for verification."""
         self.remove_blobs([digest])
-        self._doubted[digest] = object()
-        self._has_doubts.set()
+        self._unverified[digest] = object()
+        self._has_unverified.set()
 
     async def size(self, digest: Digest) -> int | None:
-        """Return the size of a blob of which no event has told yet; None if it is not here, or not that blob.
+        """Return the size of a blob not yet in the inventory, or None if it is missing or corrupt.
 
-        What nobody has verified is hashed before its turn, and once, however many ask for it.
+        An unverified blob is hashed immediately. Concurrent callers share that work.
         """
         if self._nursery is None:
             return await in_thread(lambda: self._layout.held_size(digest))
-        # Until then nobody knows which files are not to be believed.
+        # The first scan identifies the read-only files that cannot be trusted.
         await self._is_compared.wait()
-        if digest not in self._inventory.blobs and digest not in self._doubted and not self._is_wrong(digest):
+        if (
+            digest not in self._inventory.blobs
+            and digest not in self._unverified
+            and not self._is_wrong(digest)
+        ):
             self._on_arrival(digest)
-        while digest in self._doubted and (nursery := self._nursery) is not None:
+        while digest in self._unverified and (nursery := self._nursery) is not None:
             await self._begin_to_verify(digest, nursery).wait()
         return self._inventory.blobs.get(digest)
 
@@ -123,7 +127,6 @@ class LayoutFollower:
         return seen is not None and seen == self._layout.blob_signature(digest)
 
     async def run(self) -> None:
-        """Follow until cancelled."""
         self._disk.follow(self._layout.content)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._disk.run)
@@ -155,8 +158,8 @@ class LayoutFollower:
             log.warning("the image layout cannot be read", reason=str(exc))
             return
         for number, (digest, size) in enumerate((sealed | others).items(), start=1):
-            if digest not in self._doubted and self._inventory.blobs.get(digest) != size:
-                # A sealed one is looked at again: it may have gone since.
+            if digest not in self._unverified and self._inventory.blobs.get(digest) != size:
+                # A sealed blob is checked again, since it may have been deleted after the scan.
                 self._on_arrival(digest) if digest in sealed else self.doubt(digest)
             if number % ADD_BURST == 0:
                 await trio.lowlevel.checkpoint()
@@ -164,7 +167,7 @@ class LayoutFollower:
         self.remove_blobs([digest for digest in gone if not self.may_be_there(digest)])
 
     def _survey(self) -> tuple[dict[Digest, int], dict[Digest, int]]:
-        """Return the sizes of the blobs that are believed, and of those that must be hashed."""
+        """Return two maps of blob sizes: trusted blobs, and blobs that need verification."""
         sealed: dict[Digest, int] = {}
         others: dict[Digest, int] = {}
         wrong = {digest for digest in list(self._wrong) if self._is_wrong(digest)}
@@ -176,11 +179,11 @@ class LayoutFollower:
                 others[digest] = size
         news = {digest: size for digest, size in sealed.items() if self._inventory.blobs.get(digest) != size}
         if news:
-            others |= {digest: sealed.pop(digest) for digest in self._not_as_promised(news)}
+            others |= {digest: sealed.pop(digest) for digest in self._wrong_sized(news)}
         return sealed, others
 
-    def _not_as_promised(self, blobs: Mapping[Digest, int]) -> list[Digest]:
-        """Return those of which `index.json` or a manifest below it gives another size."""
+    def _wrong_sized(self, blobs: Mapping[Digest, int]) -> list[Digest]:
+        """Return the blobs whose size differs from their descriptor in the index or a manifest."""
         try:
             waiting = [entry.target for entry in self._layout.read_index().entries]
         except ContentStoreUnavailableError:
@@ -205,21 +208,21 @@ class LayoutFollower:
             self._index_unreadable(str(exc))
             return
         if not self._is_index_read:
-            # A short name could be anybody's: other nodes are not told of it.
+            # A name without a registry is ambiguous, so it is not advertised.
             short = [name for entry in index.entries if entry.tag is None for name in entry.names[:1]]
             more = {"without_registry": short[:MAX_FAULTS]} if short else {}
-            log.info("image layout is followed", root=str(self._layout.path), tags=len(records), **more)
+            log.info("watching image layout", root=str(self._layout.path), tags=len(records), **more)
         if index.faults != self._index_faults:
             self._index_faults = index.faults
             for fault in index.faults[:MAX_FAULTS]:
-                log.warning("an image of the layout is not shared", reason=f"{INDEX_NAME}: {fault}")
+                log.warning("skipping an invalid image in the layout", reason=f"{INDEX_NAME}: {fault}")
         self._is_index_read = True
         self._index_signature = signature
         self._has_index_failed = False
         names = self._images.compare(records)
         await self._images.judge_all(names, self._load)
         if {record.name for record in records if record.tag not in self._inventory.tags}.intersection(names):
-            # On a share the kernel tells nothing of what another machine writes.
+            # On a network share, inotify does not report another machine's writes.
             self.reconcile()
         self._inventory.set_availability(Availability(is_connected=True, is_readable=True))
 
@@ -227,10 +230,10 @@ class LayoutFollower:
         self._index_signature = None
         is_first, self._has_index_failed = not self._has_index_failed, True
         if is_first and self._is_index_read:
-            # Not every program replaces the file in one step: the next look tells.
+            # Some programs rewrite the file in place. Wait for the next poll.
             return
         if self._inventory.availability.is_connected:
-            log.warning("the image layout's index cannot be read; trying for ever", reason=reason)
+            log.warning("cannot read the image layout's index; retrying", reason=reason)
         is_readable = self._layout.content.is_readable()
         self._inventory.set_availability(
             Availability(is_connected=False, is_readable=is_readable, reason=reason)
@@ -247,22 +250,22 @@ class LayoutFollower:
                 )
             )
         except ContentStoreUnavailableError as exc:
-            # Looked at again at the next turn.
+            # Retried at the next poll.
             log.debug("manifests cannot be read", reason=str(exc))
 
     async def _run_verifier(self, nursery: trio.Nursery) -> None:
         while True:
-            self._has_doubts = trio.Event()
-            while self._doubted:
-                await self._begin_to_verify(next(iter(self._doubted)), nursery).wait()
-            await self._has_doubts.wait()
+            self._has_unverified = trio.Event()
+            while self._unverified:
+                await self._begin_to_verify(next(iter(self._unverified)), nursery).wait()
+            await self._has_unverified.wait()
 
     def _begin_to_verify(self, digest: Digest, nursery: trio.Nursery) -> trio.Event:
-        """Have a doubted blob hashed, unless somebody has begun; return what is set when that has ended."""
+        """Start verifying a blob unless that is under way, and return the completion event."""
         verified = self._verifying.get(digest)
         if verified is None:
             verified = self._verifying[digest] = trio.Event()
-            nursery.start_soon(self._verify, digest, self._doubted[digest])
+            nursery.start_soon(self._verify, digest, self._unverified[digest])
         return verified
 
     async def _verify(self, digest: Digest, doubt: object) -> None:
@@ -278,33 +281,33 @@ class LayoutFollower:
             size = await trio.to_thread.run_sync(self._layout.verified_size, digest, abandon_on_cancel=True)
         except OSError as exc:
             log.warning("a blob cannot be read", digest=str(digest), reason=str(exc))
-        if self._doubted.get(digest) is not doubt:
-            # Written again meanwhile, or replaced by our own: what was hashed is not what is there.
+        if self._unverified.get(digest) is not doubt:
+            # The file changed during hashing, so the result is stale.
             return
-        del self._doubted[digest]
+        del self._unverified[digest]
         if size is not None:
             self._add(digest, size)
         elif signature is not None:
             self._wrong[digest] = signature
-            log.info("a file in blobs/ is not what its name says; not shared", digest=str(digest))
+            log.info("a file in blobs/ does not match its digest and is not shared", digest=str(digest))
 
     def _on_arrival(self, digest: Digest) -> None:
         size = self._layout.sealed_size(digest)
         if size is not None:
-            self._doubted.pop(digest, None)
+            self._unverified.pop(digest, None)
             self._add(digest, size)
         else:
             self.doubt(digest)
 
     def may_be_there(self, digest: Digest) -> bool:
-        """Return whether there is a file of a blob, or nobody can tell; one look at a directory.
+        """Return False only if the blob's file is known to be missing.
 
-        What most requests ask for is not here, and a worker thread costs ten times as much as the look.
+        This calls stat on the event loop: most requests are misses, and a worker thread costs ten times as
+        much.
         """
         try:
             return self._layout.content.blob_size(digest) is not None
         except OSError:
-            # Nobody knows.
             return True
 
     def _on_file(self, name: str) -> None:

@@ -1,8 +1,7 @@
-"""`index.json`: what a layout's tags name (image-spec, image-layout.md), and which images that makes.
+"""Parses and edits a layout's `index.json` (image-spec, image-layout.md).
 
-A name is written twice, where skopeo and where containerd look for it, and in full
-in both: a tag without its registry could be anybody's. What other programs wrote is
-kept as it is.
+An image's name goes into two annotations, one for skopeo and one for containerd. Both hold the full name,
+because a tag without a registry is ambiguous. Entries written by other programs are preserved.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.inventory import tag_of
 
 REF_NAME = "org.opencontainers.image.ref.name"
-"""image-spec's annotation; skopeo finds an image by it, whatever it says."""
+"""The standard name annotation, by which skopeo finds an image."""
 
 CONTAINERD_NAME = "io.containerd.image.name"
 """containerd's annotation, always a full name: `ctr image import` prefers it."""
@@ -33,36 +32,36 @@ UPDATED_AT = "dev.spegel-gossip.updated-at"
 """Our annotation: when the tag was recorded, unix seconds."""
 
 MAX_INDEX_BYTES = 16 * 1024 * 1024
-"""Of `index.json` that are read: some 30,000 tags."""
+"""Maximum size of `index.json`, enough for about 30,000 tags."""
 
 
 MAX_QUOTED = 40
-"""Characters that are quoted of what is wrong."""
+"""Maximum length of an invalid value quoted in a message."""
 
 
 class InvalidIndexError(ValueError):
-    """The bytes are not the index of an image layout; never leaves this package."""
+    """`index.json` is malformed. Handled within this package."""
 
 
 @dataclass(frozen=True, slots=True)
 class NamedEntry:
-    """An entry of the index that names something by a digest."""
+    """A valid entry of the index."""
 
     target: Descriptor
     names: tuple[str, ...]
-    """What the annotations call it, containerd's first; empty for an image without a name."""
+    """Names from the annotations, containerd's first. Empty for an unnamed image."""
 
     updated_at: float | None
     """Unix seconds; None where another program wrote it."""
 
     @property
     def tag(self) -> TagName | None:
-        """The tag that its names say it is; None for a short name, which is nobody's."""
+        """The first fully qualified name, or None if there is none."""
         return next((tag for name in self.names if (tag := tag_of(name)) is not None), None)
 
 
 class ImageIndex:
-    """The document; never changed, only replaced."""
+    """An immutable, parsed `index.json`."""
 
     def __init__(self, document: dict[str, Any], data: bytes = b"") -> None:
         self._document = document
@@ -71,15 +70,14 @@ class ImageIndex:
 
     @classmethod
     def empty(cls) -> Self:
-        """Return an index without entries."""
         return cls({"schemaVersion": 2, "mediaType": types.OCI_INDEX, "manifests": []})
 
     @classmethod
     def parse(cls, data: bytes) -> Self:
-        """Parse the file, tolerating odd entries: they are kept, and told of in `faults`.
+        """Parse the file. Invalid entries are preserved and reported in `faults`.
 
         Raises:
-            InvalidIndexError: it is no such document, or somebody is still writing it.
+            InvalidIndexError: the document is malformed, possibly because it is still being written.
         """
         if len(data) > MAX_INDEX_BYTES:
             raise InvalidIndexError(f"it is longer than {MAX_INDEX_BYTES} bytes")
@@ -95,24 +93,21 @@ class ImageIndex:
         return cls(document, data)
 
     def encode(self) -> bytes:
-        """Return the bytes of the file."""
         return json.dumps(self._document, indent=2).encode() + b"\n"
 
     @cached_property
     def entries(self) -> tuple[NamedEntry, ...]:
-        """All entries that can be understood, in their order."""
+        """The valid entries, in file order."""
         return tuple(one for one in map(_entry, self._document["manifests"]) if isinstance(one, NamedEntry))
 
     @property
     def faults(self) -> tuple[str, ...]:
-        """What is wrong with each of the others, as a sentence."""
+        """An error message for each invalid entry."""
         parsed = enumerate(map(_entry, self._document["manifests"]), start=1)
-        return tuple(
-            f"entry {number} is passed over: {one}" for number, one in parsed if isinstance(one, str)
-        )
+        return tuple(f"entry {number} is skipped: {one}" for number, one in parsed if isinstance(one, str))
 
     def with_tag(self, name: TagName, target: Descriptor, updated_at: float) -> ImageIndex:
-        """Return the index in which the tag names `target` and nothing else."""
+        """Return a copy in which the tag points to `target`."""
         entry = {
             "mediaType": target.media_type,
             "digest": str(target.digest),
@@ -126,12 +121,11 @@ class ImageIndex:
         return self._replaced([*self._without(name), entry])
 
     def with_unnamed(self, target: Descriptor) -> ImageIndex:
-        """Return the index with an image that has no name."""
+        """Return a copy with an unnamed image added."""
         entry = {"mediaType": target.media_type, "digest": str(target.digest), "size": target.size}
         return self._replaced([*self._document["manifests"], entry])
 
     def without_tag(self, name: TagName) -> ImageIndex:
-        """Return the index without the tag."""
         return self._replaced(self._without(name))
 
     def _replaced(self, manifests: list[Any]) -> ImageIndex:
@@ -146,12 +140,12 @@ class ImageIndex:
 
 
 def _entry(raw: object) -> NamedEntry | str:
-    """Return what an entry names, or why that cannot be said."""
+    """Parse an entry, or return an error message."""
     if not isinstance(raw, dict):
-        return "it is no object"
+        return "it is not a JSON object"
     digest, size, media_type = raw.get("digest"), raw.get("size"), raw.get("mediaType")
     if type(size) is not int or size < 0:
-        return f"its size is no number of bytes, but {json.dumps(size)[:MAX_QUOTED]}"
+        return f"invalid size {json.dumps(size)[:MAX_QUOTED]}"
     if not isinstance(media_type, str):
         return "it has no mediaType"
     try:
@@ -175,11 +169,10 @@ def _seconds(text: object) -> float | None:
 
 
 def images_of(index: ImageIndex, content: ContentRoot) -> Sequence[NamedEntry]:
-    """Return the images of a layout as a person counts them: what is part of one is none of its own.
+    """Return a layout's top-level images, omitting entries that are part of another image.
 
-    oras lists every manifest that it copied, so that each platform stands beside the index that names it.
-    Others write an image's index as `index.json` itself: its entries are the platforms of one image.
-    It may read manifests: for worker threads.
+    oras lists each platform's manifest next to its index. Other tools use an image's index as `index.json`
+    itself, so that all entries form one image. This may read manifests, so run it in a worker thread.
     """
     entries = index.entries
     if len(entries) < 2 or all(entry.names for entry in entries):
@@ -198,7 +191,7 @@ def images_of(index: ImageIndex, content: ContentRoot) -> Sequence[NamedEntry]:
 
 
 def _is_one_image(index: ImageIndex) -> bool:
-    """Return whether all entries are for platforms, each for another, and none has a name."""
+    """Return whether the entries are all unnamed and for distinct platforms."""
     try:
         entries = parse_manifest_untrusted(index.data, types.OCI_INDEX).manifests
     except InvalidManifestError:

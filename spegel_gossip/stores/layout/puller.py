@@ -1,8 +1,7 @@
-"""Has an image pulled into the layout: by `spegel-gossip pull`, through this node's own mirror.
+"""Pulls an image into the layout by running `spegel-gossip pull` through this node's mirror.
 
-In a process of its own, for two reasons. The node has no part in what a registry client does
-and in which credentials it finds (docker's, of the user that the node runs as). And the client
-takes its memory along when it ends.
+A subprocess keeps the registry client and its credentials (the Docker config of the node's user) out of the
+node, and releases the client's memory on exit.
 """
 
 from __future__ import annotations
@@ -19,8 +18,10 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
 
 _PROGRAM: Final = "from spegel_gossip.cli.main import main; main()"
-# Our own program's words; a test notices when it finds others.
-_UNAUTHORISED = re.compile(r" refuses |wants a (kind of )?login|does not accept the credentials")
+# These match the error messages of the `client` package.
+_UNAUTHORISED = re.compile(
+    r"denied access|requires (credentials|an unsupported auth)|rejected the credentials"
+)
 _UNKNOWN = re.compile(r" does not have ")
 
 
@@ -28,12 +29,11 @@ class LayoutPuller:
     """A `pulling.ImagePuller` into one layout."""
 
     def __init__(self, root: Path, *, mirror: str) -> None:
-        """Take where the layout is, and the URL of this node's mirror."""
         self._root = root
         self._mirror = mirror
 
     async def pull(self, image: Reference) -> None:
-        """Return once the layout has the image; a cancelled pull leaves its ingests for the next one."""
+        """Pull an image. If cancelled, partial blobs remain for the next pull to resume."""
         command = [sys.executable, "-c", _PROGRAM, "pull", str(image), "--quiet"]
         command += ["--layout", str(self._root), "--mirror", self._mirror]
         with trio.move_on_after(PULL_TIMEOUT):
@@ -50,13 +50,15 @@ class LayoutPuller:
             if ended.returncode != 0:
                 raise _failure(ended.returncode, ended.stderr)
             return
-        raise PullFailedError(PullProblem.TIMED_OUT, f"`pull` had not ended within {PULL_TIMEOUT:.0f} s")
+        raise PullFailedError(PullProblem.TIMED_OUT, f"`pull` timed out after {PULL_TIMEOUT:.0f} s")
 
 
 def _failure(status: int, stderr: bytes) -> PullFailedError:
     lines = stderr.decode(errors="replace").strip().splitlines()
     detail = (
-        lines[-1].removeprefix("spegel-gossip: ")[-MAX_DETAIL:] if lines else f"`pull` ended with {status}"
+        lines[-1].removeprefix("spegel-gossip: ")[-MAX_DETAIL:]
+        if lines
+        else f"`pull` exited with status {status}"
     )
     problem = PullProblem.FAILED
     if _UNAUTHORISED.search(detail):

@@ -1,4 +1,4 @@
-"""An OCI image layout as a content store: what a node without containerd shares."""
+"""An OCI image layout as a content store, for nodes without containerd."""
 
 from __future__ import annotations
 
@@ -26,26 +26,23 @@ from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES
 
 
 class LayoutStore(InventoriedStore):
-    """What one image layout holds, whoever writes it; reads only.
+    """A read-only view of an image layout, available while `index.json` is readable.
 
-    It is available while `index.json` can be read.
-
-    Before `run` has looked, and without it, blobs are found on disk when asked for.
+    If `run` has not been started, blobs are looked up on disk on demand.
     """
 
     def __init__(self, config: LayoutConfig) -> None:
-        super().__init__(f"the image layout at {config.root} was not read yet")
+        super().__init__(f"the image layout at {config.root} has not been read yet")
         self._layout = LayoutDirectory(config.root)
         self._follower = LayoutFollower(config, self._layout, self._inventory)
 
     async def run(self, emit: Emit) -> None:
-        """Follow the layout until cancelled, through its loss."""
+        """Watch the layout until cancelled, even if it disappears for a while."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inventory.run_emitter, emit)
             await self._follower.run()
 
     async def open(self, digest: Digest) -> BlobReader:
-        """Open a held blob."""
         size = await self.size(digest)
         try:
             return self._layout.content.open_blob(digest, size)
@@ -60,7 +57,7 @@ class LayoutStore(InventoriedStore):
         return self._follower.ingests.open(self._layout.content, digest)
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Return what a tag names here, only while its whole image is here."""
+        """Resolve a tag, provided that its image is complete."""
         await trio.lowlevel.checkpoint()
         known = self._inventory.tags.get(name)
         if known is not None:
@@ -78,15 +75,13 @@ class LayoutStore(InventoriedStore):
 
 
 class ImagesStore(LayoutStore):
-    """A layout store that gives `index.json` too, where that is the index of an image."""
+    """A layout store that also serves `index.json` as a blob, since it may be an image's index."""
 
     def __init__(self, root: Path) -> None:
-        """Name the directory; nothing is read yet."""
         super().__init__(LayoutConfig(root=root))
         self._index_path = root / INDEX_NAME
 
     async def size(self, digest: Digest) -> int:
-        """Return the size of a held blob in bytes."""
         try:
             return await super().size(digest)
         except ContentNotFoundError:
@@ -95,7 +90,6 @@ class ImagesStore(LayoutStore):
             return reader.size
 
     async def open(self, digest: Digest) -> BlobReader:
-        """Open a held blob."""
         try:
             return await super().open(digest)
         except ContentNotFoundError:

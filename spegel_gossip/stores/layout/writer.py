@@ -1,15 +1,12 @@
-"""Puts blobs and tags into a layout: what the registry client pulls, node running or not.
+"""Writes blobs and tags into a layout, whether or not a node is serving it.
 
-Killed between any two steps it leaves an ingest that the next writer goes on with,
-or a whole blob; never a blob that is not what its name says:
+A crash at any step leaves either a resumable ingest or a complete blob, never a corrupt one:
 
-    ref, total, data      the ingest is there before its first byte
-    data grows            in order; whoever resumes hashes again what is there
-    hash, fsync(data)     verified and on disk before it has the name of a blob
-    rename, fsync(dir)    all at once
-    ref, total, ingest    removed; without `data` they mean nothing
-
-Where `blobs/` is another disk, a copy takes the place of the rename.
+1. Create the ingest: `ref`, `total` and an empty `data`.
+2. Append to `data`. A resuming writer first rehashes what is there.
+3. Verify the digest and fsync `data`.
+4. Rename it into `blobs/` and fsync the directory. Across file systems, copy it instead.
+5. Remove the rest of the ingest, which has no meaning without `data`.
 """
 
 from __future__ import annotations
@@ -36,8 +33,8 @@ from spegel_gossip.stores.layout.directory import (
     in_thread,
     lock_directory,
     locked,
-    patiently,
     remove_ingest,
+    retry_while_locked,
 )
 from spegel_gossip.stores.layout.index import ImageIndex
 from spegel_gossip.util.durable import sync_directory
@@ -54,7 +51,7 @@ class LayoutIngest:
 
     @property
     def offset(self) -> int:
-        """Bytes that are here and hashed."""
+        """Number of bytes written and hashed."""
         return self._file.offset
 
     @property
@@ -63,32 +60,26 @@ class LayoutIngest:
         return self._file.total
 
     async def write(self, data: bytes | memoryview) -> None:
-        """Append bytes."""
         await in_thread(partial(self._file.write, data))
 
     async def commit(self) -> None:
-        """Verify, sync, and make it a held blob."""
+        """Verify the blob, sync it and add it to the store."""
         await in_thread(self._file.commit)
 
     async def abort(self) -> None:
-        """Give it up, and its bytes."""
+        """Discard the ingest and its data."""
         await in_thread(self._file.abort)
 
     async def keep(self) -> None:
-        """Stop here, to be resumed."""
+        """Close the ingest, keeping its data for a later resume."""
         await in_thread(self._file.keep)
 
 
 class LayoutWriter:
-    """A `content.ContentWriter` into one image layout. Any number of them, in any process, get along."""
+    """A `ContentWriter` for an image layout. Concurrent writers are safe, also across processes."""
 
     def __init__(self, root: Path, clock: Callable[[], float]) -> None:
-        """Take where it is; nothing is touched before `create`.
-
-        Args:
-            root: the layout's directory
-            clock: unix seconds
-        """
+        """`clock` returns Unix seconds. Nothing is written until `create`."""
         self._layout = LayoutDirectory(root)
         self._clock = clock
 
@@ -101,7 +92,7 @@ class LayoutWriter:
         await self._do(self._layout.create)
 
     async def open_ingest(self, ref: str, digest: Digest, total: int) -> LayoutIngest | None:
-        """Begin to put a blob in, or resume; None if it is held."""
+        """Start or resume an ingest. Return None if the blob is already stored."""
         if digest_of_ref(ref) != digest:
             raise ValueError(f"the ref {ref!r} does not end with {digest}")
         file = await self._do(partial(open_ingest_file, self._layout, ref, digest, total))
@@ -117,29 +108,24 @@ class LayoutWriter:
         return LayoutIngest(file)
 
     async def tag(self, name: TagName, target: Descriptor) -> None:
-        """Let a tag name a held manifest or index."""
+        """Point a tag at a stored manifest or index."""
         if not await self._do(partial(self._layout.touch_held, target.digest)):
             raise ContentNotFoundError(target.digest)
         await self._change(lambda index: index.with_tag(name, target, self._clock()))
 
     async def untag(self, name: TagName) -> None:
-        """Forget a tag."""
         await self._change(lambda index: index.without_tag(name))
 
     async def gc(self, *, grace: float = DEFAULT_GRACE) -> Collected:
-        """Remove the blobs that no entry of the index reaches, and the ingests that were left behind.
-
-        Args:
-            grace: seconds for which content is safe that was put in or asked for since, but
-                not tagged yet
+        """Remove unreferenced blobs and abandoned ingests that are older than `grace` seconds.
 
         Raises:
-            ContentStoreUnavailableError: the layout cannot be read or written; nothing is half done.
+            ContentStoreUnavailableError: the layout cannot be read or written.
         """
         return await self._do(partial(collect, self._layout, before=self._clock() - grace))
 
     async def _do(self, work: Callable[[], T]) -> T:
-        return await patiently(work, self._layout.path)
+        return await retry_while_locked(work, self._layout.path)
 
     async def _change(self, change: Callable[[ImageIndex], ImageIndex]) -> None:
         def work() -> None:
@@ -150,10 +136,9 @@ class LayoutWriter:
 
 
 class IngestFile:
-    """An ingest that belongs to this object until it ends; holds the ingest's lock.
+    """An open ingest and its lock, which the kernel releases if the process dies.
 
-    Everything here blocks. A killed holder's lock ends with it. `rehash` must have returned True before the
-    first `write` or `commit`.
+    All methods block. Call `rehash` until it returns True before the first `write` or `commit`.
     """
 
     def __init__(self, layout: LayoutDirectory, digest: Digest, total: int, lock: int, data: int) -> None:
@@ -168,7 +153,7 @@ class IngestFile:
         self._is_open = True
 
     def rehash(self) -> bool:
-        """Take in a part of what an earlier writer left; return whether that was all."""
+        """Hash the next chunk of the existing data, and return whether all of it is hashed."""
         there = os.fstat(self._data).st_size
         if self.total and there > self.total:
             os.ftruncate(self._data, 0)
@@ -182,14 +167,14 @@ class IngestFile:
         """Append bytes.
 
         Raises:
-            ContentMismatchError: they are too many; the ingest was aborted.
-            OSError: the disk failed or is full; what fitted is kept.
+            ContentMismatchError: the data exceeds the expected size. The ingest is aborted.
+            OSError: the disk failed or is full. Bytes already written are kept.
         """
         self._check_open()
         left = memoryview(data).cast("B")
         if self.total and self.offset + len(left) > self.total:
             self.abort()
-            raise ContentMismatchError(self.digest, f"there are more than the {self.total} announced")
+            raise ContentMismatchError(self.digest, f"got more than the expected {self.total} bytes")
         while left:
             try:
                 count = os.pwrite(self._data, left, self.offset)
@@ -204,28 +189,28 @@ class IngestFile:
         """Verify, sync and rename.
 
         Raises:
-            ContentMismatchError: it is not the blob it should be; the ingest was aborted.
-            OSError: the disk failed; the ingest has ended.
+            ContentMismatchError: the size or digest is wrong. The ingest is aborted.
+            OSError: a disk operation failed. The ingest is closed.
         """
         self._check_open()
         try:
             self._verify()
             with suppress(PermissionError):
-                # A share may not allow it: then whoever reads the blob hashes it again.
+                # A network share may forbid chmod. Readers then verify the blob again.
                 os.fchmod(self._data, _SEALED)
-            # It is young from now on, however long ago its last byte came.
+            # Start the `gc` grace period now.
             os.utime(self._data)
             os.fsync(self._data)
-            # Closed under its old name: a file closed in blobs/ is one that somebody wrote there.
+            # Close before renaming: a close event in blobs/ would look like another program's write.
             self._close_data()
         except BaseException:
-            # After a failed fsync nobody knows what is on disk: begin again.
+            # After a failed fsync the data on disk is unknown, so discard it.
             self.abort()
             raise
         try:
             self._hand_over()
         except BaseException:
-            # Another disk may be full; what is here is whole.
+            # The target disk may be full. The ingest itself is intact.
             self.keep()
             raise
         self._end()
@@ -241,11 +226,10 @@ class IngestFile:
         sync_directory(blob.parent)
 
     def abort(self) -> None:
-        """Remove the ingest with its bytes."""
         self._end()
 
     def keep(self) -> None:
-        """Leave it to whoever comes next."""
+        """Close and unlock the ingest, keeping its data."""
         if self._is_open:
             self._is_open = False
             self._close_data()
@@ -253,10 +237,10 @@ class IngestFile:
 
     def _verify(self) -> None:
         if self.total and self.offset != self.total:
-            raise ContentMismatchError(self.digest, f"there are {self.offset} of {self.total}")
+            raise ContentMismatchError(self.digest, f"got {self.offset} of {self.total} bytes")
         if self._hasher.hexdigest() != self.digest.hex:
             raise ContentMismatchError(
-                self.digest, f"their hash is {self.digest.algorithm}:{self._hasher.hexdigest()}"
+                self.digest, f"got digest {self.digest.algorithm}:{self._hasher.hexdigest()}"
             )
 
     def _end(self) -> None:
@@ -276,11 +260,11 @@ class IngestFile:
 
 
 def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: int) -> IngestFile | None:
-    """Open an ingest, or resume it; None if the blob is held.
+    """Open or resume an ingest. Return None if the blob is already stored.
 
     Raises:
-        LockedError: somebody else has it; try again.
-        OSError: the disk failed.
+        LockedError: another writer has the ingest. Retry.
+        OSError: a disk operation failed.
     """
     path = layout.ingest_path(digest)
     if not path.exists() and layout.touch_held(digest, total):
@@ -290,15 +274,15 @@ def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: i
         layout.check_blobs()
     Path(layout.content.blob_path(digest)).parent.mkdir(parents=True, exist_ok=True)
     with suppress(FileExistsError):
-        # Not `exist_ok`: that looks again, and its last holder may have removed it by then.
+        # `exist_ok` would check the path again, and fail if the previous writer has just removed it.
         path.mkdir()
     try:
         lock = lock_directory(path)
     except FileNotFoundError as exc:
-        # Its last holder has just removed it.
+        # The previous writer has just removed the directory.
         raise LockedError from exc
     try:
-        # Looked at again under the lock: its last writer has probably just committed it.
+        # Check again under the lock: the previous writer may have just committed the blob.
         if layout.touch_held(digest, total):
             remove_ingest(path)
             os.close(lock)
@@ -318,7 +302,7 @@ def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: i
 
 
 def _copy(data: Path, blob: Path) -> None:
-    """Write a blob in its place. It is sealed at the end, and until then nobody believes in it."""
+    """Copy a blob into place. Readers do not trust it until it is made read-only at the end."""
     blob.unlink(missing_ok=True)
     try:
         shutil.copyfile(data, blob)
@@ -332,6 +316,6 @@ def _copy(data: Path, blob: Path) -> None:
 
 
 def _put(path: Path, text: str) -> None:
-    # Written before anybody believes in it: a `ref` counts once it ends with a digest.
+    # This need not be atomic: a `ref` is ignored until it ends with a full digest.
     if not path.exists() or path.read_text() != text:
         path.write_text(text)

@@ -136,11 +136,11 @@ def test_a_containerd_without_room_for_images_is_told(tmp_path: Path) -> None:
     ("answer", "summary", "remedy"),
     [
         ("404 Not Found", "does not have manifest v1 of team/app", "check the name"),
-        ("401 Unauthorized", "refuses manifest v1 of team/app", "imagePullSecrets"),
-        ("429 Too Many Requests", "had too many requests", "try again later"),
-        ("", "cannot connect to", "check that it runs"),
+        ("401 Unauthorized", "denied access to manifest v1 of team/app", "imagePullSecrets"),
+        ("429 Too Many Requests", "rate limited by", "try again later"),
+        ("", "cannot connect to", "check that it is running"),
         ("200 OK", "gives it now", "pull it again"),
-        ("no blobs", "had too many requests", "try again later"),
+        ("no blobs", "rate limited by", "try again later"),
     ],
 )
 async def test_what_the_registry_says_is_told_where_nothing_has_come(

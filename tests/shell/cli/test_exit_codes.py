@@ -178,7 +178,7 @@ def test_a_layout_whose_disk_is_not_mounted_is_a_sentence(
     assert run_cli(["push", str(tmp_path), "127.0.0.1:1/app"]) == 1
 
     said = capsys.readouterr().err
-    assert f"{tmp_path / 'blobs'} is not there" in said
+    assert f"{tmp_path / 'blobs'} does not exist" in said
     assert said.count("\n") == 1
 
 

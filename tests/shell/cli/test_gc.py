@@ -64,7 +64,7 @@ def test_what_is_no_layout_is_left_alone(tmp_path: Path, capsys: pytest.CaptureF
 
     assert run_cli(["gc", str(tmp_path), "--grace", "0"]) == 1
 
-    assert "no image layout" in capsys.readouterr().err
+    assert "not an image layout" in capsys.readouterr().err
     assert (tmp_path / "blobs" / "sha256" / ("0" * 64)).exists()
 
 

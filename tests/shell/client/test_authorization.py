@@ -255,7 +255,7 @@ async def test_a_closer_login_that_cannot_be_used_is_named_before_another_one_is
     (told,) = bench.told
     assert str(path) in told
     assert f'"{key}"' in told
-    assert "going on with another login" in told
+    assert "continuing with other credentials" in told
     assert "cret" not in told
 
 
@@ -305,7 +305,7 @@ async def test_a_redirected_range_stays_a_range(bench: Bench, start: Start) -> N
 async def test_redirects_in_a_circle_end(bench: Bench, start: Start) -> None:
     registry = await start(lambda asked: Told(302, {"Location": asked.target}))
 
-    with pytest.raises(RegistryProtocolError, match="without end"):
+    with pytest.raises(RegistryProtocolError, match="too many redirects"):
         await bench.pull(f"{registry.host}/team/app:v1")
 
 

@@ -102,7 +102,7 @@ async def test_a_pull_that_goes_on_says_that_it_hashes_what_is_there(
 
     await bench.pull(f"{registry.host}/team/app:v1")
 
-    assert any(f"what it has of {LAYER.digest} is hashed" in told for told in bench.told)
+    assert any(f"{LAYER.digest} is being verified" in told for told in bench.told)
 
 
 async def test_an_image_by_digest_that_is_here_needs_no_registry(bench: Bench, start: Start) -> None:
@@ -184,7 +184,7 @@ async def test_a_registry_that_does_not_do_ranges_starts_over(
 async def test_wrong_bytes_are_never_kept(bench: Bench, start: Start, wrong: bytes) -> None:
     registry = await start(lambda asked: part_of(wrong, asked) if is_layer(asked) else SERVE(asked))
 
-    with pytest.raises(WrongBytesError, match=r"nothing of them was kept"):
+    with pytest.raises(WrongBytesError, match=r"was discarded"):
         await bench.pull(f"{registry.host}/team/app:v1")
 
     assert not bench.holds(LAYER.digest)
@@ -314,7 +314,7 @@ async def test_a_registry_behind_tls_on_this_machine_is_reached(bench: Bench, nu
 async def test_a_redirect_to_where_nobody_can_be_is_a_sentence(bench: Bench, start: Start, host: str) -> None:
     registry = await start(lambda asked: Told(307, {"Location": f"http://{host}/v2/x/manifests/v1"}))
 
-    with pytest.raises(RegistryProtocolError, match="no machine can have the address"):
+    with pytest.raises(RegistryProtocolError, match="invalid URL"):
         await bench.pull(f"{registry.host}/team/app:v1")
 
 

@@ -108,7 +108,7 @@ async def test_the_tag_of_another_repository_is_no_reason_to_serve_its_image(tmp
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ({"size": "7682"}, 'no number of bytes, but "7682"'),
+        ({"size": "7682"}, 'invalid size "7682"'),
         ({"digest": "sha256:1"}, "sha256:1"),
         ({"mediaType": 1}, "mediaType"),
     ],

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from shell.stores.descriptors import descriptors_below
-from spegel_gossip.stores.layout.directory import LockedError, lock_directory, locked, patiently
+from spegel_gossip.stores.layout.directory import LockedError, lock_directory, locked, retry_while_locked
 
 
 class ChangedMeanwhile(PosixPath):
@@ -49,7 +49,7 @@ async def test_patience_ends_with_the_lock(tmp_path: Path, nursery: trio.Nursery
     got = trio.Event()
 
     async def wait() -> None:
-        os.close(await patiently(lambda: lock_directory(tmp_path)))
+        os.close(await retry_while_locked(lambda: lock_directory(tmp_path)))
         got.set()
 
     nursery.start_soon(wait)

@@ -282,7 +282,7 @@ def test_an_ingest_that_ends_while_another_writer_comes_is_no_fault_of_the_disk(
 async def test_what_is_no_ingest_but_has_its_name_is_told(writer: LayoutWriter, root: Path) -> None:
     ingest_of(root, DIGEST).write_text("somebody's notes")
 
-    with pytest.raises(ContentStoreUnavailableError, match="look at the disk"):
+    with pytest.raises(ContentStoreUnavailableError, match="check the disk"):
         await writer.open_ingest(ref_of(DIGEST), DIGEST, len(DATA))
 
 
@@ -325,7 +325,7 @@ async def test_a_full_disk_is_told_and_what_fitted_is_kept(writer: LayoutWriter,
     ignored = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (MIB + 10, before[1]))
     try:
-        with pytest.raises(ContentStoreUnavailableError, match="look at the disk"):
+        with pytest.raises(ContentStoreUnavailableError, match="check the disk"):
             await ingest.write(DATA[MIB:])
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
@@ -398,7 +398,7 @@ async def test_a_layout_is_made_once_and_never_of_something_else(tmp_path: Path)
     (root / "oci-layout").write_text('{"imageLayoutVersion": "2.0.0"}')
     with pytest.raises(ContentStoreUnavailableError, match=r"2\.0\.0"):
         await LayoutWriter(root, time.time).create()
-    with pytest.raises(ContentStoreUnavailableError, match="no image layout"):
+    with pytest.raises(ContentStoreUnavailableError, match="cannot create an image layout"):
         await LayoutWriter(tmp_path / "missing" / "layout", time.time).create()
 
 
@@ -485,7 +485,7 @@ async def test_a_layout_whose_other_disk_is_not_mounted_says_so(writer: LayoutWr
     shutil.rmtree(root / "blobs")
     (root / "blobs").symlink_to("/nowhere")
 
-    with pytest.raises(ContentStoreUnavailableError, match="blobs is not there"):
+    with pytest.raises(ContentStoreUnavailableError, match="blobs does not exist"):
         await writer.open_ingest(ref_of(DIGEST), DIGEST, len(DATA))
 
 

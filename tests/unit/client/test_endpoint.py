@@ -71,7 +71,7 @@ def test_a_mirror_that_is_no_url_is_refused(text: str) -> None:
 
 @pytest.mark.parametrize("url", ["ftp://a.example/x", "https:///x", "http://["])
 def test_what_is_no_address_of_a_server_is_refused(url: str) -> None:
-    with pytest.raises(RegistryProtocolError, match="nothing was sent there"):
+    with pytest.raises(RegistryProtocolError, match="no request was sent"):
         endpoint_of_url(url)
 
 

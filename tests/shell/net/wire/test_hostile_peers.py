@@ -307,7 +307,7 @@ async def test_an_answer_in_clear_is_not_believed_where_there_is_a_key(endpoints
     a = await endpoints.make("a", make_keyring())
 
     async with canned(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nSpegel-Gossip-Sender: b\r\n\r\nok") as peer:
-        with pytest.raises(PeerProtocolError, match="in clear"):
+        with pytest.raises(PeerProtocolError, match="unencrypted"):
             await a.client.call(peer, "GET", "/")
 
 

@@ -20,7 +20,7 @@ async def until(condition: Callable[[], bool]) -> None:
 async def test_new_keys_are_used_and_a_damaged_file_changes_nothing(
     nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spegel_gossip.net.wire.credentials.LOOK_INTERVAL", 0.001)
+    monkeypatch.setattr("spegel_gossip.net.wire.credentials.RELOAD_INTERVAL", 0.001)
     path = tmp_path / "keys"
     path.write_text(new_key())
     credentials = Credentials("a", 1, "test", load_keyring(path))

@@ -200,7 +200,7 @@ async def test_a_server_of_another_authority_is_not_asked(
 async def test_renewed_certificates_are_used_and_broken_ones_are_not(
     bench: Bench, authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls, "LOOK_INTERVAL", 0.05)
+    monkeypatch.setattr(tls, "RELOAD_INTERVAL", 0.05)
     files = authority.issue("server")
     await bench.serve(files)
     context = ssl.create_default_context(cafile=str(authority.path))
@@ -233,7 +233,7 @@ async def test_a_peer_that_never_agrees_is_given_up(
     with socket.create_server(("127.0.0.1", 0)) as silent:
         peer = Peer("server", "", (Address("127.0.0.1", silent.getsockname()[1]),))
 
-        with trio.fail_after(5), pytest.raises(PeerUnreachableError, match="no TLS within"):
+        with trio.fail_after(5), pytest.raises(PeerUnreachableError, match="TLS handshake timed out"):
             await fetch(client, peer)
 
 

@@ -37,7 +37,7 @@ def test_the_largest_body_fits_exactly(name: str, keys: tuple[bytes, ...]) -> No
 
     assert len(data) == MAX_DATAGRAM - (0 if keys else 16)
     assert len(envelope("b", *keys).open_untrusted(data).body) == sender.max_body
-    with pytest.raises(ValueError, match="fit"):
+    with pytest.raises(ValueError, match="exceeds the limit"):
         sender.seal(DatagramKind.GOSSIP, bytes(sender.max_body + 1), target="b")
 
 

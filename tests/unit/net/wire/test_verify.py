@@ -7,12 +7,12 @@ import pytest
 
 from spegel_gossip.net.wire import signing
 from spegel_gossip.net.wire import signing as nonces_module
-from spegel_gossip.net.wire.client import Question, Signer
+from spegel_gossip.net.wire.client import OutgoingRequest, Signer
 from spegel_gossip.net.wire.credentials import Credentials, Mismatch
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.signing import (
     MAX_NONCES,
-    MAX_NONCES_OF_ONE,
+    MAX_NONCES_PER_SENDER,
     SKEW_WINDOW,
     BodySealer,
     NonceMemory,
@@ -40,7 +40,7 @@ def signed(
     """The headers of a request as they arrive."""
     credentials = Credentials(sender, 1, cluster, keyring)
     signer = Signer(credentials, BodySealer(credentials), lambda: now)
-    question = Question(Peer(to, "", ()), "GET", target, headers or {}, b"", is_sealed=False)
+    question = OutgoingRequest(Peer(to, "", ()), "GET", target, headers or {}, b"", is_sealed=False)
     _, data = signer.sign(question)
     lines = data.decode().split("\r\n")[1:-2]
     return {name.lower(): value for name, value in (line.split(": ", 1) for line in lines)}
@@ -220,7 +220,7 @@ def test_a_member_that_asks_without_end_shuts_only_itself_out() -> None:
         nonces.accept(str(number), sender="busy", expires_at=30.0, now=0.0) for number in range(MAX_NONCES)
     ]
 
-    assert verdicts.count(NonceState.NEW) == MAX_NONCES_OF_ONE
+    assert verdicts.count(NonceState.NEW) == MAX_NONCES_PER_SENDER
     assert nonces.accept("n", sender="other", expires_at=30.0, now=0.0) is NonceState.NEW
     assert nonces.accept("m", sender="busy", expires_at=61.0, now=31.0) is NonceState.NEW
 
