@@ -124,6 +124,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         parts.diagnosis.add(use.findings)
     if configuration is not None and isinstance(parts.store, ContainerdStore):
         retention = make_retention(config, parts.store, parts.lookup, configuration.may_discard)
+        parts.registry.before_blob = retention.protect
         listeners.append(retention.on_content)
         nursery.start_soon(retention.run)
         parts.diagnosis.add(retention.findings)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import structlog
 import trio
@@ -16,6 +16,7 @@ from spegel_gossip.net.http.quart import QuartHandler, add_probes
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.net.splice.delivery import Ending
 from spegel_gossip.net.splice.pump import Pump
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, ManifestRequest, parse_request_untrusted
@@ -93,6 +94,8 @@ class RegistryServer:
             wall_clock=wall_clock,
         )
         self.last_pulls = self._mirror.last_pulls
+        self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
+        """Awaited before each response to a runtime's blob request, including a 404."""
         probes = QuartTrio(__name__, static_folder=None)
         add_probes(probes, health)
         self._quart = QuartHandler(probes)
@@ -173,6 +176,8 @@ class RegistryServer:
                 request.path, request.query().get("ns"), default_registry=self._default_registry
             )
             kind = _KINDS[type(asked)]
+            if from_runtime and isinstance(asked, BlobRequest) and self.before_blob is not None:
+                await self.before_blob(asked.digest)
             answer = await self._mirror.answer(
                 asked,
                 is_head=request.method == "HEAD",

@@ -35,6 +35,7 @@ from spegel_gossip.stores.content import (
     TagChanged,
     local_manifest,
 )
+from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding
 
 log = structlog.get_logger(__name__)
@@ -58,6 +59,8 @@ REFRESH_INTERVAL: Final = 60.0
 
 HOLDERS_TIMEOUT: Final = 3.0
 """Seconds for finding the other holders of all kept layers. Layers without an answer count as unique."""
+
+MAX_HANDLED: Final = 4_096
 
 MAX_LOOKUPS: Final = 16
 """Concurrent holder lookups."""
@@ -138,8 +141,8 @@ class LayerRetention:
         self._is_stale = True
         self._refresh_at = 0.0
         self._requested: set[Digest] = set()
-        self._handled: set[Digest] = set()
-        """Layers of the pulls handled last. Each pull requests its config, which is never in here."""
+        self._handled: BoundedTable[Digest, None] = BoundedTable(MAX_HANDLED)
+        """Layers whose requests need not wait. Each pull first requests its config, which always waits."""
         self._has_requests = trio.Event()
         self._labelled = trio.Event()
         self._is_running = False
@@ -209,7 +212,6 @@ class LayerRetention:
             labelled.set()
 
     async def _label(self, requested: set[Digest]) -> None:
-        handled: set[Digest] = set()
         for record in await self._refresh():
             manifest = self._manifests.get(record.digest)
             if manifest is None or requested.isdisjoint(part.digest for part in manifest.children):
@@ -220,8 +222,8 @@ class LayerRetention:
                     partial(ContainerdService.set_labels, digest=record.digest, labels=labels)
                 )
                 self._is_stale = True
-            handled.update(layer.digest for layer in manifest.layers)
-        self._handled = handled
+            for layer in manifest.layers:
+                self._handled[layer.digest] = None
 
     async def _refresh(self) -> list[ManifestRecord]:
         """Reload the labels; return the manifests that containerd stored without references to layers."""
