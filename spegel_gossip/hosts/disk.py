@@ -35,7 +35,7 @@ _FILE_MODE: Final = 0o644
 _FOLDER_MODE: Final = 0o755
 
 
-class ChangedUnderneathError(SpegelGossipError):
+class ConcurrentChangeError(SpegelGossipError):
     """Another process modified the file after it was read. Read it again and retry."""
 
 
@@ -75,7 +75,7 @@ def apply(step: Step) -> None:
 
     Raises:
         OSError: the write failed.
-        ChangedUnderneathError: the file changed after the step was planned.
+        ConcurrentChangeError: the file changed after the step was planned.
     """
     match step:
         case WriteFile(folder, content, was) if folder.exists():
@@ -141,7 +141,7 @@ def _make(folder: Path, content: bytes) -> None:
     sync_directory(temporary)
     if folder.exists():
         # A rename would silently replace an empty folder.
-        raise ChangedUnderneathError(str(folder))
+        raise ConcurrentChangeError(str(folder))
     temporary.rename(folder)
     sync_directory(folder.parent)
 
@@ -151,7 +151,7 @@ def _replace(folder: Path, content: bytes, was: bytes | None) -> None:
     _write_file(temporary, content, folder / HOSTS_FILE)
     if _read(folder) != was:
         temporary.unlink()
-        raise ChangedUnderneathError(str(folder))
+        raise ConcurrentChangeError(str(folder))
     temporary.rename(folder / HOSTS_FILE)
     sync_directory(folder)
 
@@ -175,7 +175,7 @@ def _write_file(path: Path, content: bytes, like: Path | None) -> None:
 
 def _remove(folder: Path, was: bytes, *, with_folder: bool) -> None:
     if _read(folder) != was:
-        raise ChangedUnderneathError(str(folder))
+        raise ConcurrentChangeError(str(folder))
     if with_folder and [entry.name for entry in folder.iterdir()] == [HOSTS_FILE]:
         # Rename first, because an empty folder would briefly override `_default`.
         temporary = folder.with_name(f"{_TEMPORARY_FOLDER}{folder.name}")

@@ -64,7 +64,7 @@ _COMMENTS_AND_HEADER: Final = re.compile(
 )
 
 
-class LeftAloneError(SpegelGossipError):
+class UneditableFileError(SpegelGossipError):
     """The file cannot be edited safely. The message has the form `reason: remedy`."""
 
 
@@ -82,26 +82,26 @@ def mirror_url(listen: Address) -> str:
     return f"http://{Address(_UNSPECIFIED.get(listen.host, listen.host), listen.port)}"
 
 
-def with_ours(
-    content: bytes | None, wish: WantedMirror, certificates: Mapping[str, object], *, is_new_folder: bool
+def add_mirror(
+    content: bytes | None, desired: WantedMirror, certificates: Mapping[str, object], *, is_new_folder: bool
 ) -> bytes:
     """Return the file with our block added or updated. Idempotent.
 
     Args:
         content: the current file; None if it does not exist
-        wish: the desired configuration
+        desired: the desired configuration
         certificates: `ca` and `client` for the certificates in the folder
         is_new_folder: whether the folder has to be made too
 
     Raises:
-        LeftAloneError: the file cannot be edited safely.
+        UneditableFileError: the file cannot be edited safely.
     """
     text, made = "", CreatedFor.FOLDER if is_new_folder else CreatedFor.FILE
     if content is not None:
-        text, found = _parted(_text(content), wish.mirror)
+        text, found = _strip_block(_text(content), desired.mirror)
         made = found or CreatedFor.TABLE
     theirs = _parsed(text)
-    if wish.mirror in _hosts_in(theirs):
+    if desired.mirror in _hosts_in(theirs):
         # The file already lists the mirror, and a duplicate table would be invalid TOML.
         return text.encode()
     # Top-level keys must precede all tables, and containerd tries hosts in file order.
@@ -110,24 +110,24 @@ def with_ours(
     if before and not before.endswith("\n"):
         before += "\n"
         made = CreatedFor.LINE_END_AND_TABLE if made is CreatedFor.TABLE else made
-    body = _body(theirs, wish, certificates, is_file_ours=made in {CreatedFor.FILE, CreatedFor.FOLDER})
+    body = _body(theirs, desired, certificates, is_file_ours=made in {CreatedFor.FILE, CreatedFor.FOLDER})
     whole = f"{before}{_BEGIN} {made} {_digest(body)}: {_ADVICE}\n{body}{_END}\n{after}"
-    with suppress(LeftAloneError):
-        if next(iter(_hosts_in(_parsed(whole))), "") == wish.mirror:
+    with suppress(UneditableFileError):
+        if next(iter(_hosts_in(_parsed(whole))), "") == desired.mirror:
             return whole.encode()
     # A table cannot be inserted before an inline table or dotted keys.
-    raise LeftAloneError("its hosts are inline tables or dotted keys: write each as [host.'URL']")
+    raise UneditableFileError("its hosts are inline tables or dotted keys: write each as [host.'URL']")
 
 
-def without_ours(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None]:
+def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None]:
     """Return the file without our block, and what we had created (None if it has no block).
 
     Raises:
-        LeftAloneError: the file cannot be parsed.
+        UneditableFileError: the file cannot be parsed.
     """
     # An editor may have changed the encoding. Preserve it.
     mark, encoding = byte_order_mark(content)
-    text, made = _parted(_decoded(content[len(mark) :], encoding), mirror)
+    text, made = _strip_block(_decoded(content[len(mark) :], encoding), mirror)
     if made is None and _hosts_in(_parsed(text)).get(mirror) == _TABLE:
         # A program rewrote the file and dropped the marker comments.
         text, made = _without_host(text, mirror), CreatedFor.TABLE
@@ -136,8 +136,8 @@ def without_ours(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None]
 
 def is_all_ours(content: bytes) -> bool:
     """Return whether we created the file and its folder, and the file holds only our block."""
-    with suppress(LeftAloneError):
-        text, made = _parted(_text(content))
+    with suppress(UneditableFileError):
+        text, made = _strip_block(_text(content))
         return made is CreatedFor.FOLDER and not text.strip()
     return False
 
@@ -146,7 +146,7 @@ def hosts_of(content: bytes) -> list[str]:
     """Return the hosts in a file, in the order that containerd tries them.
 
     Raises:
-        LeftAloneError: containerd cannot read it either.
+        UneditableFileError: containerd cannot read it either.
     """
     return list(_hosts_in(_parsed(_text(content))))
 
@@ -163,7 +163,7 @@ def upstreams_in(content: bytes) -> list[Upstream]:
     """Return the hosts in a file, followed by its `server` if it has one.
 
     Raises:
-        LeftAloneError: containerd cannot read it either.
+        UneditableFileError: containerd cannot read it either.
     """
     document = _parsed(_text(content))
     tables = {url: table for url, table in _hosts_in(document).items() if isinstance(table, dict)}
@@ -175,7 +175,7 @@ def upstreams_in(content: bytes) -> list[Upstream]:
 
 def names_mirror(content: bytes, mirror: str) -> bool:
     """Return whether the file lists the mirror outside our block."""
-    return mirror in _hosts_in(_parsed(_parted(_text(content), mirror)[0]))
+    return mirror in _hosts_in(_parsed(_strip_block(_text(content), mirror)[0]))
 
 
 def is_spegels(content: bytes) -> bool:
@@ -184,8 +184,8 @@ def is_spegels(content: bytes) -> bool:
     With Spegel's `prependExisting`, the original hosts follow them.
     """
     try:
-        document = _parsed(_parted(_text(content))[0])
-    except LeftAloneError:
+        document = _parsed(_strip_block(_text(content))[0])
+    except UneditableFileError:
         return False
     first = next(iter(_hosts_in(document).values()), None)
     return (
@@ -196,7 +196,7 @@ def is_spegels(content: bytes) -> bool:
     )
 
 
-def _parted(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
+def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
     """Return the text without our block, and what we had created (None if it has no markers).
 
     If the block was edited, only our table is removed.
@@ -225,7 +225,7 @@ def _without_host(text: str, url: str) -> str:
         below = text[found.end() :]
         text = text[: found.start()] + below[_first_table(below) :]
     if url in _hosts_in(_parsed(text)):
-        raise LeftAloneError("the mirror's table cannot be removed automatically: remove it by hand")
+        raise UneditableFileError("the mirror's table cannot be removed automatically: remove it by hand")
     return text
 
 
@@ -234,25 +234,25 @@ def _first_table(text: str) -> int:
     for found in _COMMENTS_AND_HEADER.finditer(text):
         if found[1]:
             # A line of a nested array can look like a header. The text before it is then invalid TOML.
-            with suppress(LeftAloneError):
+            with suppress(UneditableFileError):
                 _parsed(text[: found.start()])
                 return found.start()
     return len(text)
 
 
 def _body(
-    theirs: dict[str, Any], wish: WantedMirror, certificates: Mapping[str, object], *, is_file_ours: bool
+    theirs: dict[str, Any], desired: WantedMirror, certificates: Mapping[str, object], *, is_file_ours: bool
 ) -> str:
     keys: dict[str, object] = {}
-    if is_file_ours and wish.registry is not None and "server" not in theirs:
+    if is_file_ours and desired.registry is not None and "server" not in theirs:
         # Without `server`, containerd falls back to the registry in the image name, over HTTPS.
-        keys["server"] = wish.registry.server
+        keys["server"] = desired.registry.server
     if (is_file_ours or "host" not in theirs) and not theirs.keys() & {"ca", "client"}:
         # Once the file has a host, containerd uses the folder's certificates only if they are listed.
         keys |= certificates
     lines = [f"{key} = {json.dumps(value)}\n" for key, value in keys.items()]
     table = [f"  {key} = {json.dumps(value)}\n" for key, value in _TABLE.items()]
-    return "".join([*lines, f"[host.{json.dumps(wish.mirror)}]\n", *table])
+    return "".join([*lines, f"[host.{json.dumps(desired.mirror)}]\n", *table])
 
 
 def _digest(body: str) -> str:
@@ -263,11 +263,11 @@ def _text(content: bytes) -> str:
     """Decode a file, rejecting encodings that some containerd versions cannot read."""
     mark, encoding = byte_order_mark(content)
     if encoding != "utf-8" or b"\0" in content:
-        raise LeftAloneError(
+        raise UneditableFileError(
             "it is UTF-16 or a similar encoding, which containerd cannot read: save it as UTF-8"
         )
     if mark:
-        raise LeftAloneError(
+        raise UneditableFileError(
             "it begins with a byte-order mark, which containerd 2.x does not read: "
             "save it as UTF-8 without the mark"
         )
@@ -278,7 +278,7 @@ def _decoded(content: bytes, encoding: str) -> str:
     try:
         return content.decode(encoding)
     except UnicodeDecodeError as exc:
-        raise LeftAloneError(
+        raise UneditableFileError(
             "it is not UTF-8, so containerd cannot read it either: save it as UTF-8"
         ) from exc
 
@@ -287,11 +287,11 @@ def _parsed(text: str) -> dict[str, Any]:
     try:
         return parse_toml(text)
     except TextFileError as exc:
-        raise LeftAloneError(f"it {exc}") from exc
+        raise UneditableFileError(f"it {exc}") from exc
 
 
 def _hosts_in(document: dict[str, Any]) -> dict[str, Any]:
     hosts = document.get("host", {})
     if not isinstance(hosts, dict):
-        raise LeftAloneError("it has a `host` that is not a table, which containerd rejects: correct it")
+        raise UneditableFileError("it has a `host` that is not a table, which containerd rejects: correct it")
     return hosts

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.disk import HOSTS_FILE, ChangedUnderneathError, apply, observe, recover
+from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, observe, recover
 from spegel_gossip.hosts.document import (
-    LeftAloneError,
+    UneditableFileError,
     Upstream,
     WantedMirror,
     hosts_of,
@@ -60,9 +60,9 @@ class HostsConfig:
     recheck_interval: float = 60.0
     """Seconds between periodic checks. Other programs, such as k3s, rewrite the files."""
 
-    def pause_after(self, answers: int) -> float:
+    def pause_after(self, repairs: int) -> float:
         """Return the backoff in seconds before a running node repairs the files again."""
-        return min(FIRST_PAUSE * 2**answers, self.recheck_interval)
+        return min(FIRST_PAUSE * 2**repairs, self.recheck_interval)
 
     @property
     def mirror_url(self) -> str:
@@ -131,7 +131,7 @@ def why_unasked(directories: Sequence[Path], mirror: Address, registry: str = ""
     for file, folder in files.items():
         try:
             first = next(iter(hosts_of(folder.content or b"")), "")
-        except LeftAloneError as exc:
+        except UneditableFileError as exc:
             reason, _, remedy = str(exc).rpartition(": ")
             why = f"{file} {reason.removeprefix('it ')}"
             continue
@@ -148,7 +148,7 @@ def upstreams_of(directories: Sequence[Path], registry: str, mirror_port: int) -
     files = _deciding_files(directories, registry) or {}
     try:
         found = [one for folder in files.values() for one in upstreams_in(folder.content or b"")]
-    except LeftAloneError:
+    except UneditableFileError:
         return []
     # The node's CA file may not be mounted in the pod.
     seen_here = [one if Path(one.authority).is_file() else Upstream(one.url) for one in found]
@@ -211,7 +211,7 @@ def _take_steps(
             except OSError as exc:
                 # One read-only folder must not block updates to the others.
                 failed[step.folder] = exc
-            except ChangedUnderneathError:
+            except ConcurrentChangeError:
                 recover(step.folder.parent)
     if failed:
         for directory in directories:

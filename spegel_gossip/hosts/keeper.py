@@ -40,7 +40,7 @@ _FILE_EVENTS: Final = _FOLDER_EVENTS | Mask.CLOSE_WRITE
 POLL_INTERVAL: Final = 1.0
 """Seconds between checks when inotify is unavailable."""
 
-MANY_ANSWERS: Final = 5
+CONFLICT_REPAIRS: Final = 5
 """Consecutive repairs after which a conflict with another program is reported."""
 
 
@@ -55,9 +55,9 @@ class HostsKeeper:
         self._config = config
         self._trouble = ""
         self._entries: Sequence[HostsEntry] = ()
-        self._told: object = None
+        self._logged: object = None
         self._watch_error = ""
-        self._answers = 0
+        self._repairs = 0
         self._changed: Change | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> NoReturn:
@@ -67,21 +67,21 @@ class HostsKeeper:
         and retried.
         """
         with closing(Watch()) as watch:
-            await self._look(watch)
+            await self._repair(watch)
             task_status.started()
-            answered_at = trio.current_time()
+            repaired_at = trio.current_time()
             while True:
                 await watch.wait(self._config.recheck_interval)
-                await trio.sleep(self._config.pause_after(self._answers))
+                await trio.sleep(self._config.pause_after(self._repairs))
                 watch.forget()
-                if await self._look(watch):
-                    self._answers += 1
-                    answered_at = trio.current_time()
-                    self._tell_of_others()
-                elif trio.current_time() - answered_at >= self._config.recheck_interval:
-                    self._answers = 0
+                if await self._repair(watch):
+                    self._repairs += 1
+                    repaired_at = trio.current_time()
+                    self._log_conflict()
+                elif trio.current_time() - repaired_at >= self._config.recheck_interval:
+                    self._repairs = 0
 
-    async def _look(self, watch: Watch) -> bool:
+    async def _repair(self, watch: Watch) -> bool:
         """Update the files; return whether any needed a change."""
         # Watch before reading, so that no change is missed.
         await trio.to_thread.run_sync(watch.renew, self._config.hosts_dir.directories)
@@ -104,13 +104,13 @@ class HostsKeeper:
             self._changed = change
         blocked = {f"{entry.directory}/{entry.folder}": entry.note for entry in self._blocked()}
         BLOCKED.set(len(blocked))
-        if blocked and self._told != blocked:
+        if blocked and self._logged != blocked:
             log.warning("cannot edit hosts.toml; containerd is bypassing the mirror", folders=blocked)
-        self._told = blocked
+        self._logged = blocked
         return bool(changes)
 
-    def _tell_of_others(self) -> None:
-        if self._answers == MANY_ANSWERS and self._changed is not None:
+    def _log_conflict(self) -> None:
+        if self._repairs == CONFLICT_REPAIRS and self._changed is not None:
             log.warning("another program keeps removing the mirror", file=str(self._changed.file))
 
     def _blocked(self) -> list[HostsEntry]:
@@ -122,7 +122,7 @@ class HostsKeeper:
         if self._trouble:
             summary, _, remedy = self._trouble.rpartition(": ")
             yield Check.HOSTS_WRITTEN.fail(summary, remedy)
-        elif self._answers >= MANY_ANSWERS and self._changed is not None:
+        elif self._repairs >= CONFLICT_REPAIRS and self._changed is not None:
             yield Check.HOSTS_WRITTEN.warn(
                 f"another program keeps removing the mirror from {self._changed.file}",
                 "stop that program, or give --no-write-hosts",

@@ -15,13 +15,13 @@ from typing import Final
 
 from spegel_gossip.hosts.document import (
     CreatedFor,
-    LeftAloneError,
+    UneditableFileError,
     WantedMirror,
+    add_mirror,
     is_all_ours,
     is_spegels,
     names_mirror,
-    with_ours,
-    without_ours,
+    remove_mirror,
 )
 from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -114,10 +114,10 @@ def wanted_in(
         directories: of `config_path`, in its order
         seen: the folders in them
     """
-    standing = [path for path, folder in seen.items() if is_preexisting(folder)]
+    existing = [path for path, folder in seen.items() if is_preexisting(folder)]
     if not registries:
-        return dict.fromkeys(_deciding_folders(directories, standing), WantedMirror(mirror=mirror))
-    deciding = {deciding_folder(registry.host, directories, standing): registry for registry in registries}
+        return dict.fromkeys(_deciding_folders(directories, existing), WantedMirror(mirror=mirror))
+    deciding = {deciding_folder(registry.host, directories, existing): registry for registry in registries}
     return {
         folder: WantedMirror(mirror=mirror, registry=None if folder.name == DEFAULT_FOLDER else registry)
         for folder, registry in deciding.items()
@@ -129,10 +129,10 @@ def is_preexisting(folder: Folder) -> bool:
     return bool(folder.certificates) or folder.content is None or not is_all_ours(folder.content)
 
 
-def _deciding_folders(directories: Sequence[Path], standing: Sequence[Path]) -> list[Path]:
+def _deciding_folders(directories: Sequence[Path], existing: Sequence[Path]) -> list[Path]:
     """Return the `_default` folder, which may not exist yet, and the effective per-registry folders."""
-    named = [path for path in standing if is_registry_folder(path.name)]
-    for_all = [directory for directory in directories if directory / DEFAULT_FOLDER in standing]
+    named = [path for path in existing if is_registry_folder(path.name)]
+    for_all = [directory for directory in directories if directory / DEFAULT_FOLDER in existing]
     with_named = [directory for directory in directories if any(path.parent == directory for path in named)]
     # containerd never reads the directories after the first `_default`.
     last = for_all[0] if for_all else [directories[0], *with_named][-1]
@@ -144,7 +144,7 @@ def _deciding_folders(directories: Sequence[Path], standing: Sequence[Path]) -> 
     return deciding
 
 
-def deciding_folder(registry: str, directories: Sequence[Path], standing: Container[Path]) -> Path:
+def deciding_folder(registry: str, directories: Sequence[Path], existing: Container[Path]) -> Path:
     """Return the folder that containerd uses for a registry, or the one to create.
 
     It tries `host_port_` before `host:port`, which not every file system allows.
@@ -152,7 +152,7 @@ def deciding_folder(registry: str, directories: Sequence[Path], standing: Contai
     host, colon, port = registry.rpartition(":")
     names = [*([f"{host}_{port}_"] if colon else []), registry, DEFAULT_FOLDER]
     folders = [directory / name for directory in directories for name in names]
-    return next((folder for folder in folders if folder in standing), directories[0] / registry)
+    return next((folder for folder in folders if folder in existing), directories[0] / registry)
 
 
 def _registry_of(folder: str) -> str:
@@ -172,10 +172,10 @@ def is_registry_folder(name: str) -> bool:
 def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]) -> list[Step]:
     """Return the steps to the desired state, additions first. Files that cannot be edited are skipped."""
     steps: list[Step] = []
-    for path, wish in wanted.items():
+    for path, desired in wanted.items():
         folder = seen.get(path)
         was = None if folder is None else folder.content
-        content, _ = _becomes(wish, folder)
+        content, _ = _desired_content(desired, folder)
         if content is not None and content != was:
             steps.append(WriteFile(path, content, was))
     unwanted = {path: folder for path, folder in seen.items() if path not in wanted}
@@ -189,8 +189,8 @@ def plan_remove(mirror: str, seen: Mapping[Path, Folder]) -> list[Step]:
         if folder.content is None:
             continue
         try:
-            rest, made = without_ours(folder.content, mirror)
-        except LeftAloneError:
+            rest, made = remove_mirror(folder.content, mirror)
+        except UneditableFileError:
             continue
         if made in {CreatedFor.FILE, CreatedFor.FOLDER} and not rest.strip():
             steps.append(RemoveFile(path, folder.content, with_folder=made is CreatedFor.FOLDER))
@@ -207,8 +207,8 @@ def stuck_in(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, str]:
             stuck[path] = "it is too large to check: remove the spegel-gossip block by hand"
         elif folder.content is not None and mirror.encode() in folder.content:
             try:
-                without_ours(folder.content, mirror)
-            except LeftAloneError as exc:
+                remove_mirror(folder.content, mirror)
+            except UneditableFileError as exc:
                 stuck[path] = str(exc)
     return stuck
 
@@ -217,7 +217,7 @@ def describe(
     mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]
 ) -> list[HostsEntry]:
     """Return the state of every folder, the mirrored ones first."""
-    told = {path: (True, *_describe_wanted(wish, seen.get(path))) for path, wish in wanted.items()}
+    told = {path: (True, *_describe_wanted(desired, seen.get(path))) for path, desired in wanted.items()}
     for path, folder in seen.items():
         if path in wanted:
             continue
@@ -231,30 +231,30 @@ def describe(
     ]
 
 
-def _becomes(wish: WantedMirror, folder: Folder | None) -> tuple[bytes | None, str]:
+def _desired_content(desired: WantedMirror, folder: Folder | None) -> tuple[bytes | None, str]:
     """Return the desired content, or None and the reason why the file cannot be edited."""
     if folder is None:
-        return with_ours(None, wish, {}, is_new_folder=True), ""
+        return add_mirror(None, desired, {}, is_new_folder=True), ""
     if folder.obstacle:
         return None, folder.obstacle
     content = folder.content or b""
     try:
-        if len(content) > MAX_FILE_BYTES and without_ours(content, wish.mirror)[1] is None:
+        if len(content) > MAX_FILE_BYTES and remove_mirror(content, desired.mirror)[1] is None:
             return None, TOO_LARGE
-        return with_ours(folder.content, wish, folder.certificates, is_new_folder=False), ""
-    except LeftAloneError as exc:
+        return add_mirror(folder.content, desired, folder.certificates, is_new_folder=False), ""
+    except UneditableFileError as exc:
         return None, str(exc)
 
 
-def _describe_wanted(wish: WantedMirror, folder: Folder | None) -> tuple[HostsState, str]:
-    content, reason = _becomes(wish, folder)
+def _describe_wanted(desired: WantedMirror, folder: Folder | None) -> tuple[HostsState, str]:
+    content, reason = _desired_content(desired, folder)
     if content is None:
         return HostsState.FOREIGN, f"skipped, so containerd bypasses the mirror: {reason}"
     if folder is None or folder.content is None:
         return HostsState.MISSING, "`hosts write` writes it"
     if folder.content != content:
         return HostsState.OUTDATED, "`hosts write` brings it up to date"
-    return HostsState.CURRENT, _current_note(folder.content, wish.mirror)
+    return HostsState.CURRENT, _current_note(folder.content, desired.mirror)
 
 
 def _current_note(content: bytes, mirror: str) -> str:

@@ -1,7 +1,7 @@
 """Keeps the inventory in sync with containerd: connects, reconciles, then follows events.
 
 One task owns the connection and reconnects after every failure. A request that arrives before its event
-can trigger the same lookups, `look_for_blobs` and `look_for_image`. Removals come from the disk watch.
+can trigger the same lookups, `refresh_blobs` and `refresh_image`. Removals come from the disk watch.
 They are recorded during a reconciliation, so that its older listing does not restore them.
 """
 
@@ -18,15 +18,15 @@ from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.stores.containerd.service import (
     ContainerdService,
-    ImageNews,
+    ImageEvent,
     Link,
-    News,
+    ServiceEvent,
     Subscription,
     T,
     socket_trouble,
 )
-from spegel_gossip.stores.containerd.survey import Readable, Survey, survey
-from spegel_gossip.stores.containerd.wrong_blobs import Inspector
+from spegel_gossip.stores.containerd.survey import ContentReader, Survey, survey
+from spegel_gossip.stores.containerd.wrong_blobs import IngestVerifier
 from spegel_gossip.stores.content import Availability, ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.disk_watch import DiskNews, DiskWatch
@@ -74,17 +74,17 @@ class ContainerdFollower:
         self._config = config
         self._inventory = inventory
         self.link = Link(config)
-        self.agenda = Agenda()
+        self.queue = WorkQueue()
         self._manifests = ManifestCache()
         self._images = Images(inventory, self._manifests)
-        self._inspector = Inspector(self.link, on_wrong_blob)
+        self._verifier = IngestVerifier(self.link, on_wrong_blob)
         self.ingests = Ingests(
-            f"{config.namespace}/", inventory, on_commit=self._on_arrival, observer=self._inspector
+            f"{config.namespace}/", inventory, on_commit=self._on_arrival, observer=self._verifier
         )
         self.disk = DiskWatch(
             self.ingests,
             DiskNews(
-                on_watching=lambda: self.agenda.reconcile(after=0),
+                on_watching=lambda: self.queue.reconcile(after=0),
                 on_arrival=self._on_arrival,
                 on_removal=self.remove_blobs,
                 # containerd's listing decides whether the blob is complete and in our namespace.
@@ -101,7 +101,7 @@ class ContainerdFollower:
         gone = [digest for digest in digests if self._inventory.remove_blob(digest)]
         for name in self._images.affected_by(gone):
             if not self._images.judge(name):
-                self.agenda.examine(name)
+                self.queue.examine(name)
 
     async def run(self) -> None:
         """Follow until cancelled."""
@@ -110,7 +110,7 @@ class ContainerdFollower:
             self.disk.follow(configured)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.disk.run)
-            nursery.start_soon(self._inspector.run)
+            nursery.start_soon(self._verifier.run)
             await self._follow()
 
     @property
@@ -119,7 +119,7 @@ class ContainerdFollower:
 
     def _on_arrival(self, digest: Digest) -> None:
         if digest not in self._inventory.blobs:
-            self.agenda.check(digest)
+            self.queue.check(digest)
 
     async def _follow(self) -> None:
         retry = self._config.min_retry_interval
@@ -165,8 +165,8 @@ class ContainerdFollower:
 
         def pump() -> None:
             try:
-                for news in subscription.news():
-                    loop.run_sync_soon(self._handle_news, news)
+                for event in subscription.events():
+                    loop.run_sync_soon(self._handle_event, event)
             except ContentStoreUnavailableError as exc:
                 failures.append(exc)
 
@@ -177,14 +177,14 @@ class ContainerdFollower:
             nursery.cancel_scope.cancel()
         turn.cancel()
 
-    def _handle_news(self, news: News) -> None:
-        if not isinstance(news, ImageNews):
-            self.agenda.check(news.digest)
+    def _handle_event(self, event: ServiceEvent) -> None:
+        if not isinstance(event, ImageEvent):
+            self.queue.check(event.digest)
             return
-        if reference_of(news.name) is not None:
-            self.agenda.examine(news.name)
-        if news.is_deleted:
-            self.agenda.reconcile(after=COLLECTION_INTERVAL)
+        if reference_of(event.name) is not None:
+            self.queue.examine(event.name)
+        if event.is_deleted:
+            self.queue.reconcile(after=COLLECTION_INTERVAL)
 
     async def _work(self) -> None:
         if not self._is_connected:
@@ -194,17 +194,17 @@ class ContainerdFollower:
         ping_at = trio.current_time() + self._config.ping_interval
         while True:
             poll_at = math.inf if self.disk.root else trio.current_time() + INGEST_POLL_INTERVAL
-            await self.agenda.wait(min(ping_at, poll_at))
-            if self.agenda.is_reconcile_due():
+            await self.queue.wait(min(ping_at, poll_at))
+            if self.queue.is_reconcile_due():
                 await self._reconcile()
-            due = self.agenda.take()
+            due = self.queue.take()
             blobs = {one: attempt for one, attempt in due.items() if isinstance(one, Digest)}
             if blobs:
-                await self.look_for_blobs(blobs)
-                self._look_again(blobs)
+                await self.refresh_blobs(blobs)
+                self._retry_unlisted(blobs)
             for name in due:
                 if isinstance(name, str):
-                    await self.look_for_image(name)
+                    await self.refresh_image(name)
             if self.disk.root is None and trio.current_time() >= poll_at:
                 self.ingests.compare(await self.link.ask(ContainerdService.ingests))
             if trio.current_time() >= ping_at:
@@ -212,7 +212,7 @@ class ContainerdFollower:
                 ping_at = trio.current_time() + self._config.ping_interval
 
     async def _reconcile(self) -> None:
-        looked_for = self.agenda.clear()
+        looked_for = self.queue.clear()
         removed_meanwhile = self._removed_meanwhile = {}
         started_at = trio.current_time()
         try:
@@ -226,7 +226,7 @@ class ContainerdFollower:
             self._inventory.remove_blob(digest)
             if number % BLOB_BURST == 0:
                 await trio.lowlevel.checkpoint()
-        self._look_again(looked_for)
+        self._retry_unlisted(looked_for)
         names = [
             *self._images.compare(result.images),
             *self._images.affected_by([*result.added, *result.removed]),
@@ -237,16 +237,16 @@ class ContainerdFollower:
         metrics.RECONCILE_SECONDS.observe(trio.current_time() - started_at)
         self._connected(result, corrections=len(result.added) + len(result.removed))
 
-    async def look_for_blobs(self, digests: Collection[Digest]) -> None:
+    async def refresh_blobs(self, digests: Collection[Digest]) -> None:
         """Add to the inventory those of these blobs that containerd has.
 
         Raises:
             ContentStoreUnavailableError: containerd is unavailable.
         """
         sizes = await self._ask(lambda content: {digest: content.size(digest) for digest in digests})
-        await self._take_in({digest: size for digest, size in sizes.items() if size is not None})
+        await self._add_and_evaluate({digest: size for digest, size in sizes.items() if size is not None})
 
-    async def look_for_image(self, name: str) -> None:
+    async def refresh_image(self, name: str) -> None:
         """Refresh an image record and its blobs in the inventory.
 
         Raises:
@@ -254,7 +254,7 @@ class ContainerdFollower:
         """
         found: dict[Digest, int] = {}
 
-        def look(content: Readable) -> ImageRecord | None:
+        def look(content: ContentReader) -> ImageRecord | None:
             def is_held(digest: Digest) -> bool:
                 if digest not in self._inventory.blobs and (size := content.size(digest)) is not None:
                     found[digest] = size
@@ -270,9 +270,9 @@ class ContainerdFollower:
             self._images.remove(name)
         else:
             self._images.put(record)
-        await self._take_in(found, name)
+        await self._add_and_evaluate(found, name)
 
-    async def _take_in(self, found: dict[Digest, int], *names: str) -> None:
+    async def _add_and_evaluate(self, found: dict[Digest, int], *names: str) -> None:
         """Add blobs, then re-evaluate the named images and those that depend on the blobs."""
         root = self.disk.root
         # A file may have been deleted since containerd listed it.
@@ -287,19 +287,19 @@ class ContainerdFollower:
             if number % BLOB_BURST == 0:
                 await trio.lowlevel.checkpoint()
 
-    def _look_again(self, looked_for: Mapping[Digest, int]) -> None:
+    def _retry_unlisted(self, looked_for: Mapping[Digest, int]) -> None:
         """Schedule retries for blobs whose database entry containerd may still be writing."""
         for digest, attempt in looked_for.items():
-            if digest in self._inventory.blobs or not self.agenda.check(digest, attempt=attempt + 1):
+            if digest in self._inventory.blobs or not self.queue.check(digest, attempt=attempt + 1):
                 self.ingests.settle(digest)
 
     async def _load(self, records: list[ImageRecord]) -> None:
         roots, is_held = [record.target.digest for record in records], self._inventory.blobs.__contains__
         await self._ask(lambda content: self._manifests.load(roots, is_held=is_held, read=content.manifest))
 
-    async def _ask(self, question: Callable[[Readable], T]) -> T:
+    async def _ask(self, call: Callable[[ContentReader], T]) -> T:
         root = self.disk.root
-        return await self.link.ask(lambda service: question(Readable(service, root)))
+        return await self.link.ask(lambda service: call(ContentReader(service, root)))
 
     def _connected(self, result: Survey, *, corrections: int) -> None:
         reason = ""
@@ -310,7 +310,7 @@ class ContainerdFollower:
                     f"containerd has no namespace {self._config.namespace!r} (it has: "
                     f"{', '.join(result.namespaces)}): pull an image, or correct --containerd-namespace"
                 )
-            self.agenda.reconcile(after=NAMESPACE_POLL_INTERVAL)
+            self.queue.reconcile(after=NAMESPACE_POLL_INTERVAL)
         elif result.root is None:
             reason = (
                 f"containerd's content cannot be read under {self._config.root}, so blobs go through its "
@@ -333,7 +333,7 @@ class ContainerdFollower:
 
     def _lost(self, reason: str) -> None:
         self.link.cut(reason)
-        for digest in self.agenda.clear():
+        for digest in self.queue.clear():
             self.ingests.settle(digest)
         root = self.disk.root
         is_readable = root is not None and root.is_readable()
@@ -354,11 +354,11 @@ async def _cancel_at_end(subscription: Subscription) -> None:
         subscription.cancel()
 
 
-class Agenda:
+class WorkQueue:
     """A queue of lookups with due times. Any task may add to it; one task consumes it."""
 
     def __init__(self) -> None:
-        self._things: dict[Digest | str | None, tuple[float, int]] = {}
+        self._pending: dict[Digest | str | None, tuple[float, int]] = {}
         """Due time and attempt for each digest or image name. None stands for a reconciliation."""
         self._woken = trio.Event()
 
@@ -376,34 +376,34 @@ class Agenda:
         """Schedule a reconciliation within `after` seconds."""
         self._add(None, after=after)
 
-    def _add(self, thing: Digest | str | None, *, after: float, attempt: int = 0) -> None:
-        if len(self._things) >= MAX_PENDING and thing not in self._things:
-            thing, after, attempt = None, 1.0, 0
-        known_at, known_attempt = self._things.get(thing, (math.inf, 0))
-        self._things[thing] = min(known_at, trio.current_time() + after), max(known_attempt, attempt)
+    def _add(self, item: Digest | str | None, *, after: float, attempt: int = 0) -> None:
+        if len(self._pending) >= MAX_PENDING and item not in self._pending:
+            item, after, attempt = None, 1.0, 0
+        known_at, known_attempt = self._pending.get(item, (math.inf, 0))
+        self._pending[item] = min(known_at, trio.current_time() + after), max(known_attempt, attempt)
         self._woken.set()
 
     def is_reconcile_due(self) -> bool:
-        return None in self._things and self._things[None][0] <= trio.current_time()
+        return None in self._pending and self._pending[None][0] <= trio.current_time()
 
     def clear(self) -> dict[Digest, int]:
         """Empty the queue before a reconciliation; return the pending digests and their attempts."""
-        forgotten = {one: attempt for one, (_, attempt) in self._things.items() if isinstance(one, Digest)}
-        self._things.clear()
+        forgotten = {one: attempt for one, (_, attempt) in self._pending.items() if isinstance(one, Digest)}
+        self._pending.clear()
         return forgotten
 
     def take(self) -> dict[Digest | str, int]:
         """Take the blobs and images that are due, each with the number of this attempt."""
         now = trio.current_time()
-        due = {one: attempt for one, (at, attempt) in self._things.items() if one is not None and at <= now}
-        for thing in due:
-            del self._things[thing]
+        due = {one: attempt for one, (at, attempt) in self._pending.items() if one is not None and at <= now}
+        for item in due:
+            del self._pending[item]
         return due
 
     async def wait(self, until: float) -> None:
         """Return when something is due, or at `until`."""
         while True:
-            next_at = min([until, *(at for at, _ in self._things.values())])
+            next_at = min([until, *(at for at, _ in self._pending.values())])
             if next_at <= trio.current_time():
                 return
             self._woken = trio.Event()

@@ -83,7 +83,7 @@ _CHANNEL_OPTIONS = (
 
 
 @dataclass(frozen=True, slots=True)
-class ImageNews:
+class ImageEvent:
     """An image was created, updated or deleted."""
 
     name: str
@@ -91,13 +91,13 @@ class ImageNews:
 
 
 @dataclass(frozen=True, slots=True)
-class ContentNews:
+class BlobEvent:
     """A blob was committed (containerd 2.1 and later)."""
 
     digest: Digest
 
 
-News = ImageNews | ContentNews
+ServiceEvent = ImageEvent | BlobEvent
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +294,7 @@ class Subscription:
     def __init__(self, stream: Any) -> None:  # noqa: ANN401  # stubs
         self._stream = stream
 
-    def news(self) -> Iterator[News]:
+    def events(self) -> Iterator[ServiceEvent]:
         """Yield events until the subscription expires or is cancelled.
 
         Raises:
@@ -302,9 +302,9 @@ class Subscription:
         """
         try:
             for envelope in self._stream:
-                news = _news(str(envelope.topic), cast("bytes", envelope.event.value))
-                if news is not None:
-                    yield news
+                event = _parse_event(str(envelope.topic), cast("bytes", envelope.event.value))
+                if event is not None:
+                    yield event
         except (grpc.RpcError, ValueError) as exc:
             if _code(exc) not in {grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED}:
                 raise _translated(exc) from exc
@@ -348,14 +348,14 @@ def _image(image: Any) -> ImageRecord | None:  # noqa: ANN401  # generated messa
     return ImageRecord(str(image.name), target, float(updated_at), is_imported=is_imported)
 
 
-def _news(topic: str, event: bytes) -> News | None:
+def _parse_event(topic: str, data: bytes) -> ServiceEvent | None:
     try:
         if topic.startswith("/images/"):
-            name = str(images_pb2.ImageEvent.FromString(event).name)
-            return ImageNews(name, is_deleted=topic == "/images/delete")
+            name = str(images_pb2.ImageEvent.FromString(data).name)
+            return ImageEvent(name, is_deleted=topic == "/images/delete")
         if topic == "/content/create":
-            digest = Digest.parse_or_none(events_pb2.ContentEvent.FromString(event).digest)
-            return None if digest is None else ContentNews(digest)
+            digest = Digest.parse_or_none(events_pb2.ContentEvent.FromString(data).digest)
+            return None if digest is None else BlobEvent(digest)
     except DecodeError:
         log.warning("skipped a malformed event; the next reconciliation will catch up", topic=topic[:100])
     return None
@@ -406,7 +406,7 @@ class Link:
             self._service.close()
             self._service = None
 
-    async def ask(self, question: Callable[[ContainerdService], T]) -> T:
+    async def ask(self, call: Callable[[ContainerdService], T]) -> T:
         """Call containerd in a worker thread.
 
         Raises:
@@ -414,7 +414,7 @@ class Link:
         """
         if self._service is None:
             raise ContentStoreUnavailableError(self._reason)
-        return await self.run(question, self._service)
+        return await self.run(call, self._service)
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
         """Run a blocking function in the bounded thread pool.

@@ -99,7 +99,7 @@ class ContainerdStore(InventoriedStore):
     async def resolve(self, name: TagName) -> TagChanged:
         """Resolve a tag whose image is complete on this node."""
         if name not in self._inventory.tags:
-            await self._follower.look_for_image(str(name))
+            await self._follower.refresh_image(str(name))
         if name not in self._inventory.tags:
             raise ContentNotFoundError(name)
         return self._inventory.tags[name]
@@ -121,7 +121,7 @@ class ContainerdStore(InventoriedStore):
         # The common miss needs no gRPC call: the file does not exist.
         if root is not None and self._size_on_disk(root, digest) is None:
             raise ContentNotFoundError(digest)
-        await self._follower.look_for_blobs([digest])
+        await self._follower.refresh_blobs([digest])
         if digest not in self._inventory.blobs:
             raise ContentNotFoundError(digest)
         return self._inventory.blobs[digest]

@@ -67,7 +67,7 @@ def choose_root(exported: str | None, configured: Path, listed: Iterable[Digest]
 
 
 @dataclass(frozen=True, slots=True)
-class Readable:
+class ContentReader:
     """Reads containerd's content from disk if it is mounted, and otherwise over gRPC."""
 
     service: ContainerdService

@@ -54,8 +54,8 @@ class _Watched:
     ingest: IngestDirectory
     file: int
     written_at: int = 0
-    rests_since: float = 0.0
-    is_right: bool | None = None
+    idle_since: float = 0.0
+    is_valid: bool | None = None
     """Whether the digest matches; None if the current content has not been hashed."""
 
     @property
@@ -67,7 +67,7 @@ class _Watched:
         return 0 < self.ingest.total <= os.fstat(self.file).st_size
 
 
-class Inspector:
+class IngestVerifier:
     """Hashes full-size ingests that stall, or that are deleted without a commit."""
 
     def __init__(self, link: Link, on_wrong_blob: Callable[[Digest], None]) -> None:
@@ -91,7 +91,7 @@ class Inspector:
         if watched is None:
             return
         with suppress(trio.WouldBlock, OSError):  # the queue is full, or the disk has failed
-            if not is_committed and watched.is_right is None and watched.is_full:
+            if not is_committed and watched.is_valid is None and watched.is_full:
                 self._gone_send.send_nowait(watched)
                 return
         os.close(watched.file)
@@ -100,7 +100,7 @@ class Inspector:
         """Check ingests until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._judge_gone)
+                nursery.start_soon(self._verify_gone)
                 while True:
                     await trio.sleep(LOOK_INTERVAL)
                     for ingest_id in list(self._watched):
@@ -115,39 +115,39 @@ class Inspector:
                 while True:
                     os.close(self._gone.receive_nowait().file)
 
-    async def _judge_gone(self) -> None:
+    async def _verify_gone(self) -> None:
         async for watched in self._gone:
             try:
-                await self._judge(watched)
+                await self._verify(watched)
             finally:
                 os.close(watched.file)
 
     async def _look(self, watched: _Watched, now: float) -> None:
         written_at = os.fstat(watched.file).st_mtime_ns
         if written_at != watched.written_at:
-            watched.written_at, watched.rests_since, watched.is_right = written_at, now, None
-        if watched.is_right or now < watched.rests_since + REST_TIMEOUT or not watched.is_full:
+            watched.written_at, watched.idle_since, watched.is_valid = written_at, now, None
+        if watched.is_valid or now < watched.idle_since + REST_TIMEOUT or not watched.is_full:
             return
-        if watched.is_right is None:
-            await self._judge(watched)
-        if watched.is_right is False:
+        if watched.is_valid is None:
+            await self._verify(watched)
+        if watched.is_valid is False:
             try:
                 await self._link.ask(partial(_abort, digest=watched.digest))
             except ContentStoreUnavailableError as exc:
                 log.warning("cannot abort a corrupt ingest; retrying", reason=str(exc))
 
-    async def _judge(self, watched: _Watched) -> None:
+    async def _verify(self, watched: _Watched) -> None:
         """Hash an ingest and report a mismatch."""
         try:
             # Duplicate the descriptor, because the original is closed when the ingest ends.
             file = os.dup(watched.file)
             try:
-                watched.is_right = await trio.to_thread.run_sync(_has_digest, file, watched.digest)
+                watched.is_valid = await trio.to_thread.run_sync(_has_digest, file, watched.digest)
             finally:
                 os.close(file)
         except OSError as exc:
             log.debug("an ingest could not be read to its end", digest=str(watched.digest), reason=str(exc))
-        if watched.is_right is False:
+        if watched.is_valid is False:
             metrics.WRONG_BLOBS.inc()
             log.warning(
                 "downloaded blob does not match its digest; banning its senders", digest=str(watched.digest)

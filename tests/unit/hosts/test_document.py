@@ -8,13 +8,13 @@ import pytest
 from spegel_gossip.hosts import document
 from spegel_gossip.hosts.document import (
     CreatedFor,
-    LeftAloneError,
+    UneditableFileError,
     WantedMirror,
+    add_mirror,
     is_spegels,
     mirror_url,
     names_mirror,
-    with_ours,
-    without_ours,
+    remove_mirror,
 )
 from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
@@ -100,9 +100,9 @@ def hosts_of(content: bytes) -> list[str]:
 
 
 def put_into(
-    text: str, certificates: Mapping[str, object] = MappingProxyType({}), wish: WantedMirror = WISH
+    text: str, certificates: Mapping[str, object] = MappingProxyType({}), desired: WantedMirror = WISH
 ) -> bytes:
-    return with_ours(text.encode(), wish, certificates, is_new_folder=False)
+    return add_mirror(text.encode(), desired, certificates, is_new_folder=False)
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
@@ -119,21 +119,21 @@ def test_ours_is_first_and_everything_else_says_what_it_said(text: str) -> None:
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
 def test_taking_ours_out_restores_the_file_byte_for_byte(text: str) -> None:
-    assert without_ours(put_into(text), MIRROR)[0] == text.encode()
+    assert remove_mirror(put_into(text), MIRROR)[0] == text.encode()
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
 def test_putting_it_in_again_changes_nothing(text: str) -> None:
     once = put_into(text)
 
-    assert with_ours(once, WISH, {}, is_new_folder=False) == once
+    assert add_mirror(once, WISH, {}, is_new_folder=False) == once
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
 def test_another_address_replaces_ours(text: str) -> None:
     other = WantedMirror(mirror="http://[::1]:5")
 
-    assert put_into(put_into(text).decode(), wish=other) == put_into(text, wish=other)
+    assert put_into(put_into(text).decode(), desired=other) == put_into(text, desired=other)
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
@@ -150,29 +150,29 @@ def test_a_comment_above_the_first_table_stays_with_it() -> None:
 
 
 def test_a_new_file_for_all_registries_has_our_host_and_no_server() -> None:
-    content = with_ours(None, WISH, {}, is_new_folder=True)
+    content = add_mirror(None, WISH, {}, is_new_folder=True)
 
     # containerd 1.6 rejects a file without a host table.
     assert tomllib.loads(content.decode()) == {"host": {MIRROR: OUR_TABLE}}
-    assert without_ours(content, MIRROR) == (b"", CreatedFor.FOLDER)
+    assert remove_mirror(content, MIRROR) == (b"", CreatedFor.FOLDER)
 
 
 @pytest.mark.parametrize(
     ("registry", "server"), [(HUB, "https://registry-1.docker.io"), (LAN, "http://registry.lan:5000")]
 )
 def test_a_new_file_of_a_registry_says_where_a_miss_goes(registry: RegistryUrl, server: str) -> None:
-    content = with_ours(None, WantedMirror(mirror=MIRROR, registry=registry), {}, is_new_folder=True)
+    content = add_mirror(None, WantedMirror(mirror=MIRROR, registry=registry), {}, is_new_folder=True)
 
     assert tomllib.loads(content.decode())["server"] == server
 
 
 def test_certificates_without_a_file_are_written_out_since_a_file_hides_them() -> None:
-    content = with_ours(None, WISH, CERTIFICATES, is_new_folder=False)
+    content = add_mirror(None, WISH, CERTIFICATES, is_new_folder=False)
 
     document = tomllib.loads(content.decode())
     assert document["ca"] == ["ca.crt", "other.crt"]
     assert document["client"] == [["me.cert", "me.key"]]
-    assert without_ours(content, MIRROR) == (b"", CreatedFor.FILE)
+    assert remove_mirror(content, MIRROR) == (b"", CreatedFor.FILE)
 
 
 def test_certificates_count_where_1_6_went_by_them_because_a_file_has_no_host() -> None:
@@ -188,8 +188,8 @@ def test_certificates_that_the_file_hid_already_stay_hidden(text: str) -> None:
 def test_ours_goes_from_a_file_that_an_editor_saved_in_its_own_encoding(encoding: str) -> None:
     saved = put_into(COMMENTED).decode().encode(encoding)
 
-    assert without_ours(saved, MIRROR)[0] == COMMENTED.encode(encoding)
-    assert without_ours(COMMENTED.encode(encoding), MIRROR) == (COMMENTED.encode(encoding), None)
+    assert remove_mirror(saved, MIRROR)[0] == COMMENTED.encode(encoding)
+    assert remove_mirror(COMMENTED.encode(encoding), MIRROR) == (COMMENTED.encode(encoding), None)
 
 
 def test_of_a_thousand_hosts_and_pairs_each_is_read_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,15 +205,15 @@ def test_of_a_thousand_hosts_and_pairs_each_is_read_a_few_times(monkeypatch: pyt
     theirs = f"client = [\n{pairs}]\n{hosts}"
     changed = put_into(theirs).replace(b'"resolve"]', b'"resolve"] ', 1)
 
-    assert without_ours(changed, MIRROR)[0] == theirs.encode()
+    assert remove_mirror(changed, MIRROR)[0] == theirs.encode()
     assert sum(parsed) <= 5 * len(changed)
 
 
 def test_what_somebody_added_to_a_file_of_ours_stays_when_we_go() -> None:
-    ours = with_ours(None, WISH, CERTIFICATES, is_new_folder=True).decode()
+    ours = add_mirror(None, WISH, CERTIFICATES, is_new_folder=True).decode()
     changed = ours + '[host."https://added"]\n'
 
-    assert without_ours(changed.encode(), MIRROR) == (b'[host."https://added"]\n', CreatedFor.FOLDER)
+    assert remove_mirror(changed.encode(), MIRROR) == (b'[host."https://added"]\n', CreatedFor.FOLDER)
     again = put_into(changed, CERTIFICATES)
     assert tomllib.loads(again.decode())["ca"] == ["ca.crt", "other.crt"]
     assert hosts_of(again) == [MIRROR, "https://added"]
@@ -234,7 +234,7 @@ def test_of_lines_of_ours_that_somebody_changed_only_our_table_goes(
 ) -> None:
     changed = change(put_into(text).decode())
 
-    assert without_ours(changed.encode(), MIRROR) == (text.encode(), CreatedFor.TABLE)
+    assert remove_mirror(changed.encode(), MIRROR) == (text.encode(), CreatedFor.TABLE)
     assert put_into(changed) == put_into(text)
 
 
@@ -243,19 +243,19 @@ def test_changed_lines_of_a_mirror_that_has_another_address_by_now_go_too(header
     edited = CHANGES["edited"](put_into(COMMENTED).decode())
     changed = edited.replace(f'[host."{MIRROR}"]', header.format(MIRROR))
 
-    assert without_ours(changed.encode(), "http://127.0.0.1:5")[0] == COMMENTED.encode()
+    assert remove_mirror(changed.encode(), "http://127.0.0.1:5")[0] == COMMENTED.encode()
 
 
 def test_a_file_of_ours_that_an_editor_gave_other_line_ends_goes_whole() -> None:
-    content = with_ours(None, WISH, {}, is_new_folder=True)
+    content = add_mirror(None, WISH, {}, is_new_folder=True)
 
-    assert without_ours(content.replace(b"\n", b"\r\n"), MIRROR) == (b"", CreatedFor.FOLDER)
+    assert remove_mirror(content.replace(b"\n", b"\r\n"), MIRROR) == (b"", CreatedFor.FOLDER)
 
 
 def test_a_file_that_a_program_wrote_anew_without_our_marks_loses_our_table_alone() -> None:
     rewritten = "\n".join(line for line in put_into(TALOS).decode().split("\n") if not line.startswith("#"))
 
-    rest, made = without_ours(rewritten.encode(), MIRROR)
+    rest, made = remove_mirror(rewritten.encode(), MIRROR)
 
     assert (tomllib.loads(rest.decode()), made) == (tomllib.loads(TALOS), CreatedFor.TABLE)
 
@@ -265,7 +265,7 @@ def test_a_table_that_its_owner_wrote_for_our_mirror_is_the_owners() -> None:
 
     assert names_mirror(text.encode(), MIRROR)
     assert put_into(text) == text.encode()
-    assert without_ours(text.encode(), MIRROR) == (text.encode(), None)
+    assert remove_mirror(text.encode(), MIRROR) == (text.encode(), None)
 
 
 def test_ours_makes_way_for_a_table_that_its_owner_wrote_beside_it() -> None:
@@ -292,8 +292,8 @@ def test_ours_makes_way_for_a_table_that_its_owner_wrote_beside_it() -> None:
     ],
 )
 def test_what_our_table_cannot_be_put_into_is_left_alone_with_a_reason(content: bytes, reason: str) -> None:
-    with pytest.raises(LeftAloneError, match=reason):
-        with_ours(content, WISH, {}, is_new_folder=False)
+    with pytest.raises(UneditableFileError, match=reason):
+        add_mirror(content, WISH, {}, is_new_folder=False)
 
 
 def test_spegels_files_are_recognised() -> None:

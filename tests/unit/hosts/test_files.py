@@ -11,7 +11,7 @@ import pytest
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts import disk
-from spegel_gossip.hosts.disk import ChangedUnderneathError, apply
+from spegel_gossip.hosts.disk import ConcurrentChangeError, apply
 from spegel_gossip.hosts.files import HostsConfig, remove_hosts, show_hosts, write_hosts
 from spegel_gossip.hosts.plan import HostsState, RemoveFile, Step, WriteFile
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
@@ -287,7 +287,7 @@ def test_a_folder_that_refuses_does_not_keep_the_others_from_their_mirror(config
 CRASHING = """
 import os, sys
 from pathlib import Path
-from spegel_gossip.hosts.disk import ChangedUnderneathError, apply
+from spegel_gossip.hosts.disk import ConcurrentChangeError, apply
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.swim.address import Address
@@ -433,7 +433,7 @@ def test_a_step_decided_on_another_text_is_not_taken(
 ) -> None:
     make(config.hosts_dir.first, {"docker.io/hosts.toml": THEIRS})
 
-    with pytest.raises(ChangedUnderneathError):
+    with pytest.raises(ConcurrentChangeError):
         apply(step_in(config.hosts_dir.first / "docker.io"))
 
     assert tree(config.hosts_dir.first) == {"docker.io": None, "docker.io/hosts.toml": THEIRS}

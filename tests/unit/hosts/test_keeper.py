@@ -3,7 +3,7 @@ from pathlib import Path
 import trio
 
 from spegel_gossip.hosts.files import HostsConfig
-from spegel_gossip.hosts.keeper import MANY_ANSWERS, HostsKeeper
+from spegel_gossip.hosts.keeper import CONFLICT_REPAIRS, HostsKeeper
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Level
@@ -91,7 +91,7 @@ async def test_a_program_that_undoes_each_change_is_answered_ever_later_and_name
     (finding,) = keeper.findings()
     assert (finding.check, finding.level) == (Check.HOSTS_WRITTEN, Level.WARN)
     assert "docker.io" in finding.summary
-    assert undone >= MANY_ANSWERS
+    assert undone >= CONFLICT_REPAIRS
 
 
 async def test_a_file_that_was_left_alone_is_named_with_what_to_do(

@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.document import WantedMirror, with_ours
+from spegel_gossip.hosts.document import WantedMirror, add_mirror
 from spegel_gossip.hosts.plan import (
     Folder,
     HostsState,
@@ -23,9 +23,9 @@ HUB = RegistryUrl("https", "docker.io")
 LAN = RegistryUrl("http", "registry.lan:5000")
 WISH = WantedMirror(mirror=MIRROR)
 THEIRS = b'server = "https://elsewhere"\n'
-NEW_FOLDER = with_ours(None, WISH, {}, is_new_folder=True)
-NEW_FILE = with_ours(None, WISH, {}, is_new_folder=False)
-MERGED = with_ours(THEIRS, WISH, {}, is_new_folder=False)
+NEW_FOLDER = add_mirror(None, WISH, {}, is_new_folder=True)
+NEW_FILE = add_mirror(None, WISH, {}, is_new_folder=False)
+MERGED = add_mirror(THEIRS, WISH, {}, is_new_folder=False)
 OURS = Folder(NEW_FOLDER)
 FOREIGN = Folder(THEIRS)
 BROKEN = Folder(b"[host")
@@ -88,7 +88,7 @@ def test_without_registries_ours_belongs_everywhere_that_containerd_may_look() -
 def test_with_registries_ours_belongs_into_theirs() -> None:
     wishes = wanted((HUB, LAN), beneath({"ghcr.io": FOREIGN}))
 
-    assert {path.name: wish.registry for path, wish in wishes.items()} == {
+    assert {path.name: desired.registry for path, desired in wishes.items()} == {
         "docker.io": HUB,
         "registry.lan:5000": LAN,
     }
@@ -178,7 +178,7 @@ def test_every_folder_is_described_by_what_it_means_for_us() -> None:
 
 def test_spegels_leftovers_are_named() -> None:
     spegels = b"[host.'http://10.0.0.7:30020']\ncapabilities = ['pull', 'resolve']\ndial_timeout = '200ms'\n"
-    merged = with_ours(spegels, WISH, {}, is_new_folder=False)
+    merged = add_mirror(spegels, WISH, {}, is_new_folder=False)
     seen = beneath({"_backup": Folder(), "_default": Folder(merged)})
 
     entries = {entry.folder: entry for entry in describe(MIRROR, wanted((), seen), seen)}

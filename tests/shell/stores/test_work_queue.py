@@ -2,7 +2,7 @@ import trio
 from trio.testing import MockClock
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.containerd.follower import Agenda
+from spegel_gossip.stores.containerd.follower import WorkQueue
 
 DIGEST = Digest.of(b"")
 
@@ -10,11 +10,11 @@ DIGEST = Digest.of(b"")
 async def test_a_comparison_that_falls_due_while_other_things_are_taken_stays(
     autojump_clock: MockClock,
 ) -> None:
-    agenda = Agenda()
-    agenda.check(DIGEST)
-    agenda.examine("app")
-    agenda.reconcile(after=0.0)
+    queue = WorkQueue()
+    queue.check(DIGEST)
+    queue.examine("app")
+    queue.reconcile(after=0.0)
     await trio.sleep(1.0)
 
-    assert agenda.take() == {DIGEST: 0, "app": 0}
-    assert agenda.is_reconcile_due()
+    assert queue.take() == {DIGEST: 0, "app": 0}
+    assert queue.is_reconcile_due()
