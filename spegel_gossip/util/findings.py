@@ -1,75 +1,69 @@
-"""What is wrong with a node and what to do about it, as values.
+"""The results of health checks.
 
-Whoever knows a fact says it as a `Finding`. A room offers a function without arguments that returns
-the findings of this moment, such as `Gossip.findings`; `node` adds it to the one `Diagnosis`. The
-`doctor` and `status` commands, the page, `/api` and the metrics all show what that says.
+Each component reports its own `Finding`s, and the node collects them in one `Diagnosis`. `doctor`, `status`,
+the status page and the metrics all read from it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
 
 class Level(StrEnum):
-    """How bad it is."""
-
     OK = "ok"
     WARN = "warn"
-    """The mirror works, but less well than it could, or it will stop to."""
+    """The mirror works, but is degraded or at risk."""
 
     FAIL = "fail"
-    """The mirror does not do its work, or not with everybody."""
+    """The mirror does not work, or not with all members."""
 
 
 class Check(StrEnum):
-    """What was looked at. The names are stable: alerts use them, and docs/operations.md has each.
-
-    In the order in which they are shown: first what keeps a node from working at all.
-    """
+    """The checks, in display order. Alerts depend on these names, and docs/operations.md explains each."""
 
     SETTINGS = "settings"
-    """The settings, and whether a node can start with them; own ports included."""
+    """A node can start with its settings, key file and ports."""
 
     NODE = "node"
-    """The node's process runs, and was not held up."""
+    """The node's process is running and has not stalled."""
 
     CONTAINERD = "containerd"
-    """Its socket, permissions, version, namespace and content directory."""
+    """containerd's socket, namespace and content directory are usable."""
 
     HOSTS_READ = "hosts-read"
-    """containerd reads our hosts.toml: images come through the mirror."""
+    """The container runtime sends its pulls to the mirror."""
 
     HOSTS_WRITTEN = "hosts-written"
-    """Our lines stand in hosts.toml."""
+    """The mirror is configured in hosts.toml."""
 
     LAYERS_KEPT = "layers-kept"
     """containerd keeps layers after it has unpacked them."""
 
     STATE_DIR = "state-dir"
-    """The state directory can be written and has room."""
+    """The state directory is writable and has free space."""
 
     SEEDS = "seeds"
-    """Seeds resolve and answer."""
+    """Seeds resolve and respond."""
 
     API_SERVER = "api-server"
-    """Kubernetes tells the seeds; only where discovery uses it."""
+    """The API server lists seeds, if discovery uses it."""
 
     CLUSTER_KEY = "cluster-key"
-    """Others have the same cluster key and the same cluster name."""
+    """Peers use the same cluster key and cluster name."""
 
     PEER_UDP = "peer-udp"
-    """Members answer over UDP."""
+    """Members respond over UDP."""
 
     PEER_TCP = "peer-tcp"
-    """Members answer over TCP."""
+    """TCP connections to and from members succeed."""
 
     MEMBERS = "members"
-    """Nobody is dead for long, and all see each other."""
+    """No member has failed recently."""
 
     NODE_NAME = "node-name"
-    """No other process bears this node's name."""
+    """No other process uses this node's name."""
 
     CLOCK = "clock"
     """The clocks agree."""
@@ -78,79 +72,80 @@ class Check(StrEnum):
     """Peers are authenticated."""
 
     WRONG_BLOBS = "wrong-blobs"
-    """Nobody sends bytes that are not what their digest says."""
+    """No peer has sent a corrupt blob."""
 
     REGISTRY = "registry"
     """Registries respond to the probes that pulls trigger."""
 
     IMAGE = "image"
-    """Images come; of one that was asked about, from whom."""
+    """Pulls complete."""
 
     def ok(self, summary: str) -> Finding:
-        """Return that all is well with it."""
         return Finding(check=self, level=Level.OK, summary=summary)
 
-    def warn(self, summary: str, remedy: str, *, age: float | None = None) -> Finding:
-        """Return that it could be better, and how."""
-        return Finding(check=self, level=Level.WARN, summary=summary, remedy=remedy, age=age)
+    def warn(self, summary: str, remedy: str, *, age: float | None = None, cause: str = "") -> Finding:
+        return Finding(check=self, level=Level.WARN, summary=summary, remedy=remedy, age=age, cause=cause)
 
-    def fail(self, summary: str, remedy: str, *, age: float | None = None) -> Finding:
-        """Return that it is wrong, and what to do."""
-        return Finding(check=self, level=Level.FAIL, summary=summary, remedy=remedy, age=age)
+    def fail(self, summary: str, remedy: str, *, age: float | None = None, cause: str = "") -> Finding:
+        return Finding(check=self, level=Level.FAIL, summary=summary, remedy=remedy, age=age, cause=cause)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """One fact, and what follows from it."""
-
     check: Check
     level: Level
     summary: str
-    """One sentence without a full stop: what is so, with the names of nodes, files and addresses."""
+    """One sentence without a full stop. It names the nodes, files and addresses involved."""
 
     remedy: str = ""
-    """What to do, as an imperative; never empty unless all is well."""
+    """What to do, in the imperative. Required for warnings and failures."""
 
     age: float | None = None
-    """Seconds for which it has been so; None if that is not known."""
+    """Seconds since the condition began, if known."""
+
+    cause: str = ""
+    """The summary without node-specific details, for grouping across nodes. Empty if they are the same."""
 
     diff: str = ""
     """The remedy as a unified diff, if it is an edit to a file."""
 
     def __post_init__(self) -> None:
-        """Refuse a complaint that leaves the reader alone."""
         if self.level is not Level.OK and not self.remedy:
             raise ValueError(f"{self.check}: {self.summary!r} needs a remedy")
 
 
 FindingSource = Callable[[], Iterable[Finding]]
-"""Tells what is so at this moment: from memory, without waiting for anything."""
+"""Returns the current findings without blocking."""
 
 _WORST_FIRST = (Level.FAIL, Level.WARN, Level.OK)
 _ORDER = list(Check)
 
 
 class Diagnosis:
-    """Asks every source that `node` gave it."""
+    """Collects the findings of all components."""
 
     def __init__(self) -> None:
-        """Know no source yet."""
         self._sources: list[FindingSource] = []
+        self._refreshers: list[Callable[[], Awaitable[None]]] = []
 
-    def add(self, source: FindingSource) -> None:
-        """Ask this one too from now on."""
+    def add(self, source: FindingSource, *, refresh: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Add a source. `refresh` updates its cached results, quickly and without contacting other nodes."""
         self._sources.append(source)
+        if refresh is not None:
+            self._refreshers.append(refresh)
+
+    async def refresh(self) -> None:
+        """Rerun the local checks whose results are cached."""
+        for refresh in self._refreshers:
+            await refresh()
 
     def findings(self) -> list[Finding]:
-        """Return what all say now, worst first."""
+        """Return the current findings, most severe first."""
         return in_order(finding for source in self._sources for finding in source())
 
 
 def in_order(findings: Iterable[Finding]) -> list[Finding]:
-    """Return them worst first, and among equals in the order of `Check`.
-
-    All is well with a check only where nobody complains, and that is said once.
-    """
+    """Sort by severity, then by check. A check keeps one OK finding, and only if it has no others."""
     ordered = sorted(findings, key=lambda one: (_WORST_FIRST.index(one.level), _ORDER.index(one.check)))
     kept: list[Finding] = []
     for finding in ordered:
@@ -160,7 +155,7 @@ def in_order(findings: Iterable[Finding]) -> list[Finding]:
 
 
 def some_of(names: Sequence[str], *, shown: int = 3) -> str:
-    """Return names for a sentence: a thousand members must not make it a page."""
+    """Join names for a sentence, abbreviating a long list."""
     if len(names) <= shown + 1:
         return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
     return f"{', '.join(names[:shown])} and {len(names) - shown} more"
