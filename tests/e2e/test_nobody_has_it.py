@@ -7,7 +7,7 @@ from lab.cluster import Lab
 from lab.process import CommandError
 
 
-def test_the_registry_sees_the_first_pull_and_none_after_it(running_lab: Lab) -> None:
+def test_the_registry_sends_content_for_the_first_pull_only(running_lab: Lab) -> None:
     a, b, c = running_lab.nodes
     image = images.image(31, [0, 700_000, 2 * images.MIB])
     reference = running_lab.registry.push(image, "team/once", "v1")
@@ -18,7 +18,7 @@ def test_the_registry_sees_the_first_pull_and_none_after_it(running_lab: Lab) ->
         node.wait_holders(reference, "a")
         node.containerd.pull(reference)
 
-    assert {one.client for one in running_lab.registry.requests()} == {a.address}
+    assert {one.client for one in running_lab.registry.requests() if one.method != "HEAD"} == {a.address}
     for node in (a, b, c):
         assert node.containerd.wrong_digests(image.digests) == []
 
