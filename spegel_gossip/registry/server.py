@@ -130,6 +130,9 @@ class RegistryServer:
         counts.requests.inc()
         counts.first_byte_seconds.observe(trio.current_time() - begun_at)
         log.debug("answered", method=method, target=request.target, status=answer.status)
+        # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
+        # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
+        exchange.is_chunked = from_runtime and answer.status == 206
         # From here on it is the sender who finds out that the client left, and says how much went out.
         if isinstance(answer.body, BlobBody):
             counts.sent_bytes.inc(await self._send_blob(answer, answer.body, exchange))

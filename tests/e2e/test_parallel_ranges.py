@@ -1,100 +1,83 @@
-"""containerd fetches one layer as several ranges: one download for the mirror, spread over the holders."""
+"""With `concurrent_layer_fetch_buffer`, containerd still reads a layer from the mirror as one stream."""
 
+import itertools
 import re
-from collections.abc import Iterator
 
 import pytest
 
-from e2e.fault_matrix import Growth
+from e2e import herds
 from lab import images
-from lab.cluster import Lab
-from lab.node import Node
+from lab.images import MIB
 
-LAYER_SIZE = 96 * images.MIB
-MEGABITS = 400.0
-MIDDLE = 16 * images.MIB
-IN_RANGES = """
-[plugins."io.containerd.transfer.v1.local"]
-  max_concurrent_downloads = 4
-  concurrent_layer_fetch_buffer = 33554432
-"""
 SINCE = "2.1.4"
+SEEDS = itertools.count(900)
+PARALLEL_RANGES = f"""
+[plugins."io.containerd.transfer.v1.local"]
+  concurrent_layer_fetch_buffer = {8 * MIB}
+"""
 
 
-@pytest.fixture
-def ranges_lab(lab: Lab) -> Iterator[Lab]:
-    containerd = lab.nodes[2].containerd
-    containerd.stop()
-    containerd.more_config = IN_RANGES
-    containerd.start()
-    yield lab
-    containerd.stop()
-    containerd.more_config = ""
-    containerd.start()
+@pytest.fixture(scope="module", autouse=True)
+def _parallel_ranges(shared_lab):
+    for node in shared_lab.nodes:
+        node.containerd.stop()
+        node.containerd.more_config = PARALLEL_RANGES
 
 
-def questions(node: Node) -> float:
-    """How often it asked who has something."""
-    metrics = node.metrics()
-    return sum(metrics.get(f"spegel_gossip_{what}_total", 0) for what in ("lookups", "lookup_fetches"))
+def new_herd(lab, layer_sizes):
+    herds.lift(lab)
+    seed = next(SEEDS)
+    image = images.image(seed, layer_sizes)
+    herd = herds.Herd(lab, image, lab.registry.push(image, f"ranges/{seed}", "v1"))
+    herds.start(lab)
+    return herd
 
 
-def hold(lab: Lab, image: images.Artifact, repository: str) -> str:
-    reference = lab.registry.push(image, repository, "v1")
-    lab.start_nodes()
-    for node in lab.nodes[:2]:
-        node.containerd.pull(reference)
-        lab.nodes[2].wait_holders(image.blobs[1].digest, node.name)
-        lab.nodes[2].wait_holders(reference, node.name)
-    # While the ring grows, an owner that is new on it may know of one holder and not yet of the other.
-    lab.nodes[2].wait_settled()
-    lab.registry.stop()
-    lab.registry.forget()
-    return reference
+@pytest.mark.parametrize(
+    "layer_sizes",
+    [[40 * MIB], pytest.param([18 * MIB] * 6, marks=pytest.mark.matrix)],
+    ids=["one layer", "more layers than download slots"],
+)
+def test_cold_nodes_share_one_download(lab, layer_sizes):
+    with new_herd(lab, layer_sizes) as herd:
+        herds.limit(lab, herds.Links(registry=50))
+        herd.begin(*lab.nodes)
+        herd.wait_ended()
+        result = herd.result()
+
+    assert result.failed == []
+    assert sum(one.status == 206 for one in lab.registry.requests()) > len(herd.image.blobs)
+    # containerd closes each open-ended range early, which wastes the bytes in flight.
+    assert result.sent < 1.3
 
 
-def test_ranges_of_one_layer_come_from_both_holders(ranges_lab: Lab) -> None:
-    a, b, c = ranges_lab.nodes
-    image = images.image(901, [LAYER_SIZE])
-    reference = hold(ranges_lab, image, "ranges/spread")
-    for node in (a, b):
-        # At the speed of a link. At memory's, a whole range has left before containerd asks for the next one,
-        # and until it asks nobody can know where the first is going to be cut.
-        node.namespace.limit_bandwidth(MEGABITS)
-    before = {node.name: node.namespace.bytes_sent() for node in (a, b)}
-    asked_before = questions(c)
+@pytest.mark.parametrize(
+    "loss",
+    [
+        "the peer dies",
+        pytest.param("the peer stops", marks=pytest.mark.matrix),
+        pytest.param("the peer removes the image", marks=pytest.mark.matrix),
+        pytest.param("the local mirror stops", marks=pytest.mark.matrix),
+        "the local mirror dies",
+    ],
+)
+def test_a_pull_survives_the_loss_of_its_source(lab, loss):
+    peer, node, _ = lab.nodes
+    with new_herd(lab, [80 * MIB]) as herd:
+        layer = herd.image.blobs[1].digest
+        peer.containerd.pull(herd.reference)
+        node.wait_holders(layer, peer.name)
+        node.namespace.limit_bandwidth(200)
+        herd.begin(node)
+        herd.wait_for(10 * MIB)
+        {
+            "the peer dies": peer.kill,
+            "the peer stops": peer.stop,
+            "the peer removes the image": lambda: peer.containerd.remove(herd.reference),
+            "the local mirror stops": node.stop,
+            "the local mirror dies": node.kill,
+        }[loss]()
+        herd.wait_ended()
 
-    c.containerd.pull(reference)
-
-    assert c.containerd.wrong_digests(image.digests) == []
-    requests = re.findall(r"answered.*status=206.*/blobs/", c.log.read_text())
-    assert len(requests) >= 2, "containerd did not fetch in ranges"
-    sent = {node.name: node.namespace.bytes_sent() - before[node.name] for node in (a, b)}
-    assert min(sent.values()) > LAYER_SIZE / 10
-    # Usually five: the tag, the manifest and the config; the layer's ranges together: whether it spreads, and
-    # who has it. One may be asked again; where each of the four ranges asked for itself, it would be eleven.
-    assert questions(c) - asked_before <= 8
-    # Each is open-ended and closed early by the client, and nothing is fetched beyond the start of the next:
-    # what is more than the layer is headers of packets.
-    assert sum(sent.values()) < 1.15 * LAYER_SIZE
-
-
-@pytest.mark.parametrize("killed", [1, 2])
-def test_ranges_outlive_their_holders(killed: int, ranges_lab: Lab) -> None:
-    c = ranges_lab.nodes[2]
-    image = images.image(910 + killed, [LAYER_SIZE])
-    reference = hold(ranges_lab, image, f"ranges/killed{killed}")
-    if killed == 2:
-        ranges_lab.registry.start()
-    c.namespace.limit_bandwidth(MEGABITS)
-    pull = c.containerd.begin_pull(reference, log=ranges_lab.directory / "pull.log")
-    with Growth(c) as growth:
-        growth.wait_for(MIDDLE, pull)
-        for node in ranges_lab.nodes[:killed]:
-            node.kill()
-        status = pull.wait()
-
-    assert status == 0, pull.log.read_text()
-    assert c.containerd.wrong_digests(image.digests) == []
-    upstream = ranges_lab.registry.blob_bytes()
-    assert (upstream == 0) if killed == 1 else (upstream > 0)
+        assert herd.result().failed == [], herd.pull_of(node).log.read_text()[-500:]
+    assert len(re.findall(f"status=206.*/blobs/{layer}", node.log.read_text())) == 1

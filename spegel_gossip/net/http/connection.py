@@ -55,6 +55,7 @@ FAREWELL_TIMEOUT: Final = 1.0
 FAREWELL_BYTES: Final = 32 << 20
 """Unread input thrown away meanwhile: twice the largest body that may be under way."""
 
+_LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
 _READ_BYTES: Final = 16 << 10
 _BODY_READ_BYTES: Final = 256 << 10
 
@@ -108,6 +109,8 @@ class Connection:
             self.place.end_silence()
             exchange = Exchange(self, request)
             await handler(exchange)
+            if exchange.is_chunked and exchange.is_complete:
+                await self.send(_LAST_CHUNK)
             # Where the server began to stop during the answer, its head could not say that it is the last.
             if not exchange.is_complete or exchange.is_last or self.is_stopping():
                 return
@@ -229,6 +232,7 @@ class Exchange:
         "_has_unread_body",
         "_promised",
         "is_answered",
+        "is_chunked",
         "is_complete",
         "is_last",
         "request",
@@ -244,6 +248,9 @@ class Exchange:
 
         self.is_last = not request.keeps_alive
         """Whether the connection is to end with this answer; set it before."""
+
+        self.is_chunked = False
+        """Set before `start` to send a non-empty body as a single chunk, without Content-Length."""
 
         self._connection = connection
         self._has_unread_body = request.content_length != 0
@@ -311,6 +318,8 @@ class Exchange:
             first: bytes of the body, to leave together with the head
         """
         head = self._head(status, headers, content_length)
+        if self.is_chunked:
+            head += b"%x\r\n" % content_length
         self._promised = 0 if self.request.method == "HEAD" else content_length
         await self._connection.send(head + first if self._promised else head)
         return self._connection.socket
@@ -333,6 +342,9 @@ class Exchange:
         if self.is_answered:
             raise RuntimeError("a request is answered once")
         fields = {"Date": _date(int(time.time())), "Content-Length": str(content_length), **headers}
+        if self.is_chunked:
+            del fields["Content-Length"]
+            fields["Transfer-Encoding"] = "chunked"
         self._decide_whether_last()
         if self.is_last:
             fields["Connection"] = "close"

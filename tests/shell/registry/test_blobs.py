@@ -226,3 +226,12 @@ async def test_every_stream_is_closed_with_what_it_delivered(
     await client.ask("/v2/")  # the connection comes to it when the requests before are over
 
     assert [stream.delivered for stream in fetcher.streams] == [len(BLOB), 5]
+
+
+async def test_containerd_gets_ranges_without_the_length_that_would_make_it_split_them(client, held):
+    for start in (0, 1000, len(BLOB) - 1):
+        headers = [("User-Agent", "containerd/v2.1.4"), ("Range", f"bytes={start}-")]
+        reply = await client.ask(PATH, headers=headers)
+
+        assert (reply.status, reply.body, reply.is_cut) == (206, BLOB[start:], False)
+        assert "content-length" not in reply.headers
