@@ -1,6 +1,6 @@
-"""Nodes come and go at random while all of them pull; scripts/chaos runs it.
+"""Random faults on a cluster whose nodes keep pulling images. `scripts/chaos` runs it.
 
-- `plan`: what happens to whom, and when; a seed gives the same plan everywhere
-- `record`: what was pulled and what was wrong with whom meanwhile, and what should have succeeded
-- `play`: a plan on real containerds, and the four laws that hold through it
+- `plan`: the node configurations, image releases and faults that a seed selects
+- `oracle`: the outcomes that each pull may have
+- `run`: executes a plan on real containerds
 """

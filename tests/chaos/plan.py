@@ -1,65 +1,126 @@
-"""What happens to whom, and when."""
+"""The node configurations, image releases and faults that a seed selects. No I/O."""
 
-import random
-from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-REGISTRY = "registry"
-"""The subject of an outage of the registry."""
+from lab import images
+from lab.containerd import OLDEST
+from lab.images import MIB, Artifact
 
-FIRST_AT = 3.0
-SHORTEST, LONGEST = 2.0, 12.0
-"""Seconds that a fault lasts."""
+REGISTRY = "registry"
+
+FIRST_FAULT_AT = 3.0
+SHORTEST_FAULT, LONGEST_FAULT = 2.0, 12.0
+MIN_HEALTHY_NODES = 2
+RELEASE_INTERVAL = 5.0
+
+MAX_OUTAGE_SHARE = 0.12
+"""Share of a run for which a node or the registry may have faults that excuse a failed pull."""
 
 
 class Kind(StrEnum):
-    """What happens; all of it is over after a while."""
-
-    LEAVE = "leaves"
-    DIE = "dies"
-    FREEZE = "is frozen"
+    LEAVE = "stops its mirror"
+    DIE = "loses its mirror"
+    FREEZE = "has a frozen mirror"
     CUT = "loses its network"
     CONTAINERD = "loses its containerd"
-    REGISTRY = "is away"
+    REGISTRY = "is down"
 
 
-_OF_NODES = [kind for kind in Kind if kind is not Kind.REGISTRY]
+OUTAGES = frozenset({Kind.CUT, Kind.CONTAINERD, Kind.REGISTRY})
+"""Faults that also fail a pull without a mirror."""
 
 
-@dataclass(frozen=True, order=True)
-class Event:
-    """One thing that happens, for so many `seconds`."""
-
-    at: float
+@dataclass
+class Fault:
     subject: str
     kind: Kind
-    seconds: float
-
-    @property
-    def over_at(self) -> float:
-        """When it is undone."""
-        return self.at + self.seconds
-
-    def __str__(self) -> str:
-        return f"{self.subject} {self.kind} for {self.seconds:.1f} s"
+    began_at: float
+    ended_at: float
 
 
-def plan(rng: random.Random, nodes: Sequence[str], *, seconds: float, least: int = 2) -> list[Event]:
-    """What happens within so many seconds; all of it is over by then.
+@dataclass(frozen=True)
+class Release:
+    """A push that creates or moves a repository's tag, or the deletion of the tag if `image` is None."""
 
-    At least `least` nodes are undisturbed at any time.
-    """
-    over_at = dict.fromkeys([*nodes, REGISTRY], 0.0)
-    events: list[Event] = []
-    now = FIRST_AT
-    while now < seconds - SHORTEST:
-        idle = [one for one in over_at if over_at[one] <= now]
-        subject = rng.choice(idle)
-        kind = Kind.REGISTRY if subject == REGISTRY else rng.choice(_OF_NODES)
-        if kind is Kind.REGISTRY or len({*idle} - {REGISTRY}) > least:
-            event = Event(now, subject, kind, min(rng.uniform(SHORTEST, LONGEST), seconds - now))
-            events.append(event)
-            over_at[subject] = event.over_at
+    began_at: float
+    repository: str
+    image: Artifact | None
+
+
+@dataclass(frozen=True)
+class NodeSetup:
+    containerd: str
+    is_local_pull: bool
+    range_bytes: int
+    downloads: int
+    discards_layers: bool
+    megabits: int
+
+    def containerd_config(self):
+        downloads = f"max_concurrent_downloads = {self.downloads}\n"
+        discard = f"discard_unpacked_layers = {str(self.discards_layers).lower()}\n"
+        if _is_version_1(self.containerd):
+            cri = 'plugins."io.containerd.grpc.v1.cri"'
+            return f"[{cri}]\n{downloads}[{cri}.containerd]\n{discard}"
+        downloads += f"concurrent_layer_fetch_buffer = {self.range_bytes}\n"
+        if self.is_local_pull:
+            return (
+                f'[plugins."io.containerd.cri.v1.images"]\nuse_local_image_pull = true\n{downloads}{discard}'
+            )
+        return f'[plugins."io.containerd.transfer.v1.local"]\n{downloads}'
+
+
+def _is_version_1(version):
+    return version == OLDEST or version.startswith("1.")
+
+
+def draw_setup(rng, versions):
+    version = rng.choice(versions)
+    is_local_pull = _is_version_1(version) or rng.random() < 0.4
+    return NodeSetup(
+        containerd=version,
+        is_local_pull=is_local_pull,
+        range_bytes=0 if _is_version_1(version) else rng.choice([0, MIB, 2 * MIB]),
+        downloads=rng.choice([1, 3, 3, 8]),
+        discards_layers=is_local_pull and rng.random() < 0.4,
+        megabits=rng.choice([20, 100, 400, 400]),
+    )
+
+
+def draw_releases(rng, seconds):
+    """Return the releases in order. About half of the images share a base layer."""
+    base = images.layer(rng, 2 * MIB)
+    releases, tagged = [], []
+    for number in range(int(seconds / RELEASE_INTERVAL)):
+        at, choice = number * RELEASE_INTERVAL, rng.random()
+        if len(tagged) > 2 and choice < 0.1:
+            releases.append(Release(at, tagged.pop(-2), None))
+            continue
+        if not tagged or choice > 0.5:
+            tagged.append(f"{rng.choice(['public', 'private'])}/app{number}")
+        layers = [images.layer(rng, rng.randrange(MIB // 4, 5 * MIB)) for _ in range(rng.randint(1, 5))]
+        image = images.image_of([base] * rng.randrange(2) + layers, str(number), "amd64")
+        releases.append(Release(at, tagged[-1], image))
+    return releases
+
+
+def draw_faults(rng, nodes, seconds):
+    """Return faults that end within `seconds`, in order."""
+    healthy_at = dict.fromkeys([*nodes, REGISTRY], 0.0)
+    outage_budget = dict.fromkeys(healthy_at, MAX_OUTAGE_SHARE * seconds)
+    node_kinds = [kind for kind in Kind if kind is not Kind.REGISTRY]
+    faults, now = [], FIRST_FAULT_AT
+    while now < seconds - SHORTEST_FAULT:
+        healthy = [one for one, at in healthy_at.items() if at <= now]
+        subject = rng.choice(healthy)
+        kind = Kind.REGISTRY if subject == REGISTRY else rng.choice(node_kinds)
+        length = min(rng.uniform(SHORTEST_FAULT, LONGEST_FAULT), seconds - now)
+        if kind in OUTAGES:
+            length = min(length, outage_budget[subject])
+        if length >= SHORTEST_FAULT and len({*healthy} - {REGISTRY, subject}) >= MIN_HEALTHY_NODES:
+            faults.append(Fault(subject, kind, now, now + length))
+            healthy_at[subject] = now + length
+            outage_budget[subject] -= length if kind in OUTAGES else 0
         now += rng.uniform(1.0, 6.0)
-    return events
+    return faults

@@ -1,18 +1,20 @@
-"""Seeds of scripts/chaos that every run plays; one that shows a fault stays here under its name."""
+"""Short chaos runs. A bug that a run finds gets a deterministic test of its own, next to the code."""
 
 import pytest
 
-from chaos.play import Play
+from chaos.run import ChaosRun
 from lab.absent import not_run
 from lab.cluster import Lab, missing_for_lab
-
-SEEDS = {"a first plan": 1, "a second plan": 2}
-SECONDS = 30.0
+from lab.containerd import BOTH, NEWEST, ContainerdMissingError
 
 
-@pytest.mark.parametrize("seed", SEEDS.values(), ids=SEEDS)
-def test_every_law_holds_while_nodes_come_and_go(seed: int) -> None:
+@pytest.mark.parametrize("seed", [1, 2])
+def test_pulls_end_as_without_a_mirror_during_random_faults(seed):
     if reason := missing_for_lab():
         not_run(reason)
-    with Lab(nodes=5, containerd="debian") as lab:
-        assert Play(lab, seed=seed, seconds=SECONDS, tell=print).run() == []
+    try:
+        lab = Lab(nodes=5, containerd=NEWEST)
+    except ContainerdMissingError as error:
+        not_run(str(error))
+    with lab:
+        assert ChaosRun(lab, seed=seed, seconds=30, versions=BOTH, report=print).run() == []

@@ -55,3 +55,8 @@ def pull(node, reference, login=None):
     except grpc.RpcError as error:
         return PullOutcome(None, error.details())
     return PullOutcome(cri_pb2.PullImageResponse.FromString(response).image_ref)
+
+
+def remove(node, reference):
+    """Remove an image under all of its names, as the kubelet's garbage collection does."""
+    _call(node.containerd, "RemoveImage", _field(1, _field(1, reference.encode())))
