@@ -1,4 +1,4 @@
-"""`spegel-gossip prefetch`: have nodes pull an image before anything needs it."""
+"""`spegel-gossip prefetch`: pull an image onto nodes ahead of use."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, say,
 from spegel_gossip.cli.pull_push import reference_argument
 from spegel_gossip.diagnostics.admin.shapes import PrefetchNodeShape, PrefetchShape
 
-LOOK_INTERVAL: Final = 0.5
-"""Seconds between two looks at how the nodes stand."""
+POLL_INTERVAL: Final = 0.5
+"""Seconds between progress updates."""
 
 _ENDED = ("done", "failed")
 _CREDENTIALS = (
-    "the registry wants credentials. Each node's containerd uses those of its own registry configuration; "
-    'pull secrets of pods are not known to it: see docs/operations.md, "Prefetching"'
+    "the registry requires a login. Prefetch uses only the credentials in containerd's configuration, not "
+    "imagePullSecrets: see docs/operations.md#prefetching"
 )
 
 
 @click.command("prefetch")
 @click.argument("image", metavar="IMAGE")
 @click.option(
-    "--nodes", default="all", show_default=True, metavar="all|zone|N", help="Which nodes are to have it."
+    "--nodes", default="all", show_default=True, metavar="all|zone|N", help="The nodes that pull the image."
 )
 @click.option(
     "--at-once",
@@ -36,13 +36,13 @@ _CREDENTIALS = (
 )
 @inspecting
 def prefetch(image: str, nodes: str, at_once: int, as_json: bool, **flags: object) -> None:
-    """Have nodes pull IMAGE now: all, those of this node's zone, or N of them spread over the zones.
+    """Pull IMAGE onto all nodes, those in this node's zone, or N nodes spread over the zones.
 
-    Each node's own containerd (or layout) pulls through its own mirror, so the registry sends each
-    blob once. The only credentials are those that each containerd is configured with itself: pull
-    secrets of pods are not used, so that what only such a secret opens cannot be prefetched.
+    Each node pulls through its own mirror, so the registry sends each blob once. Only the credentials in
+    containerd's own configuration are used; an image that needs a pod's imagePullSecrets cannot be
+    prefetched.
 
-    Ctrl-C stops it. Exit code 1 if a node does not have the image in the end.
+    Ctrl-C cancels the prefetch. The exit code is 1 if any node fails.
     """
     arguments = {"image": str(reference_argument(image)), "nodes": nodes, "at_once": str(at_once)}
     answer: PrefetchShape = tell(flags, "/prefetch", arguments)
@@ -65,7 +65,7 @@ def _follow(flags: dict[str, Any], answer: PrefetchShape, *, is_silent: bool) ->
                     _show(shown, node)
                 if answer["ended"]:
                     return answer
-                time.sleep(LOOK_INTERVAL)  # noqa: TID251 - no event loop runs in this process
+                time.sleep(POLL_INTERVAL)  # noqa: TID251 - no event loop runs in this process
                 answer = ask(flags, "/prefetch", {"id": id_})
         except KeyboardInterrupt:
             tell(flags, "/prefetch/stop", {"id": id_})
@@ -81,35 +81,36 @@ def _summarize(answer: PrefetchShape, failed: list[PrefetchNodeShape]) -> None:
     )
     if any(node["problem"] == "unauthorised" for node in failed):
         say(_CREDENTIALS, err=True)
-    passed_by = [node["name"] for node in nodes if _passed_by(node)]
-    if passed_by:
-        some = ", ".join(passed_by[:5])
+    bypassed = [node["name"] for node in nodes if _has_bypassed(node)]
+    if bypassed:
+        some = ", ".join(bypassed[:5])
         say(
-            f"{len(passed_by)} of {len(nodes)} nodes pulled past their mirror ({some}): their "
-            "containerd does not read our hosts.toml; see config_path in docs/installation.md",
+            f"{len(bypassed)} of {len(nodes)} nodes bypassed their mirror ({some}): run `spegel-gossip "
+            "doctor` there",
             err=True,
         )
 
 
-def _passed_by(node: PrefetchNodeShape) -> bool:
+def _has_bypassed(node: PrefetchNodeShape) -> bool:
     return node["state"] == "done" and node["total"] > 0 and not node["upstream"] + node["peers"]
 
 
 def _show(shown: ProgressView, node: PrefetchNodeShape) -> None:
     if node["state"] == "waiting":
         return
-    # Of no bytes a bar is full, which is right where nothing had to come, and only there.
+    # A total of 0 draws a full bar, which is only right if there was nothing to download.
     total = node["total"] or {"pulling": None, "failed": 1}.get(node["state"], 0)
-    shown.update(node["name"], words(node), here=node["here"], total=total, is_done=node["state"] in _ENDED)
+    shown.update(
+        node["name"], describe(node), here=node["here"], total=total, is_done=node["state"] in _ENDED
+    )
 
 
-def words(node: PrefetchNodeShape) -> str:
-    """Return how a node stands."""
+def describe(node: PrefetchNodeShape) -> str:
     match node["state"]:
         case "failed":
             return f"failed ({node['problem']}): {node['detail']}"
         case "done" if not node["total"]:
-            return "it was there already"
+            return "already present"
         case "done":
             sources = (
                 f"{human_bytes(node['upstream'])} from the registry, {human_bytes(node['peers'])} from nodes"

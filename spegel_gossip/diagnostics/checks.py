@@ -19,7 +19,7 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import machine
 from spegel_gossip.hosts.files import why_unasked
-from spegel_gossip.membership.gossip.seeking import SeedFailure
+from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.registry.mirror import LastPulls
 from spegel_gossip.stores.containerd.hosts_check import ConfigurationFollower
 from spegel_gossip.stores.content import ContentStore

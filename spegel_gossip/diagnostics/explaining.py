@@ -224,7 +224,7 @@ class Explainer:
     def _not_found(self, failure: RoutingError, view: KeyView, what: str = "all of it") -> DecisionShape:
         """Return that a pull goes to the registry, as the router has no holder to give."""
         for holder in view.holders:
-            if (trouble := self._parts.gossip.tcp_trouble(holder.name)) is not None:
+            if (trouble := self._parts.gossip.tcp_failure(holder.name)) is not None:
                 why = f"{holder.name} has it and is not reached over TCP: {trouble.fault.value}"
                 return left_to_upstream(why, trouble.remedy())
         if failure.remedy:
@@ -336,7 +336,7 @@ class Explainer:
             "kind": "complete" if holder.is_complete else "partial",
             "state": self._state_of(holder.name),
         }
-        trouble = self._parts.gossip.tcp_trouble(holder.name)
+        trouble = self._parts.gossip.tcp_failure(holder.name)
         if trouble is not None:
             shape["trouble"] = trouble.fault.value
             shape["remedy"] = trouble.remedy()

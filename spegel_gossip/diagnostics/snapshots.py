@@ -32,7 +32,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.membership.gossip.tcp_watch import TcpTrouble
+from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import ManifestKind
@@ -100,7 +100,7 @@ class Snapshots:
             "local_health": gossip.status().local_health,
             "conflicts": [{"address": str(one.address), "boot": one.boot} for one in gossip.conflicts],
             "members": [
-                _member(detail, gossip.tcp_trouble(detail.member.name), is_self=detail.member.name == own)
+                _member(detail, gossip.tcp_failure(detail.member.name), is_self=detail.member.name == own)
                 for detail in sorted(gossip.details(), key=lambda detail: detail.member.name)
             ],
         }
@@ -228,7 +228,7 @@ class Snapshots:
 
     async def examine(self, query: Mapping[str, str]) -> FindingsShape:
         """Return the same after a closer look. It sends requests, so only the admin socket has it."""
-        await self._parts.gossip.look()
+        await self._parts.gossip.check_connectivity()
         return await self.findings(query)
 
     def _findings(self) -> list[FindingShape]:
@@ -339,7 +339,7 @@ def _shown(key: PackedKey) -> str:
         return key.hex()
 
 
-def _member(detail: MemberDetail, tcp_trouble: TcpTrouble | None, *, is_self: bool) -> MemberShape:
+def _member(detail: MemberDetail, tcp_failure: TcpFailure | None, *, is_self: bool) -> MemberShape:
     member = detail.member
     trip = detail.round_trip_time
     return {
@@ -356,7 +356,7 @@ def _member(detail: MemberDetail, tcp_trouble: TcpTrouble | None, *, is_self: bo
         "last_probe_age_s": _tenths(detail.last_probe_age),
         "last_ack_age_s": _tenths(detail.last_ack_age),
         "udp_blocked": detail.is_udp_blocked,
-        "tcp_blocked": "" if tcp_trouble is None else tcp_trouble.fault.value,
+        "tcp_blocked": "" if tcp_failure is None else tcp_failure.fault.value,
         "suspected_by": list(detail.accusers) if member.state is MemberState.SUSPECT else [],
         "suspicion_left_s": _tenths(detail.suspicion_left),
         "clock_offset_s": _tenths(detail.clock_offset),

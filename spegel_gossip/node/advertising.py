@@ -23,7 +23,7 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import parse_zone
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.discovery.seeds import DiscoveryError, Seeds
-from spegel_gossip.membership.gossip.seeking import SeedFailure
+from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding
 

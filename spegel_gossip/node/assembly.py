@@ -15,11 +15,12 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.checks import Readiness, plaintext_remedy
 from spegel_gossip.diagnostics.inspected import InspectedParts
+from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSource
 from spegel_gossip.membership.discovery.srv import SrvSeeds
 from spegel_gossip.membership.gossip.driver import Gossip
-from spegel_gossip.membership.gossip.seeking import MemberMemory
+from spegel_gossip.membership.gossip.joining import MemberCache
 from spegel_gossip.net.splice.pump import Pump, PumpConfig
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
@@ -30,7 +31,7 @@ from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import Advertising
 from spegel_gossip.node.listeners import listen, listen_for_status
-from spegel_gossip.node.resolution import make_resolver
+from spegel_gossip.node.resolution import make_prober, make_resolver
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.metrics import answers
@@ -87,7 +88,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     stack.callback(peers.close)
     registry_listener = stack.enter_context(listen("--registry-listen", config.registry_listen))
     status_listeners = tuple(map(stack.enter_context, listen_for_status(config)))
-    memory = MemberMemory(config.state_dir)
+    memory = MemberCache(config.state_dir)
     rng = random.Random()
 
     def move(addresses: tuple[Address, ...]) -> None:
@@ -134,6 +135,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         has=partial(_has, store),
         set_note=lambda member, note: gossip.set_note(member, note),
         is_udp_blocked=lambda member: gossip.is_udp_blocked(member),
+        on_unreachable=lambda member: gossip.probe_soon(member),
         fails_over_tcp=lambda member: gossip.fails_over_tcp(member),
         may_advertise=config.content_filter.allows_tag,
         rng=rng,
@@ -281,7 +283,7 @@ def _concerns(config: NodeConfig, record: MemberRecord) -> list[str]:
 def make_puller(config: NodeConfig, store: ContentStore) -> ImagePuller:
     """Return what has that store pull an image."""
     if isinstance(store, ContainerdStore):
-        return store.puller
+        return DiagnosingPuller(store.puller, make_prober(config).probe)
     address = config.mirror
     if ipaddress.ip_address(address.host).is_unspecified:
         address = Address("::1" if ":" in address.host else "127.0.0.1", address.port)

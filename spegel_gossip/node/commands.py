@@ -138,7 +138,7 @@ class Prefetching:
     async def stop(self, arguments: Mapping[str, str]) -> PrefetchShape:
         """End the one in `id`."""
         campaign = self._need(arguments.get("id", ""))
-        self._campaigns.stop(campaign.ask.id)
+        self._campaigns.stop(campaign.request.id)
         await trio.lowlevel.checkpoint()
         return _campaign_shape(campaign)
 
@@ -154,8 +154,8 @@ class Prefetching:
 
 def _campaign_shape(campaign: Campaign) -> PrefetchShape:
     return {
-        "id": campaign.ask.id.hex(),
-        "image": str(campaign.ask.image),
+        "id": campaign.request.id.hex(),
+        "image": str(campaign.request.image),
         "ended": campaign.has_ended,
         "nodes": [_node_shape(name, campaign.zones[name], status) for name, status in campaign.nodes.items()],
     }

@@ -32,12 +32,11 @@ def make_resolver(
         member = gossip.get(name)
         return member is not None and member.record.version.startswith(_RELEASES_WITHOUT_FACTS)
 
-    endpoints_of = partial(registry_endpoints, config.hosts_dir.directories, config.mirror)
     return Resolver(
         store=store,
         router=lookup,
         facts=lookup.facts,
-        probe=Prober(endpoints_of, partial(_proxies, config)).probe,
+        probe=make_prober(config).probe,
         pull_sources=store.pull_sources if isinstance(store, ContainerdStore) else None,
         is_legacy=is_legacy,
         platform=_own_platform(),
@@ -45,6 +44,11 @@ def make_resolver(
         config=registry,
         wall_clock=time.time,
     )
+
+
+def make_prober(config: NodeConfig) -> Prober:
+    endpoints_of = partial(registry_endpoints, config.hosts_dir.directories, config.mirror)
+    return Prober(endpoints_of, partial(_proxies, config))
 
 
 def _proxies(config: NodeConfig) -> Proxies:

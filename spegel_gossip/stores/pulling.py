@@ -45,6 +45,8 @@ class PullProblem(IntEnum):
     """Whoever asked for it is gone."""
 
     TIMED_OUT = 10
+    REGISTRY_DOWN = 11
+    RATE_LIMITED = 12
 
 
 class PullFailedError(SpegelGossipError):

@@ -13,7 +13,7 @@ def blocked(node: Node, name: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("above", "said"), [(0, "takes no connection"), (1000, "large ones are lost")], ids=["closed", "mtu"]
+    ("above", "said"), [(0, "connection fails"), (1000, "large ones are lost")], ids=["closed", "mtu"]
 )
 def test_a_node_that_answers_udp_and_not_tcp_is_named_until_its_port_opens(
     lab: Lab, above: int, said: str
@@ -23,6 +23,7 @@ def test_a_node_that_answers_udp_and_not_tcp_is_named_until_its_port_opens(
     b.namespace.close_port(PEER_PORT, "tcp", above=above)
 
     for node in (a, c):
+        node.admin("/findings")  # an idle node rarely probes
         wait_until(
             lambda node=node: said in blocked(node, "b"),
             what=f"node {node.name} to say that b's TCP port is blocked",

@@ -2,8 +2,6 @@
 
 import json
 import subprocess
-import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,25 +11,10 @@ from lab.cluster import Lab
 from lab.containerd import BOTH
 from lab.node import PEER_PORT, PROGRAM, Node
 from lab.once import assert_sent_once
-from lab.process import Process, wait_until
+from lab.process import wait_until
 
 CONTAINERD_VERSIONS = BOTH
 NODES = 4
-PRIVATE_PORT = 5001
-
-# A registry that lets nobody in.
-PRIVATE = """
-import sys
-from http.server import BaseHTTPRequestHandler, HTTPServer
-class Guard(BaseHTTPRequestHandler):
-    def refuse(self):
-        self.send_response(401)
-        self.send_header("WWW-Authenticate", 'Basic realm="private"')
-        self.send_header("Content-Length", "0")
-        self.end_headers()
-    do_GET = do_HEAD = refuse
-HTTPServer((sys.argv[1], int(sys.argv[2])), Guard).serve_forever()
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -98,7 +81,7 @@ def test_what_is_there_already_is_not_fetched_again_and_only_those_meant_have_it
     assert ended.returncode == 0, ended.stderr
     assert lab.registry.blob_bytes() == 0
     assert f"{NODES} of {NODES} nodes have it" in ended.stdout
-    assert ended.stderr.count("it was there already") == 2
+    assert ended.stderr.count("already present") == 2
 
 
 def test_an_image_that_does_not_exist_fails_by_name_on_every_node(lab: Lab) -> None:
@@ -109,36 +92,24 @@ def test_an_image_that_does_not_exist_fails_by_name_on_every_node(lab: Lab) -> N
     assert all("registry.lab/prefetch/none:v1" in node["detail"] for node in answer["nodes"])
 
 
-def test_a_private_image_says_whose_credentials_were_missing(lab: Lab) -> None:
-    url = f"http://127.0.0.1:{PRIVATE_PORT}"
-    for node in lab.nodes:
-        folder = node.hosts / "private.lab"
-        folder.mkdir(exist_ok=True)
-        table = f'[host."{url}"]\n  capabilities = ["pull", "resolve"]\n'
-        (folder / "hosts.toml").write_text(f'server = "{url}"\n{table}')
-    # On one node only: the others cannot reach it, which is another failure.
+def test_a_missing_login_and_an_outage_are_reported_as_such(lab: Lab) -> None:
     node = lab.nodes[0]
-    argv = node.namespace.argv(sys.executable, "-c", PRIVATE, "127.0.0.1", str(PRIVATE_PORT))
-    registry = Process(argv, log=Path(lab.directory, "private.log"))
-    try:
-        wait_until(lambda: refuses(node), what="the private registry", logs=[registry.log])
-        ended = prefetch(node, "private.lab/app:v1")
-    finally:
-        registry.kill()
+    held = lab.registry.push(images.image(1004), "prefetch/held")
+    node.containerd.pull(held)
+    lab.registry.start(is_private=True)
+
+    ended = prefetch(node, held)
 
     assert ended.returncode == 1
     assert f"0 of {NODES} nodes have it" in ended.stdout
-    lines = {line.partition(":")[0]: line for line in ended.stderr.splitlines()}
-    assert "failed (unauthorised)" in lines["a"]
-    assert "failed (failed)" in lines["b"]
-    assert "pull secrets of pods are not known" in ended.stderr
+    assert ended.stderr.count("failed (unauthorised)") == NODES
+    assert "not imagePullSecrets" in ended.stderr
 
+    lab.registry.stop()
 
-def refuses(node: Node) -> bool:
-    try:
-        return node.namespace.get("127.0.0.1", PRIVATE_PORT, "/v2/")[0] == 401
-    except OSError:
-        return False
+    status, answer = prefetch_json(node, "registry.lab/prefetch/nowhere:v1")
+    assert (status, {one["problem"] for one in answer["nodes"]}) == (1, {"registry_down"})
+    assert prefetch_json(node, held)[0] == 0
 
 
 def test_a_containerd_without_the_plugin_is_named_as_that(lab: Lab) -> None:

@@ -75,7 +75,7 @@ MESSAGES: list[tuple[Decode, bytes]] = [
     ),
     (
         prefetch.decode_ask_untrusted,
-        prefetch.encode_ask(prefetch.PullAsk(bytes(16), Reference.parse("a.b/c:d"))),
+        prefetch.encode_ask(prefetch.PrefetchRequest(bytes(16), Reference.parse("a.b/c:d"))),
     ),
     (
         prefetch.decode_status_untrusted,

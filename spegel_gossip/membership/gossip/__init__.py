@@ -1,10 +1,11 @@
-"""Drives membership: the engine of `swim` over both peer sockets.
+"""Runs the `swim` engine over the peer sockets.
 
-driver     the one holder of the engine; `Gossip` is the way in
+driver     owns the engine; `Gossip` is the entry point
 streams    push-pulls and pings over TCP
-seeking    looks for members, through seeds and what is remembered
-tcp_watch  finds members that answer UDP and not TCP
-findings   what is wrong with the membership, and what to do
-announcer  the log lines
-metrics    what all of it counts
+joining    joins through seeds and cached addresses
+tcp_watch  detects members that this node cannot reach over TCP
+inbound    detects that members cannot reach this node
+findings   membership health checks
+event_log  log lines
+metrics    Prometheus metrics
 """

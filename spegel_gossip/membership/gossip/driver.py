@@ -1,8 +1,7 @@
-"""The driver: the one holder of the membership engine.
+"""Runs the membership engine over the peer sockets.
 
-Everybody else speaks to the engine through `Gossip`. Each of its methods that
-changes something carries the effects out at once and moves the timer, so nobody has
-to know that a call may make the next deadline earlier.
+All access to the engine goes through `Gossip`. Each mutating method applies the engine's effects and
+reschedules its timer, so callers need not know that a call can bring a deadline forward.
 """
 
 from __future__ import annotations
@@ -18,17 +17,24 @@ from math import inf
 import trio
 from prometheus_client import REGISTRY
 
-from spegel_gossip.membership.gossip.announcer import Announcer
-from spegel_gossip.membership.gossip.findings import membership_findings, stranger_findings
+from spegel_gossip.membership.gossip.event_log import EventLog
+from spegel_gossip.membership.gossip.findings import membership_findings, rejection_findings
+from spegel_gossip.membership.gossip.inbound import (
+    CONNECT_BACK_PATH,
+    InboundCheck,
+    request_connect_back,
+    serve_connect_back,
+)
+from spegel_gossip.membership.gossip.joining import FindSeeds, MemberCache, SeedFailure, run_joining
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
-from spegel_gossip.membership.gossip.seeking import FindSeeds, MemberMemory, SeedFailure, run_seeking
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH, Streams
 from spegel_gossip.membership.gossip.tcp_watch import (
-    MAX_TRIED_AT_ONCE,
+    MAX_SAMPLE,
+    MAX_WATCHED,
     PING_PATH,
-    TcpTrouble,
+    TcpFailure,
     TcpWatch,
-    try_over_tcp,
+    probe_tcp,
 )
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
@@ -49,13 +55,14 @@ from spegel_gossip.swim.events import (
 )
 from spegel_gossip.swim.introspection import MemberDetail, NameConflict
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
+from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Finding
 
 FREEZE_STEP = 512
-"""Members by which the table grows until what is there is set aside: a few thousand objects."""
+"""Growth of the member table between two calls to `gc.freeze`."""
 
 LEAVE_TIMEOUT = 1.0
-"""Seconds to tell the others that we go; whoever misses it hears it from the rest."""
+"""Seconds to announce our departure. Members that miss it learn of it through gossip."""
 
 OnEvent = Callable[[MembershipEvent], None]
 
@@ -63,8 +70,8 @@ OnEvent = Callable[[MembershipEvent], None]
 class Gossip:
     """This node's membership of the cluster.
 
-    The boot in its record may be raised once it hears what the cluster remembers; the
-    credentials and the memory follow.
+    The engine may raise the boot number when the cluster remembers a higher one. The credentials and the
+    member cache are then updated.
     """
 
     def __init__(
@@ -77,15 +84,15 @@ class Gossip:
         datagrams: Datagrams,
         server: PeerServer,
         client: PeerClient,
-        memory: MemberMemory,
+        memory: MemberCache,
         find_seeds: FindSeeds,
         on_event: OnEvent,
         clock: Callable[[], float],
     ) -> None:
-        """Register the handlers; nothing is sent before `run`.
+        """Register the handlers. Nothing is sent before `run`.
 
-        `find_seeds` is asked for ever and must not raise. `on_event` is told of every event, in order, and
-        must not block. `clock` gives unix seconds. Datagrams are shortened to what the wire carries.
+        `find_seeds` is called periodically and must not raise. `on_event` receives every event in order and
+        must not block. `clock` returns Unix seconds.
         """
         room = min(config.max_datagram_bytes, datagrams.max_body)
         self._engine = Swim(record, replace(config, max_datagram_bytes=room), rng)
@@ -97,29 +104,32 @@ class Gossip:
         self._find_seeds = find_seeds
         self._on_event = on_event
         self._clock = clock
-        self._announcer = Announcer()
-        self._long_lived = LongLived()
+        self._event_log = EventLog()
+        self._gc_freezer = GcFreezer()
         self._nursery: trio.Nursery | None = None
         self._seeds: Sequence[Address] = ()
         self._is_settling = False
         self._sleeps_until = inf
         self._wake = trio.Event()
         self._left = trio.Event()
-        self._streams = Streams(self._engine, client, self._announcer, self._settle)
+        self._streams = Streams(self._engine, client, self._event_log, self._settle)
         self._tcp_watch = TcpWatch(
-            partial(try_over_tcp, client),
+            self._probe,
             rng=rng,
             peer_of=self._alive_peer,
-            on_blocked=self._announcer.tell_blocked,
-            on_open=self._announcer.tell_open,
+            on_blocked=self._event_log.tcp_blocked,
+            on_open=self._event_log.tcp_recovered,
         )
-        client.on_unreachable = self._tcp_watch.doubt
+        self._inbound = InboundCheck(partial(request_connect_back, client), self._sample_peers)
+        self._source_hosts: BoundedTable[str, str] = BoundedTable(MAX_WATCHED)
+        server.route(CONNECT_BACK_PATH, partial(serve_connect_back, client, self._known_peer))
+        client.on_unreachable = self._tcp_watch.request_failed
         datagrams.handle(DatagramKind.GOSSIP, self._receive)
         server.route(PUSH_PULL_PATH, self._streams.answer_push_pull)
         server.route(PING_PATH, self._streams.answer_ping)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take part until cancelled. Started: the first seeds are being looked for."""
+        """Run until cancelled. Reports as started once seed discovery has begun."""
         with ExitStack() as stack:
             collector = GossipCollector(self.status)
             REGISTRY.register(collector)
@@ -129,81 +139,81 @@ class Gossip:
                 stack.callback(setattr, self, "_nursery", None)
                 self._engine.start(trio.current_time())
                 self._settle()
-                nursery.start_soon(self._announcer.run)
+                nursery.start_soon(self._event_log.run)
                 nursery.start_soon(self._memory.run, self.addresses_of_others, self._rng)
                 nursery.start_soon(self._tcp_watch.run)
+                nursery.start_soon(self._inbound.run, self._rng)
                 nursery.start_soon(
-                    run_seeking,
-                    self._look_for_seeds,
+                    run_joining,
+                    self._discover_seeds,
                     self._join,
                     lambda: self._engine.n == 1,
                     self._memory,
                     self._rng,
-                    lambda: self._announcer.tell_unreached(self.seed_failures()),
+                    lambda: self._event_log.seeds_unreachable(self.seed_failures()),
                 )
                 task_status.started()
                 await self._run_timer()
 
     async def leave(self) -> None:
-        """Tell the others that we go; `run` must still be running. At most `LEAVE_TIMEOUT`."""
+        """Announce our departure, waiting at most `LEAVE_TIMEOUT`. `run` must still be running."""
         self._engine.leave(trio.current_time())
         self._settle()
         with trio.move_on_after(LEAVE_TIMEOUT):
             await self._left.wait()
 
     def set_note(self, member: str, note: bytes) -> None:
-        """Have pings and acks to a member bear a note; empty for none."""
+        """Attach a note to the pings and acks sent to a member. An empty note clears it."""
         self._engine.set_note(member, note)
 
     def change_record(self, record: MemberRecord) -> None:
-        """Tell the others of new addresses, another zone or version of ours."""
+        """Announce a change of this node's addresses, zone or version."""
         self._engine.change_record(record, trio.current_time())
         self._settle()
 
     @property
     def own(self) -> Member:
-        """Ourselves, as the cluster is told."""
+        """This node's entry in the member table."""
         return self._engine.own
 
     @property
     def has_reached_seed(self) -> bool:
-        """Whether anybody else was ever met; readiness waits for it, but not for long."""
+        """Whether this node has ever been in contact with another member."""
         return self._engine.has_company
 
     @property
     def is_only_seed(self) -> bool:
-        """Whether the seeds that were found last are this node and nobody else: a cluster of one, so far."""
+        """Whether the latest discovery returned only this node."""
         return bool(self._seeds) and all(map(self._engine.is_own, self._seeds))
 
     def seed_failures(self) -> list[SeedFailure]:
-        """Return which of the seeds that were looked for last are not reached, and why."""
+        """Return the current seeds that could not be reached, with the reasons."""
         failures = self._streams.seed_failures
         return [failures[seed] for seed in self._seeds if seed in failures]
 
     @property
     def conflicts(self) -> tuple[NameConflict, ...]:
-        """Other processes that live under our name."""
+        """Other processes that use this node's name."""
         return self._engine.conflicts
 
     def members(self) -> list[Member]:
-        """Return all members, ourselves and the ex-members included."""
+        """Return all members, including this node and those that died or left."""
         return self._engine.members()
 
     def get(self, name: str) -> Member | None:
-        """Return one member; None if it is unknown."""
         return self._engine.get(name)
 
     def is_udp_blocked(self, name: str) -> bool:
-        """Return whether a member answers over TCP only."""
+        """Return whether a member responds over TCP only."""
         return self._engine.is_udp_blocked(name)
 
-    def tcp_trouble(self, name: str) -> TcpTrouble | None:
-        """Return why this node does not reach a live member over TCP; None if it does, as far as is known."""
-        return self._tcp_watch.trouble(name)
+    def tcp_failure(self, name: str) -> TcpFailure | None:
+        """Return why a live member is unreachable over TCP; None if no problem is known."""
+        return self._tcp_watch.failure(name)
 
     def addresses_of_others(self) -> list[Address]:
-        """Return where each live member is sent to."""
-        # It may advertise one first that does not lead there from here.
+        """Return the address in use for each other live member."""
+        # A member's first advertised address may not be reachable from here.
         return [
             detail.address
             for detail in self._engine.details(trio.current_time())
@@ -211,58 +221,59 @@ class Gossip:
         ]
 
     def fails_over_tcp(self, name: str) -> bool:
-        """Return whether a request to a member failed and no try since has succeeded: read from others."""
+        """Return whether a request to a member failed and no probe has succeeded since."""
         return self._tcp_watch.fails(name)
 
     def details(self) -> list[MemberDetail]:
-        """Return all that is known of everybody."""
+        """Return the state and probe statistics of all members."""
         return self._engine.details(trio.current_time())
 
-    async def look(self) -> None:
-        """Try the others over TCP, in a large cluster some of them: then `findings` is of this moment."""
-        names = [member.name for member in self.members() if member.is_live and member.name != self.own.name]
-        await self._tcp_watch.judge(self._rng.sample(names, min(len(names), MAX_TRIED_AT_ONCE)))
+    async def check_connectivity(self) -> None:
+        """Probe TCP connectivity in both directions now. In a large cluster, sample the members."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._inbound.check)
+            await self._tcp_watch.probe_now(peer.name for peer in self._sample_peers(MAX_SAMPLE))
+
+    def probe_soon(self, name: str) -> None:
+        """Schedule a TCP probe of a member, after a transfer from it failed."""
+        self._tcp_watch.probe_soon(name)
 
     def findings(self) -> list[Finding]:
-        """Return what an operator should know of the membership."""
         return [
             *membership_findings(
-                self.own.name, self.details(), self._tcp_watch.troubles(), self._engine.conflicts
+                self.own.name, self.details(), self._tcp_watch.failures(), self._engine.conflicts
             ),
-            *stranger_findings(self._credentials.strangers),
+            *self._inbound.findings(self.own.record.addresses),
+            *rejection_findings(self._credentials.strangers),
         ]
 
     def status(self) -> GossipStatus:
-        """Return how membership stands."""
         return GossipStatus(
             members=self.details(),
-            tcp_blocked=len(self._tcp_watch.troubles()),
+            tcp_blocked=len(self._tcp_watch.failures()),
             local_health=self._engine.local_health,
             queue_length=self._engine.queue_length,
-            streams_open=self._streams.under_way,
+            streams_open=self._streams.open_count,
             counters=replace(self._engine.counters),
         )
 
-    # What the network says.
-
     def _receive(self, body: bytes, sender: Sender) -> None:
+        self._source_hosts[sender.name] = sender.address.host
         now = trio.current_time()
         try:
-            # Each time, because it may have been set since.
+            # The wall clock may have been stepped since the last datagram.
             self._engine.set_clock(self._clock(), now)
             self._engine.receive_datagram(body, sender.address, sender.name, now)
         finally:
             self._settle()
 
-    # What the engine wants.
-
     def _settle(self) -> None:
-        """Carry out the engine's effects until there are none, and move the timer."""
+        """Apply the engine's effects until none are left, and reschedule the timer."""
         if self._is_settling:
-            return  # called from `on_event`: the loop below goes on until all is done
+            return  # re-entered from `on_event`; the outer call drains the effects
         self._is_settling = True
         try:
-            while self._carry_out():
+            while self._apply_effects():
                 pass
         finally:
             self._is_settling = False
@@ -272,7 +283,7 @@ class Gossip:
         if self._engine.has_left:
             self._left.set()
 
-    def _carry_out(self) -> bool:
+    def _apply_effects(self) -> bool:
         datagrams, events = self._engine.datagrams_to_send(), self._engine.events()
         for datagram in datagrams:
             self._datagrams.send(DatagramKind.GOSSIP, datagram.data, to=datagram.to, target=datagram.target)
@@ -280,10 +291,10 @@ class Gossip:
             for stream in self._engine.streams_to_open():
                 self._streams.open(stream, self._nursery)
         for event in events:
-            self._tell(event)
+            self._dispatch(event)
         return bool(events)
 
-    def _tell(self, event: MembershipEvent) -> None:
+    def _dispatch(self, event: MembershipEvent) -> None:
         match event:
             case BootRaised(boot):
                 self._credentials.boot = boot
@@ -292,20 +303,19 @@ class Gossip:
                 self._client.set_clock_offset(member.name, seconds)
             case MemberJoined(member):
                 self._memory.changed()
-                self._long_lived.grown_to(self._engine.n)
+                self._gc_freezer.grown_to(self._engine.n)
                 self._tcp_watch.joined(member.name)
+                self._inbound.has_joined.set()
                 self._credentials.strangers.joined(member.name)
             case MemberUpdated(member):
-                self._tcp_watch.gone(member.name)  # where it is now, nothing is known to fail
+                self._tcp_watch.forget(member.name)  # its addresses may have changed
             case MemberDied(member) | MemberLeft(member):
                 self._memory.changed()
-                self._tcp_watch.gone(member.name)
+                self._tcp_watch.forget(member.name)
             case _:
                 pass
-        self._announcer.tell(event)
+        self._event_log.record(event)
         self._on_event(event)
-
-    # Time.
 
     async def _run_timer(self) -> None:
         while True:
@@ -317,13 +327,29 @@ class Gossip:
             self._engine.handle_timer(trio.current_time())
             self._settle()
 
-    async def _look_for_seeds(self) -> Sequence[Address]:
+    async def _discover_seeds(self) -> Sequence[Address]:
         self._seeds = await self._find_seeds()
         return self._seeds
 
     def _join(self, seeds: Sequence[Address]) -> None:
         self._engine.join(seeds, trio.current_time())
         self._settle()
+
+    async def _probe(self, peer: Peer) -> TcpFailure | None:
+        failure = await probe_tcp(self._client, peer)
+        source = self._source_hosts.get(peer.name, "")
+        if failure is None or source in {address.host for address in peer.addresses}:
+            return failure
+        return replace(failure, source_host=source)
+
+    def _sample_peers(self, count: int) -> list[Peer]:
+        alive = [one.name for one in self.members() if one.state is MemberState.ALIVE]
+        names = [name for name in alive if name != self._credentials.name]
+        return list(filter(None, map(self._alive_peer, self._rng.sample(names, min(count, len(names))))))
+
+    def _known_peer(self, name: str) -> Peer | None:
+        member = self.get(name)
+        return None if member is None else Peer(name, member.record.zone, member.record.addresses)
 
     def _alive_peer(self, name: str) -> Peer | None:
         detail = self._engine.detail(name, trio.current_time())
@@ -333,21 +359,18 @@ class Gossip:
         return Peer(name, record.zone, tuple(dict.fromkeys((detail.address, *record.addresses))))
 
 
-class LongLived:
-    """Sets aside what a growing table is made of, so that no collection goes through it.
+class GcFreezer:
+    """Excludes a growing member table from garbage collection.
 
-    Five thousand members are forty thousand objects, and a full collection over them holds
-    the loop for 8 ms; set aside in steps as they come, 0.5 ms. An entry that goes is freed
-    all the same, since nothing in it refers back to it. What is lost is any cycle that is
-    garbage at that very moment, which is why this happens only when the table is larger
-    than it ever was: 32 times at most.
+    With 5,000 members, a full collection blocks the loop for 8 ms, against 0.5 ms when the table is frozen.
+    Entries have no cycles, so reference counting still frees them. Each freeze leaks the cycles that are
+    garbage at that moment, so it happens only at a new peak size: at most 32 times.
     """
 
     def __init__(self) -> None:
-        self._most = 0
+        self._peak = 0
 
     def grown_to(self, members: int) -> None:
-        """Take in how many members there are; cheap."""
-        if members >= self._most + FREEZE_STEP:
-            self._most = members
+        if members >= self._peak + FREEZE_STEP:
+            self._peak = members
             gc.freeze()

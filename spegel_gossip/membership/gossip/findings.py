@@ -1,11 +1,12 @@
-"""What an operator should know of the membership, and do about it."""
+"""Health checks for the membership."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from statistics import median, median_high, median_low
 
-from spegel_gossip.membership.gossip.tcp_watch import TcpFault, TcpTrouble
+from spegel_gossip.membership.gossip.tcp_watch import TcpFailure, TcpFault
 from spegel_gossip.net.wire.credentials import Mismatch, Strangers
 from spegel_gossip.swim.introspection import MemberDetail, NameConflict
 from spegel_gossip.swim.member import MemberState
@@ -13,115 +14,122 @@ from spegel_gossip.swim.prober import UDP_BLOCKED_AFTER
 from spegel_gossip.util.findings import Check, Finding, some_of
 
 CLOCK_TOLERANCE = 5.0
-"""Seconds by which clocks may differ without a word about it."""
+"""Seconds of clock skew below which there is no warning."""
 
-DEATH_IS_NEWS = 7200.0
-"""Seconds for which a member that died is complained of: nodes that are taken away without a word are
-ordinary, and remembered for a day."""
+DEATH_WARNING_INTERVAL = 7200.0
+"""Seconds for which a dead member causes a warning. Nodes are routinely removed without leaving."""
 
-STRANGER_AGE = 600.0
-"""Seconds for which somebody who was turned away is spoken of."""
+MAX_TCP_FINDINGS = 8
+
+REJECTION_INTERVAL = 600.0
+"""Seconds for which a rejected peer is reported."""
 
 
 def membership_findings(
     own_name: str,
     details: Sequence[MemberDetail],
-    troubles: Sequence[TcpTrouble],
+    failures: Sequence[TcpFailure],
     conflicts: Sequence[NameConflict],
 ) -> Iterator[Finding]:
-    """Yield one finding at least for each thing that was looked at."""
     others = [detail for detail in details if detail.member.name != own_name]
     living = [detail for detail in others if detail.member.is_live]
     if living:
-        yield from _over_tcp(living, troubles)
+        yield from _over_tcp(living, failures)
         yield _over_udp(living)
     yield _dead(died(details), living)
-    yield _namesakes(own_name, conflicts)
+    yield _name_conflicts(own_name, conflicts)
     yield _clocks(living)
 
 
-def stranger_findings(strangers: Strangers) -> Iterator[Finding]:
-    """Yield who was turned away lately, by what they have that differs."""
-    recent = strangers.recent(STRANGER_AGE)
+def rejection_findings(strangers: Strangers) -> Iterator[Finding]:
+    """Report recently rejected peers, grouped by the reason."""
+    recent = strangers.recent(REJECTION_INTERVAL)
     if not recent:
-        yield Check.CLUSTER_KEY.ok("nobody was turned away")
+        yield Check.CLUSTER_KEY.ok("no peer was rejected")
     for mismatch in Mismatch:
         names = [stranger.name for stranger in recent if stranger.mismatch is mismatch]
         if names:
-            # A warning at most: anybody who reaches the port can say such things.
+            # Only a warning, because unauthenticated traffic can trigger it.
             differs = str(mismatch) if len(names) == 1 else mismatch.replace("has", "have", 1)
             yield Check.CLUSTER_KEY.warn(
-                f"turned away: {some_of(names)} {differs}",
-                f"{mismatch.remedy}, or keep others from this one's peer port",
+                f"rejected: {some_of(names)} {differs}",
+                f"{mismatch.remedy}, or block other hosts from the peer port",
+                cause=f"rejected a peer that {mismatch}",
             )
 
 
-def _over_tcp(living: Sequence[MemberDetail], troubles: Sequence[TcpTrouble]) -> Iterator[Finding]:
-    if not troubles:
-        yield Check.PEER_TCP.ok(_all_well(living, "answer over TCP"))
+def _over_tcp(living: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> Iterator[Finding]:
+    if not failures:
+        yield Check.PEER_TCP.ok(_ok_summary(living, "respond over TCP"))
     mute = {detail.member.name for detail in living if detail.missed_acks >= UDP_BLOCKED_AFTER}
-    for fault in TcpFault:
-        failing = [trouble for trouble in troubles if trouble.fault is fault]
-        if not failing:
-            continue
-        first, names = failing[0], some_of([trouble.member for trouble in failing])
+    by_symptom: dict[str, list[TcpFailure]] = {}
+    for failure in sorted(failures, key=lambda one: (list(TcpFault).index(one.fault), one.member)):
+        by_symptom.setdefault(failure.symptom, []).append(failure)
+    for symptom, failing in islice(by_symptom.items(), MAX_TCP_FINDINGS):
+        first, names = failing[0], some_of([failure.member for failure in failing])
         if len(failing) > 1:
-            summary = f"{names} answer UDP but not TCP: {fault.value}"
+            summary = f"{names} respond over UDP but not TCP"
         elif first.member in mute:
-            summary = f"{names} is alive and answers neither UDP nor TCP at {first.address}"
+            summary = f"{names} is alive but responds over neither UDP nor TCP at {first.address}"
         else:
-            summary = f"{names} answers UDP but not TCP at {first.address}: {fault.value}"
-        yield Check.PEER_TCP.fail(summary, first.remedy(names))
+            summary = f"{names} is unreachable over TCP at {first.address}"
+        yield Check.PEER_TCP.fail(f"{summary}: {symptom}", first.remedy(names))
 
 
 def _over_udp(living: Sequence[MemberDetail]) -> Finding:
     blocked = [detail for detail in living if detail.is_udp_blocked]
     if not blocked:
-        return Check.PEER_UDP.ok(_all_well(living, "answer over UDP"))
+        return Check.PEER_UDP.ok(_ok_summary(living, "respond over UDP"))
     names, address = some_of(_names(blocked)), blocked[0].address
-    where = f"answers TCP but not UDP at {address}" if len(blocked) == 1 else "answer TCP but not UDP"
+    where = (
+        f"responds over TCP but not UDP at {address}" if len(blocked) == 1 else "respond over TCP but not UDP"
+    )
     return Check.PEER_UDP.fail(
-        f"{names} {where}", f"open UDP {address.port} both ways to {names}, unless a transfer fills the line"
+        f"{names} {where}",
+        f"open UDP {address.port} both ways to {names}, unless a transfer is saturating the link",
     )
 
 
 def died(details: Sequence[MemberDetail]) -> list[MemberDetail]:
-    """Return who is dead, and not back at the same address under another name."""
+    """Return the dead members, except those whose address a live member now uses."""
     in_use = {one.address for one in details if one.member.is_live}
     return [one for one in details if one.member.state is MemberState.DEAD and one.address not in in_use]
 
 
 def _dead(dead: Sequence[MemberDetail], living: Sequence[MemberDetail]) -> Finding:
     if not dead:
-        return Check.MEMBERS.ok(_all_well(living, "are alive"))
+        return Check.MEMBERS.ok(_ok_summary(living, "are alive"))
     latest = min(dead, key=lambda detail: detail.state_age)
-    # One that was taken away yesterday says nothing of today.
-    together = [one for one in dead if one.state_age - latest.state_age < DEATH_IS_NEWS]
+    # Much older failures are unrelated to the latest one.
+    together = [one for one in dead if one.state_age - latest.state_age < DEATH_WARNING_INTERVAL]
     if len(together) > 1 and not living:
-        # Rather this node is cut off than that all others died.
+        # It is more likely that this node is isolated than that all others died.
         return Check.MEMBERS.fail(
-            f"no other member answers any more: {some_of(_names(together))}",
+            f"no other member responds: {some_of(_names(together))}",
             f"open UDP and TCP {latest.address.port} both ways between this node and the others",
+            cause="no other member responds",
             age=latest.state_age,
         )
-    # Without anybody else it may be this node that is cut off, and that does not become ordinary.
-    lately = _names(detail for detail in dead if detail.state_age < DEATH_IS_NEWS or not living)
-    if not lately:
-        return Check.MEMBERS.ok(f"{_all_well(living, 'are alive')}; dead for hours: {some_of(_names(dead))}")
+    # With no live peer this node may be the isolated one, so the warning does not expire.
+    recent = _names(detail for detail in dead if detail.state_age < DEATH_WARNING_INTERVAL or not living)
+    if not recent:
+        return Check.MEMBERS.ok(
+            f"{_ok_summary(living, 'are alive')}; dead for hours: {some_of(_names(dead))}"
+        )
     return Check.MEMBERS.warn(
-        f"{some_of(lately)} {'does' if len(lately) == 1 else 'do'} not answer any more",
-        f"look whether it runs, and whether UDP and TCP are open to {latest.address}; "
-        "if it was taken away for good, do nothing",
+        f"{some_of(recent)} stopped responding",
+        f"check that it is running, and that UDP and TCP are open to {latest.address}; "
+        "ignore this if it was removed",
         age=latest.state_age,
     )
 
 
-def _namesakes(own_name: str, conflicts: Iterable[NameConflict]) -> Finding:
+def _name_conflicts(own_name: str, conflicts: Iterable[NameConflict]) -> Finding:
     addresses = [str(conflict.address) for conflict in conflicts]
     if not addresses:
-        return Check.NODE_NAME.ok(f"no other node bears the name {own_name}")
+        return Check.NODE_NAME.ok(f"no other node uses the name {own_name}")
     return Check.NODE_NAME.fail(
-        f"another node, at {some_of(addresses)}, bears the name {own_name} too",
+        f"another node, at {some_of(addresses)}, also uses the name {own_name}",
         "give each node its own --node-name",
     )
 
@@ -131,24 +139,26 @@ def _clocks(living: Sequence[MemberDetail]) -> Finding:
     off = {name: offset for name, offset in offsets.items() if abs(offset) >= CLOCK_TOLERANCE}
     if not off:
         return Check.CLOCK.ok("the clocks agree")
-    # Both, and not what lies between them: of three nodes, the two that agree would blame themselves.
+    # With an interpolated median, the two correct nodes out of three would blame themselves.
     low, high = median_low(offsets.values()), median_high(offsets.values())
     if len(offsets) > 1 and (low >= CLOCK_TOLERANCE or high <= -CLOCK_TOLERANCE):
         # Most others agree with each other and not with us.
         return Check.CLOCK.warn(
             f"the clock of this node is {_offset(-median(offsets.values()))} those of the others",
-            "set the clock of this node by NTP",
+            "synchronise this node's clock with NTP",
+            cause="the node's clock differs from the others",
         )
     name, offset = next(iter(off.items()))
     also = "" if len(off) == 1 else f", and {len(off) - 1} more are off"
     return Check.CLOCK.warn(
         f"the clock of {name} is {_offset(offset)} this node's{also}",
-        f"set the clocks of {some_of(list(off))} and of this node by NTP",
+        f"synchronise the clocks of {some_of(list(off))} and this node with NTP",
+        cause=f"clock skew with {name}",
     )
 
 
 def _offset(seconds: float) -> str:
-    """Return by how much a clock is off, to be followed by that of which it is."""
+    """Format a clock offset, such as `3 minutes ahead of`."""
     size = abs(seconds)
     for unit, length in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
         if size >= 2 * length:
@@ -160,5 +170,5 @@ def _names(members: Iterable[MemberDetail]) -> list[str]:
     return [detail.member.name for detail in members]
 
 
-def _all_well(living: Sequence[MemberDetail], what: str) -> str:
-    return f"all others {what}: {some_of(_names(living))}" if living else "there is no other member"
+def _ok_summary(living: Sequence[MemberDetail], what: str) -> str:
+    return f"all peers {what}: {some_of(_names(living))}" if living else "there is no other member"

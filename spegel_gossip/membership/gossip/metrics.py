@@ -1,4 +1,4 @@
-"""Membership as metrics, read from the driver whenever they are asked for."""
+"""Membership metrics, read from the driver on each scrape."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from spegel_gossip.swim.introspection import MemberDetail, SwimCounters
 from spegel_gossip.swim.member import MemberState
 
 MAX_DEAD_NAMED = 10
-"""Dead members with a metric of their own: a whole zone that fails must not flood the monitoring."""
+"""Dead members that get their own series. The limit bounds cardinality when a whole zone fails."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipStatus:
-    """How membership stands at one moment."""
+    """A snapshot of the membership."""
 
     members: Sequence[MemberDetail]
-    """Ourselves and the ex-members included."""
+    """Includes this node and members that died or left."""
 
     tcp_blocked: int
-    """Live members that this node does not reach over TCP."""
+    """Live members that are unreachable over TCP."""
 
     local_health: int
     queue_length: int
@@ -34,25 +34,22 @@ class GossipStatus:
 
 
 class GossipCollector(Collector):
-    """Exports the membership's numbers."""
-
     def __init__(self, read: Callable[[], GossipStatus]) -> None:
         self._read = read
 
     def describe(self) -> list[Metric]:
-        """Return nothing: the registry then does not ask before the node runs."""
+        """Return nothing, so that registration does not trigger a collection before the node runs."""
         return []
 
     def collect(self) -> Iterator[Metric]:
-        """Yield all families."""
         status = self._read()
         count = Counter(one.member.state for one in status.members)
         states = {state.name.lower(): count[state] for state in MemberState}
-        yield _gauge("spegel_gossip_members", "Members by state, this one included.", "state", states)
+        yield _gauge("spegel_gossip_members", "Members by state, including this node.", "state", states)
         udp_blocked = sum(one.is_udp_blocked for one in status.members)
         yield _gauge(
             "spegel_gossip_members_blocked",
-            "Live members that this node does not reach over a protocol.",
+            "Live members that are unreachable from this node, by protocol.",
             "protocol",
             {"tcp": status.tcp_blocked, "udp": udp_blocked},
         )
@@ -60,25 +57,25 @@ class GossipCollector(Collector):
         dead.sort(key=lambda one: one.state_age)
         yield _gauge(
             "spegel_gossip_member_dead_seconds",
-            "Seconds since a member died that did not come back; of many, the latest few.",
+            "Seconds since a member died, for the ten most recent failures.",
             "member",
             {one.member.name: one.state_age for one in dead[:MAX_DEAD_NAMED]},
         )
         for name, words, value in (
             (
                 "spegel_gossip_swim_local_health",
-                "Lifeguard's local health score: 0 is well, 7 is a node that cannot keep up.",
+                "Lifeguard local health score: 0 is healthy, 7 is overloaded.",
                 status.local_health,
             ),
-            ("spegel_gossip_swim_queue_length", "Claims that wait to be disseminated.", status.queue_length),
-            ("spegel_gossip_swim_streams", "Push-pulls and TCP pings under way.", status.streams_open),
+            ("spegel_gossip_swim_queue_length", "Claims queued for dissemination.", status.queue_length),
+            ("spegel_gossip_swim_streams", "Push-pulls and TCP pings in progress.", status.streams_open),
         ):
             yield GaugeMetricFamily(name, words, value=value)
         for field in fields(status.counters):
             words = field.name.replace("_", " ")
             yield CounterMetricFamily(
                 f"spegel_gossip_swim_{field.name}",
-                f"SWIM: {words}, since this process began.",
+                f"SWIM: {words} since startup.",
                 value=getattr(status.counters, field.name),
             )
 

@@ -1,7 +1,6 @@
-"""Membership over streams: push-pulls and TCP pings, of ours and of others.
+"""Push-pulls and TCP pings, both sent and received.
 
-They are in step with the driver by its `settle`, which carries out what the engine wants
-and moves the timer; it is called after every word with the engine.
+Every call into the engine is followed by the driver's `settle`, which applies the effects.
 """
 
 from __future__ import annotations
@@ -12,8 +11,8 @@ from typing import TypeVar
 import trio
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.membership.gossip.announcer import Announcer
-from spegel_gossip.membership.gossip.seeking import SeedFailure, seed_failure
+from spegel_gossip.membership.gossip.event_log import EventLog
+from spegel_gossip.membership.gossip.joining import SeedFailure, seed_failure
 from spegel_gossip.membership.gossip.tcp_watch import PADDING, PING_PATH
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.metrics import QuietLog
@@ -32,39 +31,38 @@ PUSH_PULL_TIMEOUT = 10.0
 """Seconds for each of the two requests (memberlist's TCPTimeout)."""
 
 MAX_ANSWERS = 16
-"""Push-pulls of others that are answered at a time; the rest wait in line. At 5,000 members an answer
-may have half a megabyte, and when thousands start at once, thousands ask the same seed."""
+"""Push-pulls served concurrently. At 5,000 members a response can reach 500 kB, and when a cluster starts,
+thousands of nodes contact the same seed."""
 
-MAX_SEEDS_EXPLAINED = 64
-"""Seeds of which it is remembered why they were not reached."""
+MAX_SEED_FAILURES = 64
+"""Seeds whose last error is kept."""
 
 T = TypeVar("T")
 
 
 class Streams:
-    """Opens what the engine wants, and answers what others opened."""
+    """Opens the streams that the engine requests, and serves incoming ones."""
 
     def __init__(
-        self, engine: Swim, client: PeerClient, announcer: Announcer, settle: Callable[[], None]
+        self, engine: Swim, client: PeerClient, event_log: EventLog, settle: Callable[[], None]
     ) -> None:
         self._engine = engine
         self._client = client
-        self._announcer = announcer
+        self._event_log = event_log
         self._settle = settle
         self._answering = trio.CapacityLimiter(MAX_ANSWERS)
-        self._log_failed = QuietLog("membership over a stream failed")
-        self.seed_failures: BoundedTable[Address, SeedFailure] = BoundedTable(MAX_SEEDS_EXPLAINED)
-        """Why the seeds that were tried last were not reached."""
-        self.under_way = 0
-        """Streams of ours."""
+        self._log_failed = QuietLog("unhandled exception in a push-pull")
+        self.seed_failures: BoundedTable[Address, SeedFailure] = BoundedTable(MAX_SEED_FAILURES)
+        self.open_count = 0
+        """Outgoing streams in progress."""
 
     def open(self, stream: Stream, nursery: trio.Nursery) -> None:
         """Open a stream in the background; the engine bounds how many there are."""
-        self.under_way += 1
+        self.open_count += 1
         nursery.start_soon(self._run, stream)
 
     async def answer_push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Answer either request of another's push-pull."""
+        """Serve either step of an incoming push-pull."""
         if request.method != "POST":
             await exchange.answer(405, headers={"Allow": "POST"})
             return
@@ -73,7 +71,7 @@ class Streams:
             await exchange.answer(200, body=body, sealed=True)
 
     async def answer_ping(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Answer a ping whose datagram went astray, or one that asks for so many bytes to see them arrive."""
+        """Serve the TCP fallback of a lost UDP ping, or a padded probe."""
         wanted = request.query.get("bytes", "")
         padding = PADDING if wanted == str(PADDING) else 0
         await exchange.answer(200, body=bytes(padding), sealed=True)
@@ -86,7 +84,7 @@ class Streams:
                 case TcpPing():
                     await self._tcp_ping(stream)
         finally:
-            self.under_way -= 1
+            self.open_count -= 1
             self._settle()
 
     async def _push_pull(self, exchange: PushPull) -> None:
@@ -97,19 +95,19 @@ class Streams:
             claims = await self._in_turns(engine.push_pull_claims_in_turns(answer, exchange))
             if claims is not None:
                 await self._post(peer, claims)
-        except Exception as exc:  # noqa: BLE001 - an answer that meets a bug must not end the node
+        except Exception as exc:  # noqa: BLE001 - a bug triggered by a response must not stop the node
             if not isinstance(exc, WireError | DecodeError):
                 self._log_failed.failed(exc, peer=exchange.peer)
             elif not exchange.peer:
                 self.seed_failures[exchange.addresses[0]] = seed_failure(exchange.addresses[0], exc)
-            self._announcer.tell_failure(exchange.peer, exchange.addresses, str(exc))
+            self._event_log.push_pull_failed(exchange.peer, exchange.addresses, str(exc))
             engine.push_pull_failed(exchange, trio.current_time())
         else:
             self.seed_failures.pop(exchange.addresses[0], None)
             engine.push_pull_done(exchange, trio.current_time())
 
     async def _in_turns(self, turns: Turns[T]) -> T:
-        """Have the engine work through a body; between two turns all others on the loop have theirs."""
+        """Process a large body in steps, yielding to the event loop between them."""
         next(turns)
         while True:
             try:
@@ -124,7 +122,7 @@ class Streams:
     async def _post(self, peer: Peer, body: bytes) -> bytes:
         answer = await self._client.call(peer, "POST", PUSH_PULL_PATH, body=body, timeout=PUSH_PULL_TIMEOUT)
         if answer.status != 200:
-            raise DecodeError(f"push-pull was answered with {answer.status}")
+            raise DecodeError(f"push-pull returned HTTP {answer.status}")
         return answer.body
 
     async def _tcp_ping(self, ping: TcpPing) -> None:

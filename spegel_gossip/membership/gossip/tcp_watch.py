@@ -1,8 +1,9 @@
-"""Finds the members that answer UDP and not TCP, before a pull has to find out.
+"""Detects members that respond over UDP but not over TCP.
 
-Membership lives on datagrams, so a firewall that opens the peer port for UDP alone leaves
-every member alive and every transfer waiting. So each member is now and then asked over a
-new connection, with more bytes both ways than one packet takes.
+Membership runs on datagrams, so a firewall that allows only UDP leaves every member alive and stalls every
+transfer. A probe opens a new connection and exchanges more than one packet. That is expensive, so members
+are probed when they join, after a failed request, on demand, and otherwise rarely. The periodic push-pulls
+expose a port that closes later.
 """
 
 from __future__ import annotations
@@ -20,228 +21,240 @@ from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member_order import MemberOrder
 
-ROUND = 30.0
-"""Seconds in which every member is tried once, if that takes no more than one try each `SPACING`."""
+IDLE_INTERVAL = 600.0
+"""Mean seconds between routine probes, each of one member."""
 
 SPACING = 1.0
-"""Least seconds between two tries. In a cluster of any size a member is tried about once a second."""
+"""Seconds to pause after a failed probe."""
 
 RETRY_INTERVAL = 2.0
-"""Seconds until a member that failed is tried again, until there is a verdict."""
+"""Seconds between probes of a failing member, until there is a verdict."""
 
-FAILURES_WANTED = 3
-"""Tries that fail in a row before a member counts as blocked. Within that time a node that is down is
-suspected, and then nothing is said about its port."""
+FAILURE_THRESHOLD = 3
+"""Consecutive failures before a member counts as blocked. A member that is down is suspected sooner."""
 
 BLOCKED_INTERVAL = 10.0
-"""Seconds until a blocked member is tried again. It may only be busy, and all of a large cluster try it."""
+"""Seconds between probes of a blocked member. It may only be busy, and many nodes may be probing it."""
 
-TRY_TIMEOUT = 4.0
-"""Seconds for one try, connecting included. A busy member may take longer, but not three times in a row."""
+PROBE_TIMEOUT = 4.0
+"""Seconds for one probe, including the connection."""
 
 PADDING = 4096
-"""Bytes that go each way: more than a packet holds, or a path that loses large packets looks sound."""
+"""Bytes sent each way. This exceeds one packet, to expose a path that drops large packets."""
 
-MAX_DOUBTED = 1024
-"""Members that are looked at more closely; if more fail, the fault is no single member's."""
+MAX_WATCHED = 1024
+"""Members that are probed repeatedly. If more fail, the fault is not theirs."""
 
-JUDGING_TIMEOUT = 10.0
-"""Seconds for which somebody who asks waits for the verdict; three tries and the pauses between take less."""
+VERDICT_TIMEOUT = 10.0
+"""Seconds for an on-demand check."""
 
-MAX_TRIED_AT_ONCE = 30
-"""Members up to which a newcomer is tried at once. In a larger cluster, all would do so in one second."""
+MAX_SAMPLE = 30
+"""Members probed on demand. Larger clusters also skip the probe on join, which would flood the newcomer."""
 
 PING_PATH = "/gossip/ping"
 
 
 class TcpFault(Enum):
-    """How a member fails to answer over TCP."""
+    """How a TCP probe failed. The names are sent on the wire."""
 
-    NO_CONNECTION = "it takes no connection"
-    NO_ANSWER = "it takes connections and does not answer"
+    NO_CONNECTION = "the connection fails"
+    NO_RESPONSE = "the connection opens but gets no response"
     LARGE_PACKETS_LOST = "small packets pass and large ones are lost"
-    SOMEBODY_ELSE = "somebody else answers"
+    WRONG_SERVER = "a different server responds"
 
 
 @dataclass(frozen=True, slots=True)
-class TcpTrouble:
-    """Why this node does not reach a live member over TCP."""
+class TcpFailure:
+    """Why a live member is unreachable over TCP."""
 
     member: str
     address: Address
     fault: TcpFault
     reason: str
-    """What the last try ended with."""
+    """The error from the last probe."""
 
-    def remedy(self, members: str = "") -> str:
-        """Return what to do about it; `members` are others in the same trouble, this one with them."""
+    source_host: str = ""
+    """The source address of the member's traffic, if the member does not advertise it."""
+
+    @property
+    def is_misaddressed(self) -> bool:
+        return bool(self.source_host) and self.fault in {TcpFault.NO_CONNECTION, TcpFault.WRONG_SERVER}
+
+    @property
+    def symptom(self) -> str:
+        if self.is_misaddressed:
+            return f"it advertises {self.address.host}, but its traffic comes from {self.source_host}"
+        return self.fault.value
+
+    def remedy(self, members: str = "", *, source: str = "this node") -> str:
+        """Return what to do. `members` names all members with the same fault."""
         to, port = members or self.member, self.address.port
+        if self.is_misaddressed:
+            return (
+                f"set --advertise-address {self.source_host} on {to}; "
+                f"behind NAT, forward TCP and UDP {self.address} to it instead"
+            )
         match self.fault:
             case TcpFault.NO_CONNECTION:
-                return f"open TCP {port} from this node to {to}"
-            case TcpFault.NO_ANSWER:
-                return f"find the proxy or firewall that takes TCP {port} between this node and {to}"
+                return f"open TCP {port} from {source} to {to}"
+            case TcpFault.NO_RESPONSE:
+                return f"find the proxy or firewall that intercepts TCP {port} between {source} and {to}"
             case TcpFault.LARGE_PACKETS_LOST:
-                return (
-                    f"lower the MTU between this node and {to}, or let ICMP 'fragmentation needed' pass there"
-                )
-            case TcpFault.SOMEBODY_ELSE:
-                return f"find what answers on TCP {port} in place of {to}"
+                return f"lower the MTU between {source} and {to}, or allow ICMP 'fragmentation needed'"
+            case TcpFault.WRONG_SERVER:
+                return f"find the server that responds on TCP {port} in place of {to}"
 
 
 @dataclass(slots=True)
-class _Doubt:
+class _Watched:
     has_failed: bool = True
-    """A request to it failed; False for a newcomer that is only looked at."""
+    """Whether a request to it failed. False for a new member that awaits its first probe."""
 
-    failures: int = 0
-    trouble: TcpTrouble | None = None
+    failure_count: int = 0
+    failure: TcpFailure | None = None
     """None until there is a verdict."""
 
 
 @dataclass(eq=False)
 class TcpWatch:
-    """Tries members one at a time, and those that failed again until that is settled."""
+    """Probes members one at a time, and keeps probing those that fail."""
 
-    try_over_tcp: Callable[[Peer], Awaitable[TcpTrouble | None]]
-    """Returns what keeps a member from answering, None if nothing does."""
-
+    probe: Callable[[Peer], Awaitable[TcpFailure | None]]
     _: KW_ONLY
     rng: random.Random
     peer_of: Callable[[str], Peer | None]
     """Returns a member as long as it is alive and not suspected."""
 
-    on_blocked: Callable[[TcpTrouble], None]
-    """Told of a member that is not reached from now on, or for another reason."""
+    on_blocked: Callable[[TcpFailure], None]
+    """Called when a member becomes unreachable, or its fault changes."""
 
-    on_open: Callable[[TcpTrouble], None]
-    """Told of one that is reached again, with what was wrong."""
+    on_open: Callable[[TcpFailure], None]
+    """Called with the previous failure when a member recovers."""
 
     def __post_init__(self) -> None:
-        """Try nobody before `run`."""
         self._order = MemberOrder(lambda name: self.peer_of(name) is not None, rng=self.rng)
-        self._doubts: dict[str, _Doubt] = {}
-        self._has_doubts = trio.Event()
+        self._watched: dict[str, _Watched] = {}
+        self._has_work = trio.Event()
 
     def joined(self, name: str) -> None:
-        """Try a new member, at once if there are few; what failed in its former life counts no more."""
-        self.gone(name)
+        """Reset a member's history. In a small cluster, probe it immediately."""
+        self.forget(name)
         self._order.insert(name)
-        if len(self._order) <= MAX_TRIED_AT_ONCE:
-            self._look_at(name, has_failed=False)
+        if len(self._order) <= MAX_SAMPLE:
+            self.probe_soon(name)
 
-    def gone(self, name: str) -> None:
-        """Forget what was found about a member that died, left, or has other addresses now."""
-        self._doubts.pop(name, None)
+    def forget(self, name: str) -> None:
+        """Forget a member that died, left or changed its addresses."""
+        self._watched.pop(name, None)
 
-    def doubt(self, name: str) -> None:
-        """Try a member soon, because a request to it failed."""
-        self._look_at(name, has_failed=True)
+    def request_failed(self, name: str) -> None:
+        """Avoid a member until a probe succeeds, and schedule that probe."""
+        self._watch(name, has_failed=True)
 
-    def _look_at(self, name: str, *, has_failed: bool) -> None:
-        if name in self._doubts:
-            self._doubts[name].has_failed |= has_failed
-        elif len(self._doubts) < MAX_DOUBTED and self.peer_of(name) is not None:
-            self._doubts[name] = _Doubt(has_failed)
-            self._has_doubts.set()
+    def probe_soon(self, name: str) -> None:
+        """Schedule a probe, without avoiding the member in the meantime."""
+        self._watch(name, has_failed=False)
+
+    def _watch(self, name: str, *, has_failed: bool) -> None:
+        if name in self._watched:
+            self._watched[name].has_failed |= has_failed
+        elif len(self._watched) < MAX_WATCHED and self.peer_of(name) is not None:
+            self._watched[name] = _Watched(has_failed)
+            self._has_work.set()
 
     def fails(self, name: str) -> bool:
-        """Return whether a request to a member failed, and no try has succeeded since."""
-        doubt = self._doubts.get(name)
-        return doubt is not None and doubt.has_failed
+        """Return whether a request to a member failed, and no probe has succeeded since."""
+        watched = self._watched.get(name)
+        return watched is not None and watched.has_failed
 
-    def trouble(self, name: str) -> TcpTrouble | None:
-        """Return what is wrong with the way to a member; None if nothing is known to be."""
-        doubt = self._doubts.get(name)
-        return None if doubt is None else doubt.trouble
+    def failure(self, name: str) -> TcpFailure | None:
+        watched = self._watched.get(name)
+        return None if watched is None else watched.failure
 
-    def troubles(self) -> list[TcpTrouble]:
-        """Return what is wrong with the ways to all members."""
-        return [doubt.trouble for doubt in self._doubts.values() if doubt.trouble is not None]
+    def failures(self) -> list[TcpFailure]:
+        return [watched.failure for watched in self._watched.values() if watched.failure is not None]
 
     async def run(self) -> None:
-        """Try for ever."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._try_each_in_turn)
-            nursery.start_soon(self._settle_doubts)
+            nursery.start_soon(self._run_routine_probes)
+            nursery.start_soon(self._run_retries)
 
-    async def judge(self, names: Iterable[str]) -> None:
-        """Try these members now, until it is known of each whether it is reached."""
-        with trio.move_on_after(JUDGING_TIMEOUT):
+    async def probe_now(self, names: Iterable[str]) -> None:
+        """Probe these members concurrently, until each has a verdict."""
+        with trio.move_on_after(VERDICT_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for name in names:
-                    nursery.start_soon(self._judge, name)
+                    nursery.start_soon(self._probe_until_verdict, name)
 
-    async def _judge(self, name: str) -> None:
-        await self._try(name)
-        while name in self._doubts and self._doubts[name].trouble is None:
+    async def _probe_until_verdict(self, name: str) -> None:
+        await self._probe_once(name)
+        while name in self._watched and self._watched[name].failure is None:
             await trio.sleep(RETRY_INTERVAL)
-            await self._try(name)
+            await self._probe_once(name)
 
-    async def _try_each_in_turn(self) -> None:
+    async def _run_routine_probes(self) -> None:
         while True:
-            # Before the try: all of a large cluster hear of a newcomer within the same second.
-            await trio.sleep(max(SPACING, ROUND / max(1, len(self._order))) * self.rng.uniform(0.5, 1.5))
+            await trio.sleep(IDLE_INTERVAL * self.rng.uniform(0.5, 1.5))
             name = self._order.next_member()
-            if name is not None and name not in self._doubts:
-                await self._try(name)
+            if name is not None and name not in self._watched:
+                await self._probe_once(name)
 
-    async def _settle_doubts(self) -> None:
+    async def _run_retries(self) -> None:
         while True:
-            if not self._doubts:
-                await self._has_doubts.wait()
-            self._has_doubts = trio.Event()
-            for name in list(self._doubts):
-                await self._try(name)
-                await trio.sleep(SPACING)
-            is_settled = all(doubt.trouble for doubt in self._doubts.values())
+            if not self._watched:
+                await self._has_work.wait()
+            self._has_work = trio.Event()
+            for name in list(self._watched):
+                await self._probe_once(name)
+                await trio.sleep(SPACING if name in self._watched else 0)
+            is_settled = all(watched.failure for watched in self._watched.values())
             with trio.move_on_after(BLOCKED_INTERVAL if is_settled else RETRY_INTERVAL - SPACING):
-                await self._has_doubts.wait()
+                await self._has_work.wait()
 
-    async def _try(self, name: str) -> None:
+    async def _probe_once(self, name: str) -> None:
         peer = self.peer_of(name)
         if peer is None:
             return
-        trouble = await self.try_over_tcp(peer)
-        if trouble is None:
-            doubt = self._doubts.pop(name, None)
-            if doubt is not None and doubt.trouble is not None:
-                self.on_open(doubt.trouble)
+        failure = await self.probe(peer)
+        if failure is None:
+            watched = self._watched.pop(name, None)
+            if watched is not None and watched.failure is not None:
+                self.on_open(watched.failure)
             return
-        self.doubt(name)
-        doubt = self._doubts.get(name)
-        if doubt is None:
+        self.request_failed(name)
+        watched = self._watched.get(name)
+        if watched is None:
             return
-        doubt.failures += 1
-        if doubt.failures < FAILURES_WANTED or self.peer_of(name) is None:
-            return  # it may have gone down; then it is suspected by now, or soon
-        is_news = doubt.trouble is None or doubt.trouble.fault is not trouble.fault
-        doubt.trouble = trouble
-        if is_news:
-            self.on_blocked(trouble)
+        watched.failure_count += 1
+        if watched.failure_count < FAILURE_THRESHOLD or self.peer_of(name) is None:
+            return  # if the member is down, the failure detector reports that instead
+        has_changed = watched.failure is None or watched.failure.fault is not failure.fault
+        watched.failure = failure
+        if has_changed:
+            self.on_blocked(failure)
 
 
-async def try_over_tcp(client: PeerClient, peer: Peer) -> TcpTrouble | None:
-    """Ask a member over a new connection; return what keeps it from answering, None if nothing does."""
+async def probe_tcp(client: PeerClient, peer: Peer) -> TcpFailure | None:
+    """Send a padded ping over a new connection. Return None on success."""
     path = f"{PING_PATH}?bytes={PADDING}"
     try:
-        await client.call(peer, "POST", path, body=bytes(PADDING), timeout=TRY_TIMEOUT, anew=True)
+        await client.call(peer, "POST", path, body=bytes(PADDING), timeout=PROBE_TIMEOUT, anew=True)
     except PeerNotConnectedError as exc:
         fault, reason = TcpFault.NO_CONNECTION, exc.reason
     except PeerUnreachableError as exc:
-        fault, reason = TcpFault.NO_ANSWER, exc.reason
-        if await _answers_briefly(client, peer):
+        fault, reason = TcpFault.NO_RESPONSE, exc.reason
+        if await _responds_to_small_ping(client, peer):
             fault = TcpFault.LARGE_PACKETS_LOST
     except WireError as exc:
-        fault, reason = TcpFault.SOMEBODY_ELSE, exc.reason
+        fault, reason = TcpFault.WRONG_SERVER, exc.reason
     else:
         return None
-    return TcpTrouble(peer.name, peer.addresses[0], fault, reason)
+    return TcpFailure(peer.name, peer.addresses[0], fault, reason)
 
 
-async def _answers_briefly(client: PeerClient, peer: Peer) -> bool:
+async def _responds_to_small_ping(client: PeerClient, peer: Peer) -> bool:
     try:
-        await client.call(peer, "GET", PING_PATH, timeout=TRY_TIMEOUT, anew=True)
+        await client.call(peer, "GET", PING_PATH, timeout=PROBE_TIMEOUT, anew=True)
     except WireError:
         return False
     return True

@@ -1,5 +1,5 @@
-"""Has nodes pull an image before anybody needs it, each by its own store and through its own mirror.
+"""Pulls an image onto nodes ahead of use, each through its own store and mirror.
 
-`jobs` is what each node does when it is asked; `campaign` asks many nodes, and follows them. What a pull
-costs the registry is the swarm's affair: to it a prefetch is a pull like any other.
+`campaign` selects and polls the nodes, and `jobs` runs the pull on each. The swarm treats these pulls like
+any others.
 """

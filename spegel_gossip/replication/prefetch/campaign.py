@@ -1,4 +1,4 @@
-"""Has many nodes pull one image: which of them, a bounded number at a time, and how each stands."""
+"""Coordinates a prefetch: selects the nodes, limits concurrency and polls their progress."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from spegel_gossip.replication.prefetch.jobs import Jobs
 from spegel_gossip.replication.prefetch.messages import (
     ID_BYTES,
     PULL_PATH,
-    PullAsk,
+    PrefetchRequest,
     PullState,
     PullStatus,
     decode_status_untrusted,
-    encode_ask,
+    encode_request,
 )
 from spegel_gossip.routing.interface import Peer
 from spegel_gossip.stores.pulling import PullProblem
@@ -33,90 +33,91 @@ ALL_NODES = "all"
 OWN_ZONE = "zone"
 
 MAX_CAMPAIGNS: Final = 8
-"""Known at once, the ended among them: the oldest ended one gives way."""
+"""Campaigns kept, including finished ones. The oldest finished one is evicted first."""
 
 MAX_AT_ONCE: Final = 256
-"""Nodes that are asked at the same time; the others wait for one of them to end."""
+"""Nodes that pull concurrently."""
 
 POLL_INTERVAL: Final = 0.5
-"""Seconds between two questions to one node while few are asked; with many, each is asked more rarely."""
+"""Minimum seconds between two polls of one node."""
 
 POLLS_PER_SECOND: Final = 64
-"""Questions to all nodes together."""
+"""Limit on polls across all nodes."""
 
 SILENCE_TIMEOUT: Final = 20.0
-"""Seconds without an answer after which a node is given up."""
+"""Seconds without a response before a node counts as unreachable."""
 
 WATCHER_TIMEOUT: Final = 60.0
-"""Seconds without a look at it after which a campaign ends: nobody waits for it."""
+"""Seconds without a status request from the CLI before a campaign is cancelled."""
 
 
 @dataclass(slots=True)
 class Campaign:
-    """One image, and the nodes that are to have it."""
+    """The prefetch of one image onto a set of nodes."""
 
-    ask: PullAsk
+    request: PrefetchRequest
     at_once: int
     nodes: dict[str, PullStatus]
     zones: dict[str, str]
     scope: trio.CancelScope
-    """Its deadline is when nobody counts as waiting for it."""
+    """Each status request extends its deadline."""
 
     @property
     def has_ended(self) -> bool:
-        """Whether every node has ended, one way or the other."""
+        """Whether every node has succeeded or failed."""
         return all(status.has_ended for status in self.nodes.values())
 
 
 @dataclass(eq=False)
 class Campaigns:
-    """The campaigns that this node's operator began here."""
+    """The campaigns started on this node."""
 
     jobs: Jobs
     client: PeerClient
     _: KW_ONLY
     own_name: str
     peer: Callable[[str], Peer | None]
-    """A live member by its name."""
+    """Looks up a live member by name."""
 
     def __post_init__(self) -> None:
-        """Ask nobody before `run`."""
         self._campaigns: OrderedDict[bytes, Campaign] = OrderedDict()
         self._new_send, self._new = trio.open_memory_channel[Campaign](MAX_CAMPAIGNS)
 
     def begin(self, image: Reference, nodes: Sequence[Peer], *, at_once: int) -> bytes:
-        """Begin one; return its id."""
+        """Start a campaign and return its id."""
         ended = [id_ for id_, campaign in self._campaigns.items() if campaign.has_ended]
         if len(self._campaigns) >= MAX_CAMPAIGNS and not ended:
-            raise TooManyCampaignsError(f"{MAX_CAMPAIGNS} prefetches are under way from here: wait for one")
+            raise TooManyCampaignsError(
+                f"{MAX_CAMPAIGNS} prefetches are already running: wait for one to finish"
+            )
         if len(self._campaigns) >= MAX_CAMPAIGNS:
             del self._campaigns[ended[0]]
         campaign = Campaign(
-            PullAsk(os.urandom(ID_BYTES), image),
+            PrefetchRequest(os.urandom(ID_BYTES), image),
             min(at_once, MAX_AT_ONCE),
             {node.name: PullStatus(state=PullState.WAITING) for node in nodes},
             {node.name: node.zone for node in nodes},
             trio.CancelScope(deadline=trio.current_time() + WATCHER_TIMEOUT),
         )
         self._new_send.send_nowait(campaign)
-        self._campaigns[campaign.ask.id] = campaign
-        return campaign.ask.id
+        self._campaigns[campaign.request.id] = campaign
+        return campaign.request.id
 
     def get(self, id_: bytes) -> Campaign | None:
-        """Return one that is known; looking at it keeps it going."""
+        """Return a campaign, and extend its deadline."""
         campaign = self._campaigns.get(id_)
         if campaign is not None:
             campaign.scope.deadline = trio.current_time() + WATCHER_TIMEOUT
         return campaign
 
     def stop(self, id_: bytes) -> None:
-        """End one: no further node is asked, and those that pull give it up once nobody asks after it."""
+        """Cancel a campaign. Running pulls time out once they are no longer polled."""
         campaign = self._campaigns.get(id_)
         if campaign is not None:
             campaign.scope.cancel()
 
     async def run(self) -> None:
-        """Run what is begun, until cancelled."""
+        """Run campaigns until cancelled."""
         async with trio.open_nursery() as nursery:
             async for campaign in self._new:
                 nursery.start_soon(self._run, campaign)
@@ -135,50 +136,52 @@ class Campaigns:
         async with limiter:
             heard_at = trio.current_time()
             while True:
-                status, now = await self._ask(campaign.ask, name), trio.current_time()
+                status, now = await self._poll(campaign.request, name), trio.current_time()
                 if status.problem is not PullProblem.UNREACHABLE or now >= heard_at + SILENCE_TIMEOUT:
                     heard_at, campaign.nodes[name] = now, status
                     if status.has_ended:
                         return
                 await trio.sleep(max(POLL_INTERVAL, len(campaign.nodes) / POLLS_PER_SECOND))
 
-    async def _ask(self, ask: PullAsk, name: str) -> PullStatus:
+    async def _poll(self, request: PrefetchRequest, name: str) -> PullStatus:
         if name == self.own_name:
-            return self.jobs.ask(ask)
+            return self.jobs.poll(request)
         peer = self.peer(name)
         if peer is None:
-            return PullStatus.failed(PullProblem.UNREACHABLE, "it has left the cluster, or is held dead")
+            return PullStatus.failed(PullProblem.UNREACHABLE, "the node has left the cluster or is dead")
         try:
-            answer = await self.client.call(peer, "POST", PULL_PATH, body=encode_ask(ask))
+            response = await self.client.call(peer, "POST", PULL_PATH, body=encode_request(request))
         except PeerRefusedError as exc:
-            return PullStatus.failed(PullProblem.FAILED, f"it does not accept this node: {exc.reason}")
+            return PullStatus.failed(PullProblem.FAILED, f"the node rejected the request: {exc.reason}")
         except WireError as exc:
             return PullStatus.failed(PullProblem.UNREACHABLE, str(exc))
-        if answer.status == 404:
+        if response.status == 404:
             return PullStatus.failed(
-                PullProblem.UNSUPPORTED, "its release knows no prefetch: bring it up to date"
+                PullProblem.UNSUPPORTED, "the node's release does not support prefetch: upgrade it"
             )
-        if answer.status != 200:
-            return PullStatus.failed(PullProblem.FAILED, f"it answered {answer.status}: its log says why")
+        if response.status != 200:
+            return PullStatus.failed(
+                PullProblem.FAILED, f"the node returned HTTP {response.status}: check its log"
+            )
         try:
-            return decode_status_untrusted(answer.body)
+            return decode_status_untrusted(response.body)
         except DecodeError as exc:
-            return PullStatus.failed(PullProblem.FAILED, f"its answer makes no sense: {exc}")
+            return PullStatus.failed(PullProblem.FAILED, f"invalid response: {exc}")
 
 
 class TooManyCampaignsError(SpegelGossipError):
-    """As many as may run are under way."""
+    """The limit on concurrent campaigns is reached."""
 
 
 class SelectionError(SpegelGossipError, ValueError):
-    """No node can be meant by that."""
+    """The value of `--nodes` is invalid."""
 
 
 def choose(candidates: Sequence[Peer], selection: str, *, own_zone: str, rng: random.Random) -> list[Peer]:
-    """Return the members meant by `all`, `zone` (this node's), or a number, which is spread over the zones.
+    """Select `all` members, those in this node's `zone`, or a number of them spread over the zones.
 
     Raises:
-        SelectionError: it is none of these, or nobody is meant.
+        SelectionError: the selection is invalid.
     """
     by_name = attrgetter("name")
     if selection == ALL_NODES:
@@ -188,13 +191,13 @@ def choose(candidates: Sequence[Peer], selection: str, *, own_zone: str, rng: ra
             raise SelectionError("this node has no zone (--zone): give --nodes all, or a number")
         return sorted((one for one in candidates if one.zone == own_zone), key=by_name)
     if not (selection.isascii() and selection.isdigit()) or int(selection) < 1:
-        raise SelectionError(f"--nodes {selection[:40]}: give all, zone, or a number of nodes from 1")
+        raise SelectionError(f"--nodes {selection[:40]}: give all, zone, or a positive number")
     zones: dict[str, list[Peer]] = {}
     for one in sorted(candidates, key=by_name):
         zones.setdefault(one.zone, []).append(one)
     for members in zones.values():
         rng.shuffle(members)
-    # One of each zone, then the next of each: rank first, so that no zone is drawn from twice before all.
+    # Round-robin over the zones.
     ranked = [(rank, zone, one) for zone, members in zones.items() for rank, one in enumerate(members)]
     ranked.sort(key=lambda entry: entry[:2])
     return sorted((one for _, _, one in ranked[: int(selection)]), key=by_name)

@@ -1,4 +1,4 @@
-"""What this node does when it is asked to have an image: one pull at a time, watched while it goes on."""
+"""Runs this node's prefetch pulls one at a time, and tracks their progress."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, ManifestKind
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.messages import (
-    PullAsk,
+    PrefetchRequest,
     PullState,
     PullStatus,
-    decode_ask_untrusted,
+    decode_request_untrusted,
     encode_status,
 )
 from spegel_gossip.stores.content import BlobAdded, ContentEvent, ContentStore
@@ -28,78 +28,76 @@ from spegel_gossip.stores.pulling import ImagePuller, PullFailedError, PullProbl
 
 PULLS = Counter(
     "spegel_gossip_prefetch_pulls",
-    "Images that this node's store was had to pull by a prefetch, by how that ended.",
+    "Prefetch pulls on this node, by outcome.",
     ["outcome"],
 )
 
 log = structlog.get_logger(__name__)
 
 MAX_JOBS: Final = 32
-"""Pulls known at once; the oldest that is over gives way, and where all go on more are refused."""
+"""Jobs kept. The oldest finished one is evicted; if none has finished, new jobs are refused."""
 
-ASKER_TIMEOUT: Final = 30.0
-"""Seconds without a question after which whoever asked is gone, and the pull is given up."""
+POLL_TIMEOUT: Final = 30.0
+"""Seconds without a poll from the coordinator before a pull is cancelled."""
 
 MAX_PARTS: Final = 4_096
-"""Blobs of one image that are counted."""
+"""Blobs tracked per image."""
 
 
 @dataclass(slots=True)
 class _Job:
-    ask: PullAsk
+    request: PrefetchRequest
     state: PullState = PullState.WAITING
-    begun_at: float = 0.0
+    started_at: float = 0.0
     ended_at: float = math.inf
     problem: PullProblem = PullProblem.NONE
     detail: str = ""
     parts: dict[Digest, int] = field(default_factory=dict)
-    """What was not here when it began, with sizes, as far as the manifests that came tell."""
+    """Sizes of the blobs to download, from the manifests received so far."""
 
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Its deadline is when whoever asked counts as gone."""
+    """Each poll extends its deadline."""
 
 
 @dataclass(eq=False)
 class Jobs:
-    """The pulls that other members, or this node's operator, asked for."""
+    """The queue of pulls requested by campaigns on any node."""
 
     puller: ImagePuller
     store: ContentStore
     _: KW_ONLY
     read: Callable[[Digest], Awaitable[Manifest | None]]
-    """A manifest that is here."""
+    """Reads a local manifest."""
 
     count_origins: Callable[[Iterable[Digest]], tuple[int, int]]
-    """Bytes of some blobs that came from the registry, and from nodes."""
+    """Returns how many bytes of the blobs came from the registry and from peers."""
 
     may_pull: Callable[[Reference], bool]
-    """Whether the mirror serves such images."""
+    """Whether the filters allow an image."""
 
     def __post_init__(self) -> None:
-        """Pull nothing before `run`."""
         self._jobs: OrderedDict[bytes, _Job] = OrderedDict()
-        self._is_wanted = trio.Event()
+        self._has_work = trio.Event()
         self._current: _Job | None = None
-        self._here_before: frozenset[Digest] = frozenset()
+        self._held_before: frozenset[Digest] = frozenset()
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Answer a member."""
+        """Handle a poll from another member."""
         if request.method != "POST":
             await exchange.answer(405, headers={"Allow": "POST"})
             return
-        status = self.ask(decode_ask_untrusted(request.body))
+        status = self.poll(decode_request_untrusted(request.body))
         await exchange.answer(200, body=encode_status(status), sealed=True)
 
-    def ask(self, ask: PullAsk) -> PullStatus:
-        """Begin a pull, or say how far it is."""
+    def poll(self, request: PrefetchRequest) -> PullStatus:
+        """Return a job's status, queuing the job if its id is new."""
         now = trio.current_time()
-        job = self._jobs.get(ask.id)
+        job = self._jobs.get(request.id)
         if job is None:
-            if not self.may_pull(ask.image):
+            if not self.may_pull(request.image):
                 return PullStatus.failed(
                     PullProblem.FILTERED,
-                    f"a filter of this node keeps {ask.image} out of the mirror, so it would be fetched from "
-                    "the registry by every node",
+                    f"a filter excludes {request.image} from the mirror, so each node would use the registry",
                 )
             if len(self._jobs) >= MAX_JOBS:
                 over = [
@@ -107,53 +105,53 @@ class Jobs:
                 ]
                 if not over:
                     return PullStatus.failed(
-                        PullProblem.BUSY, f"{MAX_JOBS} prefetches are under way here: try again later"
+                        PullProblem.BUSY, f"{MAX_JOBS} prefetches are queued on this node: try again later"
                     )
                 del self._jobs[over[0]]
-            job = self._jobs[ask.id] = _Job(ask)
-            self._is_wanted.set()
-        job.scope.deadline = now + ASKER_TIMEOUT
+            job = self._jobs[request.id] = _Job(request)
+            self._has_work.set()
+        job.scope.deadline = now + POLL_TIMEOUT
         return self._status(job, now)
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Look into the manifests that come while an image is pulled."""
+        """Learn the size of the current pull from its manifests."""
         job = self._current
         if job is None or not isinstance(event, BlobAdded) or event.size > MAX_MANIFEST_BYTES:
             return
-        here_before = self._here_before
+        held_before = self._held_before
         manifest = await self.read(event.digest)
         if manifest is None or manifest.kind is ManifestKind.INDEX:
             return
-        # A small blob may be here before its manifest is looked into.
-        lacking = {child.digest: child.size for child in manifest.children if child.digest not in here_before}
-        if len(job.parts) + len(lacking) < MAX_PARTS:
-            job.parts |= lacking | {event.digest: event.size}
+        # A small blob may arrive before its manifest is read, so compare with the initial inventory.
+        missing = {child.digest: child.size for child in manifest.children if child.digest not in held_before}
+        if len(job.parts) + len(missing) < MAX_PARTS:
+            job.parts |= missing | {event.digest: event.size}
 
     async def run(self) -> None:
         """Pull one image after another, until cancelled."""
         while True:
             job = next((one for one in self._jobs.values() if one.state is PullState.WAITING), None)
             if job is None:
-                self._is_wanted = trio.Event()
-                await self._is_wanted.wait()
+                self._has_work = trio.Event()
+                await self._has_work.wait()
             else:
                 await self._pull(job)
 
     async def _pull(self, job: _Job) -> None:
-        image = job.ask.image
-        self._current, self._here_before = job, frozenset(self.store.blobs())
-        job.state, job.begun_at = PullState.PULLING, trio.current_time()
-        log.info("prefetch begun", image=str(image))
-        problem, detail = PullProblem.STOPPED, "whoever asked for it is gone"
+        image = job.request.image
+        self._current, self._held_before = job, frozenset(self.store.blobs())
+        job.state, job.started_at = PullState.PULLING, trio.current_time()
+        log.info("prefetch started", image=str(image))
+        problem, detail = PullProblem.STOPPED, "the coordinating node stopped polling"
         try:
             with job.scope:
-                # Perhaps it waited for longer than anybody asked after it.
+                # The deadline may have passed while the job was queued.
                 await trio.lowlevel.checkpoint()
                 await self.puller.pull(image)
                 problem, detail = PullProblem.NONE, ""
         except PullFailedError as exc:
             problem, detail = exc.problem, exc.detail
-        self._current, self._here_before = None, frozenset()
+        self._current, self._held_before = None, frozenset()
         job.ended_at, job.problem, job.detail = trio.current_time(), problem, detail
         job.state = PullState.FAILED if problem else PullState.DONE
         PULLS.labels(problem.name.lower() if problem else "done").inc()
@@ -169,7 +167,7 @@ class Jobs:
             for digest, size in job.parts.items()
         )
         upstream, peers = self.count_origins(job.parts)
-        seconds = 0.0 if job.state is PullState.WAITING else min(now, job.ended_at) - job.begun_at
+        seconds = 0.0 if job.state is PullState.WAITING else min(now, job.ended_at) - job.started_at
         return PullStatus(
             state=job.state,
             here=here,

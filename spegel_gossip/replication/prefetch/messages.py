@@ -1,7 +1,7 @@
-"""What a node is asked, and how it says it stands. Arrays: fields are only ever appended.
+"""Prefetch wire messages: MessagePack arrays whose fields are only ever appended.
 
-One message begins a pull and asks after it: a request between members may arrive twice, so
-that whoever is asked again by the same id says how far it is.
+The same request starts a pull and polls it. Its id makes it idempotent, because a peer request can be
+delivered twice.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ PULL_PATH: Final = "/prefetch/pull"
 
 ID_BYTES: Final = 16
 MAX_IMAGE: Final = 1_024
-"""Bytes of an image's name."""
+"""Bytes in an image name."""
 
 MAX_DETAIL: Final = 1_000
-"""Characters of a failure's text."""
+"""Characters in an error message."""
 
 _MAX_COUNT: Final = 2**63
 
 
 class PullState(IntEnum):
-    """How far a node is. On the wire: only append."""
+    """Sent on the wire: only append values."""
 
     WAITING = 1
     PULLING = 2
@@ -40,8 +40,8 @@ class PullState(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class PullAsk:
-    """Have this image pulled, or say how far it is."""
+class PrefetchRequest:
+    """Starts the pull of an image, or polls its progress."""
 
     id: bytes
     image: Reference
@@ -49,20 +49,20 @@ class PullAsk:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullStatus:
-    """How a node stands with an image."""
+    """The progress of a pull on one node."""
 
     state: PullState
     here: int = 0
-    """Bytes of what was to come that are there."""
+    """Bytes downloaded so far."""
 
     total: int = 0
-    """Bytes that were to come, once the manifest says so."""
+    """Bytes to download; 0 until the manifest arrives."""
 
     upstream: int = 0
-    """Bytes of them from the registry."""
+    """Bytes received from the registry."""
 
     peers: int = 0
-    """Bytes of them from other nodes."""
+    """Bytes received from peers."""
 
     seconds: float = 0.0
     problem: PullProblem = PullProblem.NONE
@@ -70,43 +70,38 @@ class PullStatus:
 
     @classmethod
     def failed(cls, problem: PullProblem, detail: str) -> Self:
-        """Return that it does not have the image, and why."""
         return cls(state=PullState.FAILED, problem=problem, detail=detail)
 
     @property
     def has_ended(self) -> bool:
-        """Whether nothing more will happen."""
         return self.state in {PullState.DONE, PullState.FAILED}
 
 
-def encode_ask(ask: PullAsk) -> bytes:
-    """Return the message."""
-    return cast("bytes", msgpack.packb([ask.id, str(ask.image)]))
+def encode_request(request: PrefetchRequest) -> bytes:
+    return cast("bytes", msgpack.packb([request.id, str(request.image)]))
 
 
 def encode_status(status: PullStatus) -> bytes:
-    """Return the message."""
     counts = [status.here, status.total, status.upstream, status.peers, int(status.seconds * 1000)]
     detail = status.detail[:MAX_DETAIL]
     return cast("bytes", msgpack.packb([status.state.value, *counts, status.problem.value, detail]))
 
 
-def decode_ask_untrusted(body: bytes) -> PullAsk:
-    """Parse a question."""
+def decode_request_untrusted(body: bytes) -> PrefetchRequest:
     id_, image = _fields(body, 2)
     if len(binary(id_)) != ID_BYTES:
-        raise DecodeError("a prefetch without an id")
+        raise DecodeError("invalid prefetch id")
     try:
-        return PullAsk(binary(id_), Reference.parse(text(image, MAX_IMAGE)))
+        return PrefetchRequest(binary(id_), Reference.parse(text(image, MAX_IMAGE)))
     except InvalidReferenceError as exc:
         raise DecodeError(str(exc)) from exc
 
 
 def decode_status_untrusted(body: bytes) -> PullStatus:
-    """Parse an answer; of a later release's states nothing is known but that it goes on."""
+    """Parse a response. An unknown state from a newer release counts as still pulling."""
     *numbers, detail = _fields(body, 8)
     if not isinstance(detail, str):
-        raise DecodeError("a detail that is no text")
+        raise DecodeError("the error detail is not a string")
     state, here, total, upstream, peers, milliseconds, problem = (integer(one, _MAX_COUNT) for one in numbers)
     return PullStatus(
         state=PullState(state) if state in set(PullState) else PullState.PULLING,
@@ -126,5 +121,5 @@ def _fields(body: bytes, count: int) -> list[object]:
     except (ValueError, msgpack.UnpackException, RecursionError) as exc:
         raise DecodeError(f"not a prefetch message: {exc}") from exc
     if len(fields) < count:
-        raise DecodeError("a prefetch message of too few fields")
+        raise DecodeError("too few fields in a prefetch message")
     return fields[:count]

@@ -101,6 +101,7 @@ class Lookup:
         has: Callable[[Digest], Awaitable[bool]],
         set_note: Callable[[str, bytes], None],
         is_udp_blocked: Callable[[str], bool],
+        on_unreachable: Callable[[str], None] = lambda _member: None,
         fails_over_tcp: Callable[[str], bool] = lambda _member: False,
         may_advertise: Callable[[TagName], bool],
         rng: random.Random,
@@ -117,6 +118,7 @@ class Lookup:
             has: looks into the content store itself, past every inventory
             set_note: has gossip's pings to a member carry a note
             is_udp_blocked: whether gossip reaches a member over TCP only
+            on_unreachable: called when a transfer from a member fails to connect or stalls
             fails_over_tcp: whether gossip knows that a member answers over UDP only
             may_advertise: whether the operator's filters let a tag be known
             rng: chance; seed it to repeat a run
@@ -136,6 +138,7 @@ class Lookup:
             spread_interval=config.spread_interval,
         )
         self._transport = Transport(record.addresses, datagrams, client, is_udp_blocked=is_udp_blocked)
+        self._on_unreachable = on_unreachable
         self._choice = HolderChoice(zone=record.zone, rng=rng, fails_over_tcp=fails_over_tcp)
         self._driver = FetchDriver(
             self._directory,
@@ -221,6 +224,7 @@ class Lookup:
 
     def report_unreachable(self, holder: str) -> None:
         """Skip a holder for a while: connecting to it failed."""
+        self._on_unreachable(holder)
         self._choice.failed(holder, trio.current_time())
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:

@@ -96,9 +96,9 @@ async def test_a_node_that_fails_is_a_failure_and_says_what_to_do(running: Runni
 
     assert code == 1
     assert "1 of 2 nodes have it" in out
-    assert "a: it was there already" in err
+    assert "a: already present" in err
     assert "b: failed (unauthorised): 401" in err
-    assert "pull secrets of pods are not known" in err
+    assert "not imagePullSecrets" in err
     assert "\x1b" not in err
 
 
@@ -108,7 +108,7 @@ async def test_a_containerd_that_does_not_ask_the_mirror_is_named(running: Runni
     code, _, err = await run("app:v1")
 
     assert code == 0
-    assert "1 of 1 nodes pulled past their mirror (a)" in err
+    assert "1 of 1 nodes bypassed their mirror (a)" in err
 
 
 async def test_json_is_the_last_answer(running: Running, run: Run) -> None:

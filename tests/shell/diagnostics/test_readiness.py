@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from fakes.memory_store import MemoryStore
 from spegel_gossip.diagnostics.checks import SEED_PATIENCE, Readiness
-from spegel_gossip.membership.gossip.seeking import SeedFailure
+from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.stores.content import Availability
 from spegel_gossip.util.findings import Check, Level
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import trio
 
 from spegel_gossip.membership.gossip.driver import Gossip
-from spegel_gossip.membership.gossip.seeking import MemberMemory
+from spegel_gossip.membership.gossip.joining import MemberCache
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import Datagrams
@@ -43,7 +43,7 @@ class Node:
     name: str
     address: Address
     gossip: Gossip
-    memory: MemberMemory
+    memory: MemberCache
     client: PeerClient
     credentials: Credentials
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -51,7 +51,7 @@ class Node:
     events: list[MembershipEvent] = field(default_factory=list)
     _happened: trio.Event = field(default_factory=trio.Event)
 
-    def tell(self, event: MembershipEvent) -> None:
+    def record(self, event: MembershipEvent) -> None:
         self.events.append(event)
         self._happened.set()
         self._happened = trio.Event()
@@ -138,7 +138,7 @@ class Nodes:
         sockets = open_peer_sockets(listens_on, port)
         state_dir = self._state_dir / (directory or name)
         state_dir.mkdir(exist_ok=True)
-        memory = MemberMemory(state_dir)
+        memory = MemberCache(state_dir)
         addresses = tuple(Address(host, sockets.port) for host in hosts)
         address = addresses[0]
         record = MemberRecord(name, memory.next_boot(clock()), addresses)
@@ -165,7 +165,7 @@ class Nodes:
             clock=clock,
         )
         node = Node(name, address, gossip, memory, client, credentials)
-        told.append(node.tell)
+        told.append(node.record)
 
         async def run(*, task_status: trio.TaskStatus[None]) -> None:
             try:

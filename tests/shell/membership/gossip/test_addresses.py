@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from shell.membership.gossip.nodes import Node, Nodes
-from spegel_gossip.membership.gossip import seeking
+from spegel_gossip.membership.gossip import joining
 from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberDied, UdpBlocked
@@ -70,8 +70,8 @@ async def test_of_two_addresses_the_one_that_answers_is_found_and_kept(nodes: No
 async def test_the_address_that_answers_is_the_one_remembered(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(seeking, "REMEMBER_DELAY", 0.0)
-    monkeypatch.setattr(seeking, "REMEMBER_INTERVAL", 0.0)
+    monkeypatch.setattr(joining, "REMEMBER_DELAY", 0.0)
+    monkeypatch.setattr(joining, "REMEMBER_INTERVAL", 0.0)
     a = await nodes.start("a", hosts=["127.0.0.1", "::1"])
     b = await nodes.start("b", [a.address], hosts=[NOWHERE, "::1"], listens_on="::1")
     await a.until_live("a", "b")

@@ -11,7 +11,7 @@ from prometheus_client import REGISTRY
 from structlog.testing import capture_logs
 
 from shell.membership.gossip.nodes import FAST, KEYRING, Node, Nodes
-from spegel_gossip.membership.gossip import driver, seeking, streams
+from spegel_gossip.membership.gossip import driver, joining, streams
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH
 from spegel_gossip.membership.gossip.tcp_watch import PING_PATH
 from spegel_gossip.net.wire.credentials import Credentials
@@ -196,7 +196,7 @@ async def test_a_node_that_comes_back_under_its_name_is_a_new_life(nodes: Nodes)
 async def test_a_restarted_node_finds_the_others_without_any_seed(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(seeking, "REMEMBER_DELAY", 0.0)
+    monkeypatch.setattr(joining, "REMEMBER_DELAY", 0.0)
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await b.until_live("a", "b")
@@ -317,7 +317,7 @@ async def test_a_bug_met_in_a_push_pull_fails_it_and_not_the_node(
 
     await b.until_live("a", "b")
     assert [line["event"] for line in lines if line["log_level"] == "error"] == [
-        "membership over a stream failed"
+        "unhandled exception in a push-pull"
     ]
 
 

@@ -13,15 +13,15 @@ from trio.testing import MockClock
 
 from shell.membership.gossip.nodes import Node, Nodes
 from spegel_gossip.membership.gossip import tcp_watch
-from spegel_gossip.membership.gossip.tcp_watch import PADDING, TcpFault, TcpTrouble, TcpWatch, try_over_tcp
+from spegel_gossip.membership.gossip.tcp_watch import PADDING, TcpFailure, TcpFault, TcpWatch, probe_tcp
 from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 ADDRESS = Address("10.0.0.1", 29501)
 
 
-def blocked(name: str, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpTrouble:
-    return TcpTrouble(name, ADDRESS, fault, "timed out")
+def blocked(name: str, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpFailure:
+    return TcpFailure(name, ADDRESS, fault, "timed out")
 
 
 @dataclass
@@ -38,11 +38,11 @@ class Cluster:
             self.answer,
             rng=random.Random(1),
             peer_of=lambda name: Peer(name, "", (ADDRESS,)) if name in self.alive else None,
-            on_blocked=lambda trouble: self.told.append((trouble.member, trouble.fault.name)),
-            on_open=lambda trouble: self.told.append((trouble.member, "open")),
+            on_blocked=lambda failure: self.told.append((failure.member, failure.fault.name)),
+            on_open=lambda failure: self.told.append((failure.member, "open")),
         )
 
-    async def answer(self, peer: Peer) -> TcpTrouble | None:
+    async def answer(self, peer: Peer) -> TcpFailure | None:
         self.tried.append((peer.name, trio.current_time()))
         fault = self.faults.get(peer.name)
         if fault is None:
@@ -65,20 +65,20 @@ async def test_a_closed_port_is_told_once_and_so_is_that_it_opened(
     cluster.join(watch, "a", "b")
     await trio.sleep(15.0)
     assert cluster.told == [("b", "NO_CONNECTION")]
-    assert watch.trouble("a") is None
-    assert watch.trouble("b") == blocked("b")
+    assert watch.failure("a") is None
+    assert watch.failure("b") == blocked("b")
 
     await trio.sleep(600.0)
     cluster.faults.clear()
     await trio.sleep(15.0)
     assert cluster.told == [("b", "NO_CONNECTION"), ("b", "open")]
-    assert watch.trouble("b") is None
+    assert watch.failure("b") is None
 
 
 async def test_a_blocked_member_is_not_overrun_by_all_who_try_it(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    cluster = Cluster(faults={"b": TcpFault.NO_ANSWER})
+    cluster = Cluster(faults={"b": TcpFault.NO_RESPONSE})
     watch = cluster.watch()
     nursery.start_soon(watch.run)
     cluster.join(watch, "b")
@@ -92,12 +92,12 @@ async def test_who_asks_is_told_of_a_port_that_closed_a_moment_ago(autojump_cloc
     cluster = Cluster(alive={"a": None, "b": None}, faults={"b": TcpFault.NO_CONNECTION})
     watch = cluster.watch()
 
-    await watch.judge(["a", "b", "gone"])
+    await watch.probe_now(["a", "b", "gone"])
 
-    assert (watch.trouble("a"), watch.trouble("b")) == (None, blocked("b"))
+    assert (watch.failure("a"), watch.failure("b")) == (None, blocked("b"))
     cluster.faults.clear()
-    await watch.judge(["a", "b"])
-    assert watch.trouble("b") is None
+    await watch.probe_now(["a", "b"])
+    assert watch.failure("b") is None
 
 
 async def test_a_port_that_closes_later_is_found_without_a_request(
@@ -109,7 +109,7 @@ async def test_a_port_that_closes_later_is_found_without_a_request(
     cluster.join(watch, "a", "b", "c")
     await trio.sleep(100.0)
     cluster.faults["c"] = TcpFault.LARGE_PACKETS_LOST
-    await trio.sleep(60.0)
+    await trio.sleep(5 * tcp_watch.IDLE_INTERVAL)
     assert cluster.told == [("c", "LARGE_PACKETS_LOST")]
 
 
@@ -121,17 +121,17 @@ async def test_a_request_that_failed_has_its_member_tried_at_once(
     nursery.start_soon(watch.run)
     cluster.join(watch, *(f"n{number}" for number in range(500)))
     await trio.sleep(60.0)
-    cluster.faults["n77"] = TcpFault.NO_ANSWER
-    watch.doubt("n77")
+    cluster.faults["n77"] = TcpFault.NO_RESPONSE
+    watch.request_failed("n77")
     await trio.sleep(15.0)
-    assert cluster.told == [("n77", "NO_ANSWER")]
+    assert cluster.told == [("n77", "NO_RESPONSE")]
 
 
 def test_what_failed_in_a_former_life_counts_no_more() -> None:
     cluster = Cluster()
     watch = cluster.watch()
     cluster.join(watch, "a")
-    watch.doubt("a")
+    watch.request_failed("a")
     assert watch.fails("a")
     watch.joined("a")
     assert not watch.fails("a")
@@ -146,27 +146,39 @@ async def test_nothing_is_said_about_the_port_of_one_that_went_down(
     cluster.join(watch, "a")
     await trio.sleep(60.0)
     cluster.faults["a"] = TcpFault.NO_CONNECTION
-    watch.doubt("a")
+    watch.request_failed("a")
     await trio.sleep(3.0)
     del cluster.alive["a"]  # suspected by now
     await trio.sleep(60.0)
     assert cluster.told == []
 
 
-@pytest.mark.parametrize("faulty", [0, 1000])
-async def test_a_thousand_members_are_all_tried_and_never_more_than_two_a_second(
-    nursery: trio.Nursery, autojump_clock: MockClock, faulty: int
-) -> None:
+@pytest.mark.parametrize("size", [2, 7, 1000])
+async def test_an_idle_node_probes_rarely_in_a_cluster_of_any_size(nursery, autojump_clock, size):
     cluster = Cluster()
     watch = cluster.watch()
     nursery.start_soon(watch.run)
+    cluster.join(watch, *(f"n{number}" for number in range(size)))
+    await trio.sleep(60.0)
+    assert len(cluster.tried) == min(size, tcp_watch.MAX_SAMPLE)
+
+    cluster.tried.clear()
+    await trio.sleep(3600.0)
+    assert 4 <= len(cluster.tried) <= 12
+
+
+async def test_probes_of_many_failing_members_are_rate_limited(nursery, autojump_clock):
     names = [f"n{number}" for number in range(1000)]
-    cluster.faults = dict.fromkeys(names[:faulty], TcpFault.NO_CONNECTION)
+    cluster = Cluster(faults=dict.fromkeys(names, TcpFault.NO_CONNECTION))
+    watch = cluster.watch()
+    nursery.start_soon(watch.run)
     cluster.join(watch, *names)
-    await trio.sleep(2500.0)
+    for name in names:
+        watch.request_failed(name)
+    await trio.sleep(2600.0)
 
     assert {name for name, _ in cluster.tried} == set(names)
-    assert max(Counter(int(at / 10) for _, at in cluster.tried).values()) <= 30
+    assert max(Counter(int(at / 10) for _, at in cluster.tried).values()) <= 10
 
 
 # What a try finds on real sockets.
@@ -206,18 +218,18 @@ async def carrying(stream: trio.SocketStream, to: Address, *, at_most: int) -> N
 
 async def test_a_sound_way_has_no_trouble(pair: tuple[Node, Node], nursery: trio.Nursery) -> None:
     a, b = pair
-    assert await try_over_tcp(a.client, Peer("b", "", (b.address,))) is None
+    assert await probe_tcp(a.client, Peer("b", "", (b.address,))) is None
     answer = await a.client.call(Peer("b", "", (b.address,)), "GET", f"/gossip/ping?bytes={PADDING}")
     assert len(answer.body) == PADDING
 
     way = await through(nursery, lambda stream, to: carrying(stream, to, at_most=1 << 20), b)
-    assert await try_over_tcp(a.client, way) is None
+    assert await probe_tcp(a.client, way) is None
 
 
 async def test_each_fault_is_told_from_the_others(
     pair: tuple[Node, Node], nursery: trio.Nursery, unused_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp_watch, "TRY_TIMEOUT", 0.5)
+    monkeypatch.setattr(tcp_watch, "PROBE_TIMEOUT", 0.5)
     a, b = pair
 
     async def mute(stream: trio.SocketStream, _to: Address) -> None:
@@ -232,13 +244,13 @@ async def test_each_fault_is_told_from_the_others(
     refused = Peer("b", "", (Address("127.0.0.1", unused_port),))
     ways = {
         TcpFault.NO_CONNECTION: [refused],
-        TcpFault.NO_ANSWER: [await through(nursery, mute, b), await through(nursery, closing, b)],
+        TcpFault.NO_RESPONSE: [await through(nursery, mute, b), await through(nursery, closing, b)],
         TcpFault.LARGE_PACKETS_LOST: [await through(nursery, small_only, b)],
-        TcpFault.SOMEBODY_ELSE: [Peer("b", "", (a.address,))],
+        TcpFault.WRONG_SERVER: [Peer("b", "", (a.address,))],
     }
     for fault, peers in ways.items():
         for peer in peers:
-            trouble = await try_over_tcp(a.client, peer)
-            assert trouble is not None
-            assert (trouble.member, trouble.fault, trouble.address) == ("b", fault, peer.addresses[0])
-            assert " b" in trouble.remedy()
+            failure = await probe_tcp(a.client, peer)
+            assert failure is not None
+            assert (failure.member, failure.fault, failure.address) == ("b", fault, peer.addresses[0])
+            assert " b" in failure.remedy()

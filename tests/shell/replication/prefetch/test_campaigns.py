@@ -95,7 +95,7 @@ async def test_a_stopped_one_asks_no_further_node(nodes: Nodes) -> None:
     campaign = begin(campaigns, "a", "b", at_once=1)
     await until_true(lambda: begun(started) == 1)
 
-    campaigns.stop(campaign.ask.id)
+    campaigns.stop(campaign.request.id)
     await until_ended(campaign)
 
     assert {status.problem for status in campaign.nodes.values()} == {PullProblem.STOPPED}
@@ -124,4 +124,4 @@ async def test_as_many_as_may_run_and_no_more(nodes: Nodes) -> None:
         await until_ended(campaign)
 
     begin(campaigns, "a")
-    assert campaigns.get(running[0].ask.id) is None
+    assert campaigns.get(running[0].request.id) is None

@@ -10,29 +10,29 @@ from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.replication.prefetch.jobs import ASKER_TIMEOUT, MAX_JOBS
-from spegel_gossip.replication.prefetch.messages import ID_BYTES, PullAsk, PullState, PullStatus
+from spegel_gossip.replication.prefetch.jobs import MAX_JOBS, POLL_TIMEOUT
+from spegel_gossip.replication.prefetch.messages import ID_BYTES, PrefetchRequest, PullState, PullStatus
 from spegel_gossip.stores.content import BlobAdded
 from spegel_gossip.stores.pulling import PullFailedError, PullProblem
 
 APP = Reference.parse("registry.example.com/team/app:v1")
 
 
-def new_ask(image: Reference = APP) -> PullAsk:
-    return PullAsk(os.urandom(ID_BYTES), image)
+def new_ask(image: Reference = APP) -> PrefetchRequest:
+    return PrefetchRequest(os.urandom(ID_BYTES), image)
 
 
-async def ended(node: PrefetchNode, ask: PullAsk) -> PullStatus:
-    await until_true(lambda: node.jobs.ask(ask).has_ended)
-    return node.jobs.ask(ask)
+async def ended(node: PrefetchNode, ask: PrefetchRequest) -> PullStatus:
+    await until_true(lambda: node.jobs.poll(ask).has_ended)
+    return node.jobs.poll(ask)
 
 
 async def test_a_question_that_comes_again_begins_no_second_pull(nodes: Nodes) -> None:
     node, ask = await nodes.start("a"), new_ask()
 
-    assert node.jobs.ask(ask).state is PullState.WAITING
+    assert node.jobs.poll(ask).state is PullState.WAITING
     await trio.testing.wait_all_tasks_blocked()
-    assert node.jobs.ask(ask).state is PullState.PULLING
+    assert node.jobs.poll(ask).state is PullState.PULLING
     node.puller.may_end.set()
 
     assert (await ended(node, ask)).state is PullState.DONE
@@ -41,11 +41,11 @@ async def test_a_question_that_comes_again_begins_no_second_pull(nodes: Nodes) -
 
 async def test_one_image_is_pulled_after_the_other(nodes: Nodes) -> None:
     node, first, second = await nodes.start("a"), new_ask(), new_ask()
-    node.jobs.ask(first)
-    node.jobs.ask(second)
+    node.jobs.poll(first)
+    node.jobs.poll(second)
     await trio.testing.wait_all_tasks_blocked()
 
-    assert node.jobs.ask(second).state is PullState.WAITING
+    assert node.jobs.poll(second).state is PullState.WAITING
     node.puller.may_end.set()
 
     assert (await ended(node, second)).state is PullState.DONE
@@ -56,7 +56,7 @@ async def test_why_it_failed_is_told(nodes: Nodes) -> None:
     node, ask = await nodes.start("a"), new_ask()
     node.puller.failure = PullFailedError(PullProblem.UNAUTHORISED, "401 Unauthorized")
     node.puller.may_end.set()
-    node.jobs.ask(ask)
+    node.jobs.poll(ask)
 
     status = await ended(node, ask)
 
@@ -69,7 +69,7 @@ async def test_why_it_failed_is_told(nodes: Nodes) -> None:
 async def test_what_a_filter_hides_is_not_prefetched_past_the_mirror(nodes: Nodes) -> None:
     node = await nodes.start("a")
 
-    status = node.jobs.ask(new_ask(Reference.parse("private.example.com/app:v1")))
+    status = node.jobs.poll(new_ask(Reference.parse("private.example.com/app:v1")))
 
     assert (status.state, status.problem) == (PullState.FAILED, PullProblem.FILTERED)
     assert node.puller.begun == []
@@ -87,9 +87,9 @@ async def test_how_far_it_is_counts_what_was_not_here_before(nodes: Nodes) -> No
             "layers": [{"digest": str(one), "size": sizes[one], "mediaType": "l"} for one in (held, layer)],
         }
     ).encode()
-    node.jobs.ask(ask)
+    node.jobs.poll(ask)
     await trio.testing.wait_all_tasks_blocked()
-    assert node.jobs.ask(ask).total == 0
+    assert node.jobs.poll(ask).total == 0
 
     root = node.store.add_blob(manifest)
     node.manifests[root] = parse_manifest_untrusted(manifest)
@@ -98,7 +98,7 @@ async def test_how_far_it_is_counts_what_was_not_here_before(nodes: Nodes) -> No
     await node.jobs.on_content(BlobAdded(root, len(manifest)))
     node.counted.peers = 55
 
-    status = node.jobs.ask(ask)
+    status = node.jobs.poll(ask)
     assert (status.here, status.total) == (len(manifest) + 5, len(manifest) + 405)
     assert (status.upstream, status.peers) == (0, 55)
 
@@ -107,15 +107,15 @@ async def test_a_pull_that_nobody_asks_after_is_given_up(
     nodes: Nodes, autojump_clock: trio.testing.MockClock
 ) -> None:
     node, pulling, waiting = await nodes.start("a"), new_ask(), new_ask()
-    node.jobs.ask(pulling)
-    node.jobs.ask(waiting)
+    node.jobs.poll(pulling)
+    node.jobs.poll(waiting)
 
-    await trio.sleep(ASKER_TIMEOUT + 3)
+    await trio.sleep(POLL_TIMEOUT + 3)
 
     assert node.puller.cancelled == 1
     assert len(node.puller.begun) == 1
     for ask in (pulling, waiting):
-        assert node.jobs.ask(ask).problem is PullProblem.STOPPED
+        assert node.jobs.poll(ask).problem is PullProblem.STOPPED
 
 
 async def test_jobs_are_bounded_and_ended_ones_are_forgotten(
@@ -124,10 +124,10 @@ async def test_jobs_are_bounded_and_ended_ones_are_forgotten(
     node = await nodes.start("a")
     node.puller.may_end.set()
     asks = [new_ask() for _ in range(MAX_JOBS)]
-    assert all(node.jobs.ask(ask).state is PullState.WAITING for ask in asks)
-    assert node.jobs.ask(new_ask()).problem is PullProblem.BUSY
+    assert all(node.jobs.poll(ask).state is PullState.WAITING for ask in asks)
+    assert node.jobs.poll(new_ask()).problem is PullProblem.BUSY
 
     await trio.sleep(1)
-    assert node.jobs.ask(new_ask()).state is PullState.WAITING
-    assert node.jobs.ask(asks[1]).state is PullState.DONE
-    assert node.jobs.ask(asks[0]).state is PullState.WAITING
+    assert node.jobs.poll(new_ask()).state is PullState.WAITING
+    assert node.jobs.poll(asks[1]).state is PullState.DONE
+    assert node.jobs.poll(asks[0]).state is PullState.WAITING

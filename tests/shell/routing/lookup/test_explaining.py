@@ -32,7 +32,7 @@ async def explain(
         config=NodeConfig(node_name=node.name, plaintext=True, swarm=swarm),
         store=store,
         lookup=node.lookup,
-        gossip=SimpleNamespace(get=lambda _name: None, members=lambda: (), tcp_trouble=lambda _name: None),
+        gossip=SimpleNamespace(get=lambda _name: None, members=lambda: (), tcp_failure=lambda _name: None),
         reports=reports or Reports(),
         fetcher=SimpleNamespace(fetch_manifest=fetch_manifest, senders=lambda _digest: ()),
     )

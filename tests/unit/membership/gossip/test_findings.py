@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from spegel_gossip.membership.gossip.findings import membership_findings
-from spegel_gossip.membership.gossip.tcp_watch import TcpFault, TcpTrouble
+from spegel_gossip.membership.gossip.tcp_watch import TcpFailure, TcpFault
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.introspection import MemberDetail, NameConflict
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
@@ -34,14 +34,14 @@ SELF = replace(member("node-a"), clock_offset=None)
 B, C, D = member("node-b"), member("node-c"), member("node-d")
 
 
-def trouble(of: MemberDetail, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpTrouble:
-    return TcpTrouble(of.member.name, of.address, fault, "timed out")
+def failure(of: MemberDetail, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpFailure:
+    return TcpFailure(of.member.name, of.address, fault, "timed out")
 
 
 def complaints(
-    *others: MemberDetail, troubles: tuple[TcpTrouble, ...] = (), conflicts: tuple[NameConflict, ...] = ()
+    *others: MemberDetail, failures: tuple[TcpFailure, ...] = (), conflicts: tuple[NameConflict, ...] = ()
 ) -> list[Finding]:
-    found = membership_findings("node-a", [SELF, *others], troubles, conflicts)
+    found = membership_findings("node-a", [SELF, *others], failures, conflicts)
     return [finding for finding in found if finding.level is not Level.OK]
 
 
@@ -54,23 +54,23 @@ def test_a_sound_cluster_and_a_node_alone_have_nothing_to_complain_about() -> No
 
 
 def test_a_closed_tcp_port_is_named_with_its_remedy() -> None:
-    [finding] = complaints(B, C, troubles=(trouble(C),))
+    [finding] = complaints(B, C, failures=(failure(C),))
     assert finding.check is Check.PEER_TCP
     assert finding.level is Level.FAIL
-    assert finding.summary == "node-c answers UDP but not TCP at 10.0.0.99:29501: it takes no connection"
+    assert finding.summary == "node-c is unreachable over TCP at 10.0.0.99:29501: the connection fails"
     assert finding.remedy == "open TCP 29501 from this node to node-c"
 
 
 def test_members_in_the_same_trouble_share_a_finding_and_others_do_not() -> None:
     many = [member(f"node-{letter}") for letter in "bcdefghijkl"]
-    lost = trouble(many[0], TcpFault.LARGE_PACKETS_LOST)
-    found = complaints(*many, troubles=(lost, *map(trouble, many[1:])))
+    lost = failure(many[0], TcpFault.LARGE_PACKETS_LOST)
+    found = complaints(*many, failures=(lost, *map(failure, many[1:])))
     assert [finding.summary.count("node-") for finding in found] == [3, 1]
     assert "MTU" in found[1].remedy
 
 
 def test_who_is_kept_alive_by_others_alone_answers_neither() -> None:
-    [finding] = complaints(replace(B, missed_acks=3), C, troubles=(trouble(B),))
+    [finding] = complaints(replace(B, missed_acks=3), C, failures=(failure(B),))
     assert "neither UDP nor TCP" in finding.summary
 
 
@@ -90,21 +90,21 @@ def test_one_that_died_is_told_from_a_node_that_is_cut_off_from_all() -> None:
 
 
 def test_a_node_that_was_taken_away_is_complained_of_for_two_hours_not_for_the_day_it_is_remembered() -> None:
-    gone, lately = (replace(one, member=member(one.member.name, MemberState.DEAD).member) for one in (B, D))
+    gone, recent = (replace(one, member=member(one.member.name, MemberState.DEAD).member) for one in (B, D))
     gone = replace(gone, state_age=DAY / 2)
     assert complaints(gone, C) == []
     [said] = [
         one for one in membership_findings("node-a", [SELF, gone, C], (), ()) if one.check is Check.MEMBERS
     ]
     assert said.summary.endswith("dead for hours: node-b")
-    [finding] = complaints(gone, lately, C)
-    assert finding.summary == "node-d does not answer any more"
+    [finding] = complaints(gone, recent, C)
+    assert finding.summary == "node-d stopped responding"
 
 
 def test_the_only_other_member_is_complained_of_for_as_long_as_it_is_remembered() -> None:
     gone = replace(B, member=member("node-b", MemberState.DEAD).member, state_age=DAY / 2)
     [finding] = complaints(gone)
-    assert finding.summary == "node-b does not answer any more"
+    assert finding.summary == "node-b stopped responding"
 
 
 def test_a_node_that_is_back_under_another_name_has_not_died() -> None:

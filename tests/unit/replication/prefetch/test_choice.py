@@ -32,7 +32,7 @@ def test_more_than_there_are_is_all() -> None:
 
 @pytest.mark.parametrize("selection", ["", "0", "-1", "some", "1.5", "²"])
 def test_anything_else_is_refused(selection: str) -> None:
-    with pytest.raises(SelectionError, match="give all, zone, or a number"):
+    with pytest.raises(SelectionError, match="give all, zone, or a positive number"):
         names(selection)
 
 

@@ -1,8 +1,7 @@
-"""Looks for other members, through seeds and through what is remembered, and says why it fails.
+"""Joins the cluster through seeds and cached member addresses.
 
-What a restart leaves is one small JSON file in the state directory, replaced whole: our
-last boot, and where members were. It is a convenience: a file that is missing, damaged or
-cannot be written costs a warning, and the node goes on with its clock and its seeds.
+A small JSON file in the state directory keeps the last boot number and member addresses across restarts. If
+it is missing, damaged or unwritable, the node warns and relies on its clock and seeds.
 """
 
 from __future__ import annotations
@@ -28,153 +27,151 @@ log = structlog.get_logger(__name__)
 MEMORY_FILE = "members.json"
 
 MAX_REMEMBERED = 256
-"""Of any cluster that many are more than enough to find it again."""
+"""Cached addresses. This is enough to rejoin a cluster of any size."""
 
 MAX_MEMORY_BYTES = 256 * 1024
 
 SEEDS_INTERVAL = (15.0, 60.0)
-"""Seconds between two looks for seeds, at random, for ever: two halves always find each other."""
+"""Range of seconds between seed lookups. They never stop, so a partitioned cluster always merges again."""
 
-LONELY_SEEDS_INTERVAL = (1.0, 15.0)
-"""The same while nobody was found: from the first, doubled each time, to the second."""
+ISOLATED_SEEDS_INTERVAL = (1.0, 15.0)
+"""First and longest backoff between seed lookups while this node is alone."""
 
 REMEMBERED_SEEDS = 16
-"""Remembered addresses that are tried beside the seeds while we are alone."""
+"""Cached addresses that are tried along with the seeds while this node is alone."""
 
 REMEMBER_DELAY = 2.0
-"""Seconds after a change until it is written, so that a join of many is one write."""
+"""Seconds from a change to the write, so that a burst of joins causes one write."""
 
 REMEMBER_INTERVAL = 30.0
-"""Least seconds between two writes of the remembered members."""
+"""Minimum seconds between writes of the cache."""
 
-LOOKS_BEFORE_A_WORD = 3
-"""Looks for seeds while alone until failures are logged: nodes that start together are not all up at once."""
+ATTEMPTS_BEFORE_WARNING = 3
+"""Failed attempts before a warning. Nodes that start together do not come up at the same moment."""
 
 FindSeeds = Callable[[], Awaitable[Sequence[Address]]]
 
 
-class MemberMemory:
-    """The remembered boot and addresses, and their file."""
+class MemberCache:
+    """The boot number and member addresses, persisted across restarts."""
 
     def __init__(self, state_dir: Path) -> None:
-        """Read the file, if there is one."""
         self._file = Memory(
             state_dir / MEMORY_FILE,
             max_bytes=MAX_MEMORY_BYTES,
             loss="after a restart this node needs its seeds to find the others",
         )
-        # The loop writes a boot and a thread the addresses, through the same temporary file.
+        # The event loop and a worker thread write through the same temporary file.
         self._writing = threading.Lock()
         self._has_changed = trio.Event()
         self.boot, self.addresses = self._file.read(_parse_untrusted) or (0, ())
 
     def next_boot(self, now: float) -> int:
-        """Return the number of the life that begins at `now`, in unix seconds; it is remembered before."""
+        """Persist and return the boot number for a start at `now`, in Unix seconds."""
         self.remember_boot(max(round(now * 1000), self.boot + 1))
         return self.boot
 
     def remember_boot(self, boot: int) -> None:
-        """Keep a boot, so that the next life's is higher even if the clock goes back."""
+        """Persist a boot number, so that the next one is higher even if the clock moves backwards."""
         self.boot = boot
         self._write()
 
     def remember(self, addresses: Sequence[Address]) -> None:
-        """Keep addresses of members; blocks for the disk, so call it from a thread."""
+        """Persist member addresses. Blocks."""
         self.addresses = tuple(addresses[:MAX_REMEMBERED])
         self._write()
 
     def changed(self) -> None:
-        """Note that members came or went."""
+        """Schedule a write after a membership change."""
         self._has_changed.set()
 
     async def run(self, addresses: Callable[[], Sequence[Address]], rng: random.Random) -> None:
-        """Keep the members' addresses, in a thread and for ever, some time after they changed."""
+        """Save a sample of the members' addresses after each change, until cancelled."""
         while True:
             await self._has_changed.wait()
             await trio.sleep(REMEMBER_DELAY)
             self._has_changed = trio.Event()
             known = addresses()
             if not known:
-                continue  # those we knew last are better than none
+                continue  # stale addresses are better than none
             chosen = rng.sample(known, min(MAX_REMEMBERED, len(known)))
             await trio.to_thread.run_sync(self.remember, chosen)
             await trio.sleep(REMEMBER_INTERVAL)
 
     def _write(self) -> None:
         with self._writing:
-            # Read in here: who writes last writes what is newest of both.
+            # Read under the lock, so that the last writer saves the newest values.
             content = {"boot": self.boot, "addresses": [[one.host, one.port] for one in self.addresses]}
             self._file.write(json.dumps(content).encode())
 
 
 def _parse_untrusted(data: bytes) -> tuple[int, tuple[Address, ...]]:
-    """Return boot and addresses.
+    """Return the boot number and addresses.
 
     Raises:
-        ValueError: the file is not one of ours, or damaged.
+        ValueError: the file is malformed.
     """
     try:
         content = json.loads(data)
         boot = content["boot"]
         addresses = tuple(Address.make(host, port) for host, port in content["addresses"][:MAX_REMEMBERED])
     except (KeyError, TypeError, AttributeError, RecursionError, ConfigError) as exc:
-        raise ValueError(f"not a file of remembered members: {exc!r}") from exc
+        raise ValueError(f"invalid member cache: {exc!r}") from exc
     if not isinstance(boot, int) or not 0 <= boot < INCARNATION_LIMIT - 1:
-        raise ValueError("not a file of remembered members: its boot is no boot")
+        raise ValueError("invalid member cache: bad boot number")
     return boot, addresses
 
 
-async def run_seeking(
+async def run_joining(
     find_seeds: FindSeeds,
     join: Callable[[Sequence[Address]], None],
     is_alone: Callable[[], bool],
-    memory: MemberMemory,
+    memory: MemberCache,
     rng: random.Random,
-    explain: Callable[[], None] = lambda: None,
+    on_isolated: Callable[[], None] = lambda: None,
 ) -> None:
-    """Look for seeds for ever and have them joined; while alone, remembered members too.
+    """Join the seeds periodically, and the cached addresses too while this node is alone.
 
-    `explain` is called with each look while nobody was reached for some time.
+    `on_isolated` is called on each attempt once several have failed.
     """
-    shortest, longest = LONELY_SEEDS_INTERVAL
-    lonely_interval = shortest
-    lonely_looks = 0
-    # At once: a node that restarts must not wait for a name server.
-    remembered = _drawn(memory, rng)
+    shortest, longest = ISOLATED_SEEDS_INTERVAL
+    backoff = shortest
+    attempts = 0
+    # A restarted node must not wait for DNS.
+    remembered = _sample(memory, rng)
     join(remembered)
     while True:
         seeds = await find_seeds()
-        lonely_looks = lonely_looks + 1 if is_alone() else 0
-        if lonely_looks >= LOOKS_BEFORE_A_WORD:
-            explain()
+        attempts = attempts + 1 if is_alone() else 0
+        if attempts >= ATTEMPTS_BEFORE_WARNING:
+            on_isolated()
         join([*seeds, *remembered] if is_alone() else seeds)
-        # Others next time: those of the first may be the ones that are gone.
-        remembered = _drawn(memory, rng)
+        # Resample, because the previous addresses may all be stale.
+        remembered = _sample(memory, rng)
         if is_alone():
-            await trio.sleep(lonely_interval * rng.uniform(0.75, 1.25))
-            lonely_interval = min(longest, 2 * lonely_interval)
+            await trio.sleep(backoff * rng.uniform(0.75, 1.25))
+            backoff = min(longest, 2 * backoff)
         else:
-            lonely_interval = shortest
+            backoff = shortest
             await trio.sleep(rng.uniform(*SEEDS_INTERVAL))
 
 
-def _drawn(memory: MemberMemory, rng: random.Random) -> list[Address]:
+def _sample(memory: MemberCache, rng: random.Random) -> list[Address]:
     return rng.sample(memory.addresses, min(REMEMBERED_SEEDS, len(memory.addresses)))
 
 
 @dataclass(frozen=True, slots=True)
 class SeedFailure:
-    """Why a seed was not reached, and what to do."""
+    """Why a seed could not be reached, and what to do."""
 
     seed: str
-    """Its address, or the setting that should say it."""
+    """Its address, or the setting that failed to provide one."""
 
     reason: str
     remedy: str
 
 
 def seed_failure(seed: Address, error: Exception) -> SeedFailure:
-    """Return why a seed did not answer."""
     reason = (error.reason if isinstance(error, WireError) else str(error)).removeprefix(f"{seed}: ")
     remedy = f"start the node at {seed}, and open TCP and UDP to it"
     if isinstance(error, PeerRefusedError):

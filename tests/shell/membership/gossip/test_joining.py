@@ -10,12 +10,12 @@ from pathlib import Path
 import trio
 import trio.testing
 
-from spegel_gossip.membership.gossip.seeking import (
-    LONELY_SEEDS_INTERVAL,
+from spegel_gossip.membership.gossip.joining import (
+    ISOLATED_SEEDS_INTERVAL,
     REMEMBERED_SEEDS,
     SEEDS_INTERVAL,
-    MemberMemory,
-    run_seeking,
+    MemberCache,
+    run_joining,
 )
 from spegel_gossip.swim.address import Address
 
@@ -31,7 +31,7 @@ class Node:
     """What the loop asks and tells, with the times."""
 
     def __init__(self, state_dir: Path) -> None:
-        self.memory = MemberMemory(state_dir)
+        self.memory = MemberCache(state_dir)
         self.is_alone = True
         self.looked_at: list[float] = []
         self.joined: list[list[Address]] = []
@@ -41,7 +41,7 @@ class Node:
         return [SEED]
 
     async def seek(self) -> None:
-        await run_seeking(
+        await run_joining(
             self.find_seeds, lambda seeds: self.joined.append([*seeds]), lambda: self.is_alone,
             self.memory, random.Random(1),
         )  # fmt: skip
@@ -71,7 +71,7 @@ async def test_a_node_that_is_alone_looks_more_often_and_never_stops(
     node = Node(tmp_path)
     with trio.move_on_after(HOUR):
         await node.seek()
-    shortest, longest = LONELY_SEEDS_INTERVAL
+    shortest, longest = ISOLATED_SEEDS_INTERVAL
     assert node.gaps()[0] <= 1.25 * shortest
     assert max(node.gaps()) <= 1.25 * longest
     assert trio.current_time() - node.looked_at[-1] <= 1.25 * longest

@@ -4,7 +4,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from spegel_gossip.membership.gossip.announcer import GATHER_TIME, MAX_SINGLE, Announcer
+from spegel_gossip.membership.gossip.event_log import BATCH_INTERVAL, MAX_SINGLE, EventLog
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import (
     BootRaised,
@@ -25,12 +25,12 @@ def member(name: str) -> Member:
 
 
 def test_a_few_changes_get_a_line_each_before_what_follows_from_them() -> None:
-    announcer = Announcer()
+    event_log = EventLog()
 
     with capture_logs() as lines:
         for name in "abc":
-            announcer.tell(MemberJoined(member(name)))
-        announcer.tell(MemberDied(member("d")))
+            event_log.record(MemberJoined(member(name)))
+        event_log.record(MemberDied(member("d")))
 
     assert [line["name"] for line in lines] == ["a", "b", "c", "d"]
 
@@ -38,15 +38,15 @@ def test_a_few_changes_get_a_line_each_before_what_follows_from_them() -> None:
 async def test_a_storm_is_a_few_lines_and_one_with_a_count(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    announcer = Announcer()
-    nursery.start_soon(announcer.run)
+    event_log = EventLog()
+    nursery.start_soon(event_log.run)
 
     with capture_logs() as lines:
         for number in range(500):
-            announcer.tell(MemberDied(member(f"n{number}")))
-        announcer.tell(MemberJoined(member("m")))
-        await trio.sleep(2 * GATHER_TIME)
-        announcer.tell(MemberDied(member("last")))
+            event_log.record(MemberDied(member(f"n{number}")))
+        event_log.record(MemberJoined(member("m")))
+        await trio.sleep(2 * BATCH_INTERVAL)
+        event_log.record(MemberDied(member("last")))
 
     assert len(lines) == MAX_SINGLE + 3
     [storm] = [line for line in lines if "count" in line]
@@ -61,7 +61,7 @@ async def test_a_storm_is_a_few_lines_and_one_with_a_count(
 )
 def test_what_an_operator_must_act_on_is_a_warning_at_once(event: MembershipEvent) -> None:
     with capture_logs() as lines:
-        Announcer().tell(event)
+        EventLog().record(event)
 
     assert [line["log_level"] for line in lines] == ["warning"]
 
@@ -70,14 +70,14 @@ async def test_clocks_that_are_off_are_a_warning_once_a_minute_however_many(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     # A node whose own clock is off finds another one to be with every ping.
-    announcer = Announcer()
-    nursery.start_soon(announcer.run)
+    event_log = EventLog()
+    nursery.start_soon(event_log.run)
 
     with capture_logs() as lines:
         for number in range(20):
-            announcer.tell(ClockDiffers(member(f"n{number}"), 172_800.4))
-            await trio.sleep(2 * GATHER_TIME)
-        announcer.tell(ClockDiffers(member("back"), 0.2))
+            event_log.record(ClockDiffers(member(f"n{number}"), 172_800.4))
+            await trio.sleep(2 * BATCH_INTERVAL)
+        event_log.record(ClockDiffers(member("back"), 0.2))
         await trio.sleep(30.0)
 
     assert [line["log_level"] for line in lines] == ["warning", "warning"]

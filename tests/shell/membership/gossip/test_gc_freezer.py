@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from spegel_gossip.membership.gossip.driver import FREEZE_STEP, LongLived
+from spegel_gossip.membership.gossip.driver import FREEZE_STEP, GcFreezer
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def is_set_aside(kept: object) -> bool:
 
 @pytest.mark.usefixtures("frozen")
 def test_a_table_is_set_aside_as_it_grows_and_not_again_when_members_come_and_go() -> None:
-    long_lived = LongLived()
+    long_lived = GcFreezer()
     early = [[0]]
     long_lived.grown_to(FREEZE_STEP - 1)
     assert not is_set_aside(early)

@@ -1,0 +1,48 @@
+"""Finds the real cause of a failed prefetch.
+
+containerd reports the error of the first host that it tried. That is the mirror, so `not found` can hide a
+missing login, a rate limit or an outage at the registry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.stores.pulling import ImagePuller, PullFailedError, PullProblem
+
+
+@dataclass(frozen=True, slots=True)
+class DiagnosingPuller:
+    """An `ImagePuller` that probes the registry after an ambiguous failure."""
+
+    puller: ImagePuller
+    probe: Callable[[Reference], Awaitable[ProbeResult]]
+
+    async def pull(self, image: Reference) -> None:
+        try:
+            await self.puller.pull(image)
+        except PullFailedError as exc:
+            is_unresolved = exc.problem is PullProblem.FAILED and "failed to resolve" in exc.detail
+            if exc.problem is not PullProblem.UNKNOWN_IMAGE and not is_unresolved:
+                raise
+            raise _refine(exc, await self.probe(image)) from None
+
+
+def _refine(error: PullFailedError, result: ProbeResult) -> PullFailedError:
+    match result.outcome, error.problem:
+        case Outcome.FAILED | Outcome.UNREACHABLE, _:
+            problem, cause = PullProblem.REGISTRY_DOWN, "the registry is down"
+        case Outcome.THROTTLED, _:
+            problem, cause = PullProblem.RATE_LIMITED, "the registry is rate limiting"
+        case Outcome.DENIED, PullProblem.UNKNOWN_IMAGE:
+            problem, cause = PullProblem.UNAUTHORISED, "the registry requires a login, or the name is wrong"
+        case Outcome.FOUND, PullProblem.UNKNOWN_IMAGE:
+            problem, cause = PullProblem.FAILED, "the image exists; run `doctor IMAGE` on that node"
+        case Outcome.INCONCLUSIVE, PullProblem.UNKNOWN_IMAGE:
+            problem, cause = PullProblem.FAILED, "the registry gave no usable response"
+        case _:
+            return error
+    return PullFailedError(problem, f"{cause} ({result.detail}); containerd: {error.detail}")

@@ -1,0 +1,160 @@
+"""Logs membership changes, summarising bursts in one line."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+import structlog
+import trio
+
+from spegel_gossip.membership.gossip.findings import CLOCK_TOLERANCE
+from spegel_gossip.membership.gossip.joining import SeedFailure
+from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
+from spegel_gossip.swim.address import Address
+from spegel_gossip.swim.events import (
+    BootRaised,
+    ClockDiffers,
+    MemberDied,
+    MemberJoined,
+    MemberLeft,
+    MemberRefuted,
+    MembershipEvent,
+    MemberSuspected,
+    MemberUpdated,
+    NameConflicted,
+    NoteReceived,
+    UdpBlocked,
+)
+
+log = structlog.get_logger(__name__)
+
+BATCH_INTERVAL = 1.0
+"""Seconds for which further changes of one kind are batched."""
+
+MAX_SINGLE = 5
+"""Changes of one kind that are logged immediately, so that they precede their consequences in the log."""
+
+MAX_NAMED = 5
+"""Members named in a summary line."""
+
+MAX_BATCHED = 16_384
+
+CLOCK_WARNING_INTERVAL = 60.0
+"""Seconds between clock warnings. A node whose own clock is wrong sees an offset with every ping."""
+
+
+@dataclass(slots=True)
+class _BurstLog:
+    """Logs the first few changes of one kind immediately, and summarises the rest of a burst."""
+
+    message: str
+    write: Callable[..., object]
+    max_single: int = MAX_SINGLE
+    batch_interval: float = BATCH_INTERVAL
+    _logged: int = 0
+    _batch: dict[str, dict[str, object]] = field(default_factory=dict)
+    _has_changes: trio.Event = field(default_factory=trio.Event)
+
+    def record(self, name: str, **fields: object) -> None:
+        self._has_changes.set()
+        if self._logged < self.max_single:
+            self._logged += 1
+            self.write(self.message, name=name, **fields)
+        elif len(self._batch) < MAX_BATCHED:
+            self._batch[name] = fields
+
+    async def run(self) -> None:
+        while True:
+            await self._has_changes.wait()
+            await trio.sleep(self.batch_interval)
+            self._has_changes = trio.Event()
+            self._logged = 0
+            batch, self._batch = self._batch, {}
+            if len(batch) <= self.max_single:
+                for name, fields in batch.items():
+                    self.record(name, **fields)
+            else:
+                first = list(batch)[:MAX_NAMED]
+                self.write("many membership changes", change=self.message, count=len(batch), first=first)
+
+
+class EventLog:
+    def __init__(self) -> None:
+        self._joined = _BurstLog("member joined", log.info)
+        self._died = _BurstLog("member died", log.info)
+        self._left = _BurstLog("member left", log.info)
+        self._clocks = _BurstLog(
+            "compensating for clock skew with a member; synchronise both clocks with NTP",
+            log.warning,
+            max_single=1,
+            batch_interval=CLOCK_WARNING_INTERVAL,
+        )
+        self._unreached: dict[str, str] = {}
+
+    def record(self, event: MembershipEvent) -> None:
+        match event:
+            case MemberJoined(member):
+                self._joined.record(member.name)
+            case MemberDied(member):
+                self._died.record(member.name)
+            case MemberLeft(member):
+                self._left.record(member.name)
+            case ClockDiffers(member, seconds):
+                if abs(seconds) >= CLOCK_TOLERANCE:
+                    self._clocks.record(member.name, ahead_s=round(seconds))
+            case NameConflicted(name, address, boot):
+                log.warning(
+                    "another process uses this node's name; give each node a unique --node-name",
+                    name=name,
+                    address=str(address),
+                    boot=boot,
+                )
+            case UdpBlocked(member):
+                log.warning(
+                    "member responds over TCP only; open its peer port for UDP in both directions",
+                    name=member.name,
+                    addresses=[str(address) for address in member.record.addresses],
+                )
+            case BootRaised(boot):
+                log.warning("the clock moved backwards since the last run; raised the boot number", boot=boot)
+            case NoteReceived():
+                pass  # frequent, and unrelated to membership
+            case MemberSuspected(member, accuser):
+                log.debug("member suspected", name=member.name, accuser=accuser)
+            case MemberUpdated(member) | MemberRefuted(member):
+                log.debug("member changed", name=member.name, change=type(event).__name__)
+
+    def tcp_blocked(self, failure: TcpFailure) -> None:
+        log.warning(
+            "member is alive but unreachable over TCP; not pulling from it",
+            name=failure.member,
+            address=str(failure.address),
+            fault=failure.fault.value,
+            reason=failure.reason,
+            remedy=failure.remedy(),
+        )
+
+    def tcp_recovered(self, failure: TcpFailure) -> None:
+        log.info("member is reachable over TCP again", name=failure.member, address=str(failure.address))
+
+    def seeds_unreachable(self, failures: Sequence[SeedFailure]) -> None:
+        """Warn that no seed is reachable, whenever the reasons change."""
+        reasons = {one.seed: one.reason for one in failures[:MAX_NAMED]}
+        if reasons and reasons != self._unreached:
+            log.warning(
+                "no seed is reachable; running alone and retrying",
+                seeds=reasons,
+                remedy=failures[0].remedy,
+            )
+        self._unreached = reasons
+
+    def push_pull_failed(self, peer: str, addresses: Sequence[Address], reason: str) -> None:
+        """Log at debug level, because this repeats every few seconds while a seed is down."""
+        log.debug("push-pull failed", peer=peer, addresses=[str(one) for one in addresses], reason=reason)
+
+    async def run(self) -> None:
+        """Flush the batches until cancelled."""
+        async with trio.open_nursery() as nursery:
+            for kind in (self._joined, self._died, self._left, self._clocks):
+                nursery.start_soon(kind.run)

@@ -1,0 +1,123 @@
+"""Checks that other members can reach this node, by asking them to connect back.
+
+A node cannot test its own firewall or advertised address: its outbound connections work either way.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from spegel_gossip.membership.gossip.tcp_watch import VERDICT_TIMEOUT, TcpFailure, TcpFault, probe_tcp
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.net.wire.response import WireError
+from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
+from spegel_gossip.routing.interface import Peer
+from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Check, Finding, some_of
+
+CONNECT_BACK_PATH: Final = "/gossip/connect-back"
+"""The response body is `RESULT HOST`: `OK` or the name of a `TcpFault`, and the request's source address."""
+
+JOIN_DELAY: Final = 2.0
+"""Seconds from joining to the first check, in which the other members learn of this node."""
+
+CHECK_INTERVAL: Final = 900.0
+RECHECK_INTERVAL: Final = 30.0
+"""Seconds between checks while they fail or are inconclusive."""
+
+CONFIRMATIONS: Final = 2
+"""Further attempts after a failure, by other members if there are any."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectBack:
+    """The result of a member's attempt to connect to this node."""
+
+    member: str
+    fault: TcpFault | None
+    source_host: str
+    """The address from which the member received our request."""
+
+
+class InboundCheck:
+    def __init__(
+        self,
+        request: Callable[[Peer], Awaitable[ConnectBack | None]],
+        sample_peers: Callable[[int], Sequence[Peer]],
+    ) -> None:
+        self._request = request
+        self._sample_peers = sample_peers
+        self._failures: list[ConnectBack] = []
+        self.has_joined = trio.Event()
+
+    async def run(self, rng: random.Random) -> None:
+        await self.has_joined.wait()
+        await trio.sleep(JOIN_DELAY)
+        while True:
+            interval = CHECK_INTERVAL if await self.check() else RECHECK_INTERVAL
+            await trio.sleep(interval * rng.uniform(0.75, 1.25))
+
+    async def check(self) -> bool:
+        """Return whether a member could connect. One success shows that the fault is not this node's."""
+        peers = self._sample_peers(1 + CONFIRMATIONS)
+        results: list[ConnectBack] = []
+
+        async def attempt(peer: Peer) -> None:
+            if (result := await self._request(peer)) is not None:
+                results.append(result)
+
+        with trio.move_on_after(VERDICT_TIMEOUT):
+            for group in (peers[:1], peers[1:] or peers):
+                async with trio.open_nursery() as nursery:
+                    for peer in group:
+                        nursery.start_soon(attempt, peer)
+                if any(result.fault is None for result in results):
+                    self._failures = []
+                    return True
+        self._failures = results
+        return False
+
+    def findings(self, advertised: Sequence[Address]) -> Iterator[Finding]:
+        if not self._failures or (fault := self._failures[0].fault) is None:
+            return
+        source = self._failures[0].source_host
+        if source in {address.host for address in advertised}:
+            source = ""
+        names = some_of(sorted({one.member for one in self._failures}))
+        failure = TcpFailure("this node", advertised[0], fault, "", source)
+        yield Check.PEER_TCP.fail(
+            f"{names} cannot reach this node at {failure.address}: {failure.symptom}",
+            failure.remedy(source="the other nodes"),
+            cause="peers cannot connect to the node's advertised address",
+        )
+
+
+async def request_connect_back(client: PeerClient, peer: Peer) -> ConnectBack | None:
+    """Return None if the member is unreachable, does not know this node yet, or runs an older release."""
+    try:
+        response = await client.call(peer, "POST", CONNECT_BACK_PATH, body=b"", timeout=VERDICT_TIMEOUT)
+    except WireError:
+        return None
+    match response.status, response.body[:256].decode(errors="replace").split():
+        case 200, [result, host, *_] if result == "OK" or result in TcpFault.__members__:
+            return ConnectBack(peer.name, TcpFault.__members__.get(result), host)
+        case _:
+            return None
+
+
+async def serve_connect_back(
+    client: PeerClient, peer_of: Callable[[str], Peer | None], request: PeerRequest, exchange: PeerExchange
+) -> None:
+    """Probe the sender at its addresses in the member table. The request cannot name another target."""
+    peer = peer_of(request.sender)
+    if peer is None:
+        await exchange.answer(404, sealed=True)
+        return
+    failure = await probe_tcp(client, peer)
+    result = "OK" if failure is None else failure.fault.name
+    await exchange.answer(200, body=f"{result} {request.address.host}".encode(), sealed=True)

@@ -1,0 +1,34 @@
+from types import SimpleNamespace
+
+import pytest
+
+from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
+from spegel_gossip.stores.pulling import PullFailedError, PullProblem
+
+
+@pytest.mark.parametrize(
+    ("reported", "detail", "outcome", "expected"),
+    [
+        ("UNKNOWN_IMAGE", "not found", "NOT_FOUND", "UNKNOWN_IMAGE"),
+        ("UNKNOWN_IMAGE", "not found", "DENIED", "UNAUTHORISED"),
+        ("UNKNOWN_IMAGE", "not found", "THROTTLED", "RATE_LIMITED"),
+        ("UNKNOWN_IMAGE", "not found", "UNREACHABLE", "REGISTRY_DOWN"),
+        ("UNKNOWN_IMAGE", "no match for platform: not found", "FOUND", "FAILED"),
+        ("FAILED", "failed to resolve reference: 503", "FAILED", "REGISTRY_DOWN"),
+        ("FAILED", "failed to resolve reference: x509", "DENIED", "FAILED"),
+        ("FAILED", "no space left on device", "UNREACHABLE", "FAILED"),
+    ],
+)
+async def test_the_probe_corrects_only_ambiguous_errors(reported, detail, outcome, expected):
+    async def pull(_image):
+        raise PullFailedError(PullProblem[reported], detail)
+
+    async def probe(_image):
+        return ProbeResult(Outcome[outcome], "registry.lab")
+
+    with pytest.raises(PullFailedError, match=detail) as raised:
+        await DiagnosingPuller(SimpleNamespace(pull=pull), probe).pull(Reference.parse("registry.lab/app:v1"))
+
+    assert raised.value.problem.name == expected
