@@ -124,10 +124,12 @@ def _release_content(config: ContainerdConfig) -> None:
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.retention import release_all
     from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
+    from spegel_gossip.stores.containerd.spares import remove_all
 
     if (trouble := socket_trouble(config.address)) is not None:
         raise SpegelGossipError(trouble)
     with closing(ContainerdService(config)) as service:
+        say(f"spare copies removed: {remove_all(service)}")
         say(f"layer labels removed: {release_all(service)}")
 
 

@@ -23,9 +23,10 @@ from spegel_gossip.config.values import Discovery, LogFormat, LogLevel, SeedAddr
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.reference import DOCKER_HUB
-from spegel_gossip.oci.resolve_policy import ResolvePolicies
+from spegel_gossip.oci.reference import DOCKER_HUB, Reference
+from spegel_gossip.oci.resolve_policy import ResolvePolicies, ResolvePolicy
 from spegel_gossip.oci.tag_policy import TagPolicies
+from spegel_gossip.replication.spares.placement import ABUNDANT
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 from spegel_gossip.swim.address import Address
@@ -234,6 +235,46 @@ class NodeConfig:
         "With less free space on containerd's disk, the mirror keeps nothing new and releases what it kept.",
         default=FreeSpaceFloor(percent=25),
     )
+    min_copies: int = setting.about(
+        "min-copies",
+        values.parse_count,
+        "COUNT",
+        "Keep each image complete on at least this many nodes, by adding spare copies.",
+        default=1,
+    )
+    min_copies_matches: tuple[re.Pattern[str], ...] = setting.about(
+        "min-copies-match",
+        values.parse_image_patterns,
+        "REGEX",
+        "Apply `--min-copies` only to images whose repository or full name matches.",
+        default=(),
+        is_many=True,
+        default_text="none: all images",
+    )
+    spare_budget: int = setting.about(
+        "spare-budget",
+        values.parse_size,
+        "SIZE",
+        "The maximum total size of the spare copies on this node.",
+        default=50 << 30,
+        default_text="`50GiB`",
+    )
+    spare_delay: float = setting.about(
+        "spare-delay",
+        values.parse_interval,
+        "DURATION",
+        "How long a copy must be missing or surplus before a spare is added or dropped.",
+        default=30.0,
+        default_text="`30s`",
+    )
+    spare_ttl: float = setting.about(
+        "spare-ttl",
+        values.parse_interval,
+        "DURATION",
+        "How long spares are kept after the last node stopped holding the image for its own use.",
+        default=7 * 86_400.0,
+        default_text="`7d`",
+    )
     layout_root: Path | None = setting.about(
         "layout-root",
         values.parse_path,
@@ -409,6 +450,7 @@ class NodeConfig:
         _ = self.peer_tls
         if self.upload_limit is not None:
             TransferConfig(upload_rate=self.upload_limit)
+        _check_min_copies(self.min_copies, self.store)
         _check_key_choice(self.cluster_key_file, is_plaintext=self.plaintext)
         _check_discovery(self.seed_source, self.seed_dns, self.kubernetes_service)
         _check_ports(
@@ -478,6 +520,14 @@ class NodeConfig:
         """What is served and advertised at all."""
         return ContentFilter(self.registry_filters, frozenset(url.host for url in self.mirror_registries))
 
+    def copies_wanted(self, name: Reference) -> int:
+        """Return how many nodes should hold an image. Spares are useless if it needs the registry anyway."""
+        patterns, texts = self.min_copies_matches, (f"{name.registry}/{name.repository}", str(name))
+        is_selected = not patterns or any(pattern.search(text) for pattern in patterns for text in texts)
+        is_served = self.content_filter.allows(name.registry, name.repository, name.tag)
+        has_fallback = self.resolve_policies.policy_of(name) is not ResolvePolicy.REGISTRY
+        return self.min_copies if is_selected and is_served and has_fallback else 1
+
 
 SETTINGS: Final[dict[str, Setting]] = {
     item.name: item.metadata[setting.KEY] for item in dataclasses.fields(NodeConfig)
@@ -494,6 +544,15 @@ def default_of(name: str) -> object:
 def admin_socket_path(admin_socket: Path | None, state_dir: Path) -> Path:
     """Return where the admin socket is when `admin_socket` may not have been given."""
     return admin_socket or state_dir / "admin.sock"
+
+
+def _check_min_copies(count: int, store: Store) -> None:
+    if count > ABUNDANT:
+        raise ConfigError(
+            f"--min-copies is limited to {ABUNDANT}: use `prefetch` to put an image on every node"
+        )
+    if count > 1 and store is not Store.CONTAINERD:
+        raise ConfigError("--min-copies needs --store containerd: leave it out on this node")
 
 
 def _check_key_choice(key_file: Path | None, *, is_plaintext: bool) -> None:

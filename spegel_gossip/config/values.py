@@ -21,7 +21,7 @@ from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
-from spegel_gossip.oci.tag_policy import TagPolicies
+from spegel_gossip.oci.tag_policy import TagPolicies, parse_duration
 from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 from spegel_gossip.swim.address import MAX_PORT, Address
 
@@ -352,6 +352,28 @@ def parse_free_space(text: str) -> FreeSpaceFloor:
     if (size := _SIZE.fullmatch(text)) and size[2]:
         return FreeSpaceFloor(size=parse_size(text))
     raise ConfigError(f"{text[:80]!r} is neither a percentage nor a size: write it as 25% or 20GiB")
+
+
+def parse_interval(text: str) -> float:
+    """Parse a positive duration into seconds.
+
+    Raises:
+        ConfigError: it is not one.
+    """
+    if not (seconds := parse_duration(text.strip().lower())):
+        raise ConfigError(f"{text[:80]!r} is not a positive duration: write it as 30s, 12h or 7d")
+    return seconds
+
+
+def parse_image_patterns(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
+    """Compile expressions that select images.
+
+    Raises:
+        ConfigError: one is empty or invalid.
+    """
+    if not all(texts):
+        raise ConfigError("the expression is empty: leave the setting out to select all images")
+    return ContentFilter.make(texts).patterns
 
 
 def parse_count(text: str) -> int:

@@ -31,6 +31,7 @@ from spegel_gossip.node.advertising import with_zone
 from spegel_gossip.node.assembly import Parts, build, follow_configuration
 from spegel_gossip.node.commands import KeyringControl, Prefetching, purge
 from spegel_gossip.node.listeners import allow_many_connections
+from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.storage import make_retention
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.content import ContentEvent, Emit
@@ -112,7 +113,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     nursery.start_soon(run_lateness_probe, checks.froze)
     nursery.start_soon(export_findings, parts.diagnosis.findings)
     # The resolver comes first: an image's facts are published no later than its tag.
-    listeners = [
+    listeners: list[Emit] = [
         parts.resolver.on_content,
         parts.lookup.on_content,
         parts.reports.on_content,
@@ -128,6 +129,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         listeners.append(retention.on_content)
         nursery.start_soon(retention.run)
         parts.diagnosis.add(retention.findings)
+        listeners += start_spares(parts, parts.store, nursery)
     nursery.start_soon(parts.store.run, partial(_on_content, listeners))
     nursery.start_soon(parts.reports.run)
     nursery.start_soon(parts.resolver.run)

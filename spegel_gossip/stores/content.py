@@ -124,6 +124,9 @@ class ImageChanged:
     is_imported: bool = False
     """Whether the record itself shows that it came from an archive."""
 
+    is_spare: bool = False
+    """Copied from a peer for `--min-copies`: neither pulled nor imported here."""
+
 
 @dataclass(frozen=True, slots=True)
 class ImageRemoved:

@@ -147,7 +147,13 @@ class Images:
         if records := self._aliases[reference]:
             newest = _newest(records.values())
             self._inventory.set_image(
-                ImageChanged(reference, newest.target.digest, newest.updated_at, newest.is_imported)
+                ImageChanged(
+                    reference,
+                    newest.target.digest,
+                    newest.updated_at,
+                    newest.is_imported,
+                    is_spare=newest.spare_of is not None,
+                )
             )
         else:
             del self._aliases[reference]

@@ -49,11 +49,14 @@ class ImageRecord:
 
     is_imported: bool = field(default=False, kw_only=True)
 
+    spare_of: str | None = None
+    """For a spare copy, the name of the original. `target` and `updated_at` are the original's too."""
+
     reference: Reference | None = field(init=False)
 
     def __post_init__(self) -> None:
         # Parsed once: records are created in threads and read often on the event loop.
-        object.__setattr__(self, "reference", reference_of(self.name))
+        object.__setattr__(self, "reference", reference_of(self.spare_of or self.name))
 
     @property
     def tag(self) -> TagName | None:

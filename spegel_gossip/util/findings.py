@@ -41,6 +41,9 @@ class Check(StrEnum):
     LAYERS_KEPT = "layers-kept"
     """containerd keeps layers after it has unpacked them."""
 
+    COPIES = "copies"
+    """Images have as many copies as `--min-copies` asks for."""
+
     STATE_DIR = "state-dir"
     """The state directory is writable and has free space."""
 

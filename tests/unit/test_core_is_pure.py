@@ -8,9 +8,18 @@ import pytest
 import spegel_gossip
 
 ROOT = Path(spegel_gossip.__file__).parent
-CORE = ["oci", "swim", "ring", "routing/directory", "routing/swarm", "util/health.py", "util/findings.py"]
+CORE = [
+    "oci",
+    "swim",
+    "ring",
+    "routing/directory",
+    "routing/swarm",
+    "replication/spares/placement.py",
+    "util/health.py",
+    "util/findings.py",
+]
 CORE += ["registry/resolve/decision.py", "registry/resolve/pulls.py"]
-PORTS = ["stores/content.py", "routing/interface.py", "transfer/interface.py"]
+PORTS = ["stores/content.py", "stores/interface.py", "routing/interface.py", "transfer/interface.py"]
 IMPURE = {
     *("asyncio", "datetime", "logging", "os", "secrets", "select", "selectors"),
     *("signal", "socket", "ssl", "subprocess", "threading", "time", "uuid"),

@@ -106,6 +106,22 @@ class Catalog:
         elif candidate.origin is not Origin.PULLED:
             self.facts.publish(_local_key(name, candidate.digest), Fact(candidate.rank, candidate.digest))
 
+    async def expect_spare(self, name: Reference, digest: Digest) -> None:
+        """Like `adopt`, for a spare copy, whose digest need not be the name's latest."""
+        if (local := await self.facts.lookup(_local_key(name, digest))) is not None:
+            self.facts.publish(_local_key(name, digest), local)
+        confirmed = await self.copy_confirmation(name)
+        if name.tag_name is not None:
+            at_ms = confirmed.version if confirmed is not None and confirmed.digest == digest else 0
+            self.router.tag_answered(name.tag_name, at_ms / 1000)
+
+    async def copy_confirmation(self, name: Reference) -> Fact | None:
+        """Republish the cluster's latest confirmation of a name, so that it outlives the node that pulled."""
+        confirmed = await self.facts.lookup(FactKey(FactKind.CONFIRMED, str(name)))
+        if confirmed is not None:
+            self.confirm(name, confirmed.digest, confirmed.version)
+        return confirmed
+
     # -- this node's images ---------------------------------------------------------------------
 
     def confirm(self, name: Reference, digest: Digest, at_ms: int) -> None:
@@ -118,6 +134,8 @@ class Catalog:
         """Return the origin as the store records it. To the store, a copy of a peer's import was pulled."""
         if image.is_imported:
             return Origin.IMPORTED  # k3s labels the content of its imports as if it had been pulled
+        if image.is_spare:
+            return Origin.PULLED
         if self.pull_sources is None:
             return Origin.PULLED if self._observed_at_ms(image) else Origin.IMPORTED
         try:

@@ -231,7 +231,7 @@ class Resolver:
 
     async def _publish(self, image: ImageChanged) -> None:
         origin = await self.catalog.origin_in_store(image)
-        if origin is Origin.PULLED:
+        if origin is Origin.PULLED and not image.is_spare:
             self._finish_pull(image)
         facts = await self.catalog.describe(image, origin)
         if self._images.get(image.name) == image:

@@ -48,10 +48,25 @@ class FactKind(StrEnum):
     PROBES_BLOCKED = "probes-blocked"
     """containerd reached this registry although the publisher's probes fail."""
 
+    USED = "used"
+    """For `--min-copies`: the publisher pulled or imported this image."""
+
+    COMPLETE = "complete"
+    """For `--min-copies`: the publisher holds all of this image without a spare."""
+
+    SPARE = "spare"
+    """The publisher holds a spare of this image. The version is since when no node uses it, or 0."""
+
     @property
     def is_durable(self) -> bool:
         """Whether it is saved across restarts. The others are derived from the content store."""
-        return self not in {FactKind.MANIFEST, FactKind.HELD}
+        return self not in {
+            FactKind.MANIFEST,
+            FactKind.HELD,
+            FactKind.USED,
+            FactKind.COMPLETE,
+            FactKind.SPARE,
+        }
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,6 +84,13 @@ class FactTable:
         known = (one for one in (shared, self.own(key)) if one is not None and not self._is_purged(key, one))
         return max(known, key=lambda one: one.version, default=None)
 
+    async def advertisers(self, key: PackedKey) -> frozenset[str]:
+        """Return the live nodes that advertise a fact or a blob, including this one."""
+        names = [self._directory.name_of(hashed) for hashed in (await self._query(key)).holders]
+        if self._directory.has_advertised(key):
+            names.append(self._directory.name)
+        return frozenset(filter(None, names))
+
     def withdraw_purged(self, name: TagName) -> None:
         subject = str(name)
         for key, fact in [*self._own[FactKind.CONFIRMED].items(), *self._own[FactKind.HELD].items()]:

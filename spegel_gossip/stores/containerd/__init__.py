@@ -5,6 +5,8 @@ follower      keeps the inventory in sync, reconnecting as needed
 survey        lists and looks up content
 service       the gRPC client
 retention     keeps layers that containerd would discard
+spares        stores spare copies of images
+spare_label   how a spare is marked
 space         the free-space floor and size budgets
 wrong_blobs   detects and aborts corrupt downloads
 puller        pulls images through CRI

@@ -7,6 +7,7 @@ because trio cannot cancel a thread. The generated stubs are untyped, so their r
 from __future__ import annotations
 
 import json
+import queue
 import socket
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -41,10 +42,12 @@ from spegel_gossip.stores.containerd.api import (
     leases_pb2_grpc,
     namespaces_pb2,
     namespaces_pb2_grpc,
+    types_pb2,
     version_pb2_grpc,
 )
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.content import ContentStoreUnavailableError
+from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, decode_spare
+from spegel_gossip.stores.content import ContentMismatchError, ContentStoreUnavailableError
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
 
 log = structlog.get_logger(__name__)
@@ -256,6 +259,33 @@ class ContainerdService:
         answer = self._find(self._images.Get, images_pb2.GetImageRequest(name=name))
         return None if answer is None else _image(answer.image)
 
+    def create_image(self, name: str, target: Descriptor, labels: Mapping[str, str]) -> None:
+        """Create an image record, unless one with this name exists."""
+        descriptor = types_pb2.Descriptor(
+            media_type=target.media_type, digest=str(target.digest), size=target.size
+        )
+        image = images_pb2.Image(name=name, target=descriptor, labels=labels)
+        if self.image(name) is None:
+            self._call(self._images.Create, images_pb2.CreateImageRequest(image=image))
+
+    def delete_image(self, name: str) -> None:
+        """Delete an image record if it exists, and wait for garbage collection."""
+        request = images_pb2.DeleteImageRequest(name=name, sync=True)
+        with suppress(_NotFoundError):
+            self._call(self._images.Delete, request, timeout=self._config.list_timeout)
+
+    def writer(self, blob: Descriptor, *, lease: str) -> BlobWriter:
+        """Start a write stream. The caller closes it."""
+        requests: queue.SimpleQueue[object] = queue.SimpleQueue()
+        metadata = (*self._metadata, ("containerd-lease", lease))
+        try:
+            stream = self._content.Write(
+                iter(requests.get, None), timeout=LEASE_LIFETIME.total_seconds(), metadata=metadata
+            )
+        except (grpc.RpcError, ValueError) as exc:
+            raise _translated(exc) from exc
+        return BlobWriter(blob, requests, stream)
+
     def subscribe(self) -> Subscription:
         """Subscribe to the namespace's events for one reconcile interval."""
         namespace = self._config.namespace
@@ -286,6 +316,48 @@ class ContainerdService:
             yield from method(request, timeout=self._config.list_timeout, metadata=self._metadata)
         except (grpc.RpcError, ValueError) as exc:
             raise _translated(exc) from exc
+
+
+class BlobWriter:
+    """Writes one blob. A blob that already exists counts as written. All methods but `close` block."""
+
+    def __init__(self, blob: Descriptor, requests: queue.SimpleQueue[object], stream: Any) -> None:  # noqa: ANN401
+        self._blob = blob
+        self._requests = requests
+        self._stream = stream
+        self._exists = False
+        self.offset = 0
+
+    def open(self) -> None:
+        # containerd's own ref, `layer-DIGEST`, would block a pull of the same blob.
+        self._send(action=content_pb2.STAT, ref=f"spegel-gossip-{uuid.uuid4()}")
+
+    def write(self, data: bytes) -> None:
+        self._send(action=content_pb2.WRITE, offset=self.offset, data=data)
+
+    def commit(self) -> None:
+        """Finish the write; raises `ContentMismatchError` if containerd computes another digest."""
+        self._send(action=content_pb2.COMMIT, offset=self.offset)
+
+    def close(self) -> None:
+        self._requests.put(None)
+        self._stream.cancel()
+
+    def _send(self, **fields: object) -> None:
+        if self._exists:
+            return
+        blob = self._blob
+        self._requests.put(
+            content_pb2.WriteContentRequest(total=blob.size, expected=str(blob.digest), **fields)
+        )
+        try:
+            self.offset = int(next(self._stream).offset)
+        except (grpc.RpcError, ValueError, StopIteration) as exc:
+            if _code(exc) is grpc.StatusCode.FAILED_PRECONDITION:
+                raise ContentMismatchError(blob.digest, "containerd computed another digest") from exc
+            if _code(exc) is not grpc.StatusCode.ALREADY_EXISTS:
+                raise _translated(exc) from exc
+            self._exists, self.offset = True, blob.size
 
 
 class Subscription:
@@ -337,6 +409,8 @@ def _translated(exc: Exception) -> ContentStoreUnavailableError:
 
 
 def _image(image: Any) -> ImageRecord | None:  # noqa: ANN401  # generated message
+    if (spare := decode_spare(str(image.name), image.labels.get(SPARE_LABEL, ""))) is not None:
+        return spare
     digest = Digest.parse_or_none(image.target.digest)
     if digest is None:
         log.warning("image skipped: invalid target digest", image=str(image.name)[:200])

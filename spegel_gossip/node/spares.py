@@ -1,0 +1,117 @@
+"""Connects `--min-copies` to this node's store, membership, transfers and name resolution."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+import structlog
+import trio
+
+from spegel_gossip.net.wire.response import WireError
+from spegel_gossip.node.assembly import Parts
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.registry.resolve.decision import RegistryState
+from spegel_gossip.replication.spares.census import Census
+from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_offer
+from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.replicator import Replicator
+from spegel_gossip.ring.ring import MAX_MEMBERS
+from spegel_gossip.stores.containerd.space import SpaceLimits
+from spegel_gossip.stores.containerd.spares import ContainerdSpares, remove_all
+from spegel_gossip.stores.containerd.store import ContainerdStore
+from spegel_gossip.stores.content import ContentStoreUnavailableError, Emit
+from spegel_gossip.stores.interface import Image
+from spegel_gossip.transfer.config import TransferConfig
+from spegel_gossip.transfer.fetcher import PeerBlobFetcher
+from spegel_gossip.util.bounded import BoundedTable
+
+log = structlog.get_logger(__name__)
+
+
+def start_spares(parts: Parts, store: ContainerdStore, nursery: trio.Nursery) -> list[Emit]:
+    """Start replication, and return its listeners for content events."""
+    config = parts.config
+    if config.min_copies == 1:
+        nursery.start_soon(_remove_leftovers, store)
+        return []
+    cluster = _Cluster(parts)
+    spares = ContainerdSpares(store, SpaceLimits(config.min_free_space, config.spare_budget))
+    # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
+    fetcher = PeerBlobFetcher(parts.lookup, parts.peer_client, TransferConfig(), zone=config.zone)
+    receiver = Receiver(
+        store=spares,
+        fetcher=fetcher,
+        copies_wanted=config.copies_wanted,
+        retry_interval=config.spare_delay,
+        prepare=lambda image: parts.resolver.catalog.expect_spare(image.name, image.root.digest),
+        on_wrong_blob=fetcher.reject,
+    )
+    replicator = Replicator(
+        node=config.node_name,
+        store=spares,
+        census=Census(
+            facts=parts.lookup.facts, advertisers=parts.lookup.facts.advertisers, wall_clock=time.time
+        ),
+        receiver=receiver,
+        copies_wanted=config.copies_wanted,
+        delay=config.spare_delay,
+        ttl=config.spare_ttl,
+        zones=lambda: parts.lookup.ring.zones,
+        send_offer=cluster.send_offer,
+        is_passive=cluster.is_passive,
+        is_registry_up=cluster.is_registry_up,
+        adopt_name=cluster.adopt_name,
+    )
+    parts.peer_server.route(OFFER_PATH, receiver.serve)
+    parts.diagnosis.add(replicator.findings)
+    nursery.start_soon(receiver.run)
+    nursery.start_soon(replicator.run)
+    return [receiver.on_content, replicator.on_content]
+
+
+class _Cluster:
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._passive_boots: BoundedTable[str, int] = BoundedTable(MAX_MEMBERS)
+
+    def is_passive(self, name: str) -> bool:
+        member = self._parts.gossip.get(name)
+        has_refused = member is not None and self._passive_boots.get(name) == member.record.boot
+        return has_refused or self._parts.resolver.catalog.is_legacy(name)
+
+    async def send_offer(self, name: str, image: Image) -> Reply:
+        peer, member = self._parts.lookup.peer(name), self._parts.gossip.get(name)
+        if peer is None or member is None:
+            return Reply.DECLINED
+        try:
+            response = await self._parts.peer_client.call(peer, "POST", OFFER_PATH, body=encode_offer(image))
+        except WireError:
+            return Reply.DECLINED
+        if response.status == Reply.UNSUPPORTED:
+            self._passive_boots[name] = member.record.boot
+        return Reply.ACCEPTED if response.status == Reply.ACCEPTED else Reply.DECLINED
+
+    async def is_registry_up(self, name: Reference) -> bool:
+        found = await self._parts.resolver.upstreams.assess(name, is_exact=False)
+        return (
+            found.state not in {RegistryState.DOWN, RegistryState.RATE_LIMITED} and not found.blocked_since_ms
+        )
+
+    async def adopt_name(self, image: Image) -> None:
+        resolver = self._parts.resolver
+        # The store reports one image per tag, and this node may hold another version of the tag.
+        for manifest in image.manifests:
+            resolver.scope.add(image.name, manifest.digest)
+        await resolver.catalog.copy_confirmation(image.name)
+
+
+async def _remove_leftovers(store: ContainerdStore) -> None:
+    """Delete the spares of an earlier run with `--min-copies`."""
+    while True:
+        reconnected = store.link.connected
+        with suppress(ContentStoreUnavailableError):
+            if count := await store.link.ask(remove_all):
+                log.info("spares dropped because --min-copies is 1", count=count)
+            return
+        await reconnected.wait()

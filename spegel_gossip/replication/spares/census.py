@@ -1,0 +1,74 @@
+"""Publishes this node's copies as facts in the directory, and finds the cluster's."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.replication.spares.placement import Copies
+from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key
+from spegel_gossip.routing.interface import Facts
+from spegel_gossip.stores.interface import Image, LocalImage
+
+
+@dataclass(slots=True, kw_only=True)
+class Census:
+    facts: Facts
+    wall_clock: Callable[[], float]
+
+    advertisers: Callable[[PackedKey], Awaitable[frozenset[str]]]
+    """Returns the live nodes that advertise a key, including this one."""
+
+    _published: set[FactKey] = field(default_factory=set, init=False)
+
+    def publish(self, images: Iterable[LocalImage]) -> None:
+        keys = set()
+        for local in images:
+            if local.is_used:
+                keys.add(FactKey(FactKind.USED, local.image.key))
+            if local.is_complete:
+                keys.add(FactKey(FactKind.SPARE if local.is_spare else FactKind.COMPLETE, local.image.key))
+        for key in keys - self._published:
+            self.facts.publish(key, Fact(0))
+        for key in self._published - keys:
+            self.facts.withdraw(key)
+        self._published = keys
+
+    async def count(self, image: Image, is_passive: Callable[[str], bool]) -> Copies:
+        """Find an image's copies. Passive nodes publish no facts, and count if they advertise every blob."""
+        own, spare, users = [
+            await self.advertisers(FactKey(kind, image.key).packed())
+            for kind in (FactKind.COMPLETE, FactKind.SPARE, FactKind.USED)
+        ]
+        related = await self._holders(image.manifest)
+        passive = frozenset(filter(is_passive, related))
+        for blob in image.blobs:
+            if passive:
+                passive &= await self._holders(blob)
+        own |= passive
+        return Copies(own=own, spare=spare - own, users=users | own, related=related)
+
+    async def is_available(self, image: Image) -> bool:
+        """Whether every blob is on some node, so that a complete copy can be assembled."""
+        for blob in image.parts:
+            if not await self._holders(blob):
+                return False
+        return True
+
+    async def unused_for(self, image: Image, copies: Copies) -> float:
+        """Return the seconds since any node last held a spare's image for its own use.
+
+        The holders of the spares share the start of that period, so it survives restarts and new holders.
+        """
+        key, now_ms = FactKey(FactKind.SPARE, image.key), int(self.wall_clock() * 1000)
+        since_ms = 0
+        if not copies.users:
+            since_ms = (await self.facts.lookup(key) or Fact(0)).version or now_ms
+        if key in self._published:
+            self.facts.publish(key, Fact(since_ms))
+        return (now_ms - since_ms) / 1000 if since_ms else 0.0
+
+    async def _holders(self, blob: Descriptor) -> frozenset[str]:
+        return await self.advertisers(pack_key(blob.digest))

@@ -1,0 +1,139 @@
+"""Decides where an image's spare copies go. No I/O, clock or randomness.
+
+Every holder of an image evaluates the same rules, so there is no leader. Members are ranked per image by
+rendezvous hashing. Existing copies always take precedence, so a change of membership moves nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Final
+
+Zones = Mapping[str, str]
+"""The zone of each member; empty if unknown."""
+
+ABUNDANT: Final = 64
+"""Copies from which zones are ignored. A lookup names no more holders, and prefers those in its own zone."""
+
+_MIXER: Final = 0x9E3779B97F4A7C15
+"""An odd constant for multiplicative hashing."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Copies:
+    """The nodes that have an image, or part of it."""
+
+    own: frozenset[str] = frozenset()
+    """Complete copies that the nodes hold anyway."""
+
+    spare: frozenset[str] = frozenset()
+
+    users: frozenset[str] = frozenset()
+    """Nodes that pulled or imported the image, even if they lack layers."""
+
+    related: frozenset[str] = frozenset()
+    """Nodes that store the manifest, under any name. A spare there costs little or nothing."""
+
+    @property
+    def complete(self) -> frozenset[str]:
+        return self.own | self.spare
+
+
+def ranked(key: str, names: Iterable[str]) -> list[str]:
+    """Return members in the image's order of preference."""
+    seed = _hash(key)
+    return sorted(names, key=lambda name: (_hash(name) ^ seed) * _MIXER % 2**64)
+
+
+def choose(wanted: int, holders: Zones, candidates: Sequence[str], zones: Zones) -> list[str]:
+    """Return the first candidates that bring the holders to `wanted` zones, and then to `wanted` nodes."""
+    chosen: list[str] = []
+    covered = set(holders.values()) - {""}
+    for name in candidates:
+        if len(covered) >= wanted:
+            break
+        if zones[name] and zones[name] not in covered:
+            chosen.append(name)
+            covered.add(zones[name])
+    missing = max(0, wanted - len(holders) - len(chosen))
+    return chosen + [name for name in candidates[:wanted] if name not in chosen][:missing]
+
+
+@dataclass(slots=True, kw_only=True)
+class Placement:
+    """One node's view of one image over time. It acts only on conditions that last for `delay` seconds."""
+
+    node: str
+    key: str
+    wanted: int
+    delay: float
+    created_at: float
+
+    copies: Copies = field(default_factory=Copies, init=False)
+    _holders: dict[str, str] = field(default_factory=dict, init=False)
+    """The zones of the current holders, and of those that vanished less than `delay` ago."""
+
+    _missing_since: dict[str, float] = field(default_factory=dict, init=False)
+    _surplus_since: float | None = field(default=None, init=False)
+
+    def observe(self, copies: Copies, zones: Zones, now: float) -> None:
+        """Record the current copies. Holders that are not members are ignored."""
+        own, spare = (frozenset(zones.keys() & names) for names in (copies.own, copies.spare))
+        self.copies = copies = replace(copies, own=own, spare=spare)
+        missing = {
+            name: self._missing_since.get(name, now) for name in self._holders.keys() - copies.complete
+        }
+        self._missing_since = {name: at for name, at in missing.items() if now - at < self.delay}
+        self._holders = {name: self._holders[name] for name in self._missing_since}
+        self._holders |= {name: zones[name] for name in copies.complete}
+        # Only visible copies can make a spare surplus.
+        needed = choose(self.wanted, {name: zones[name] for name in own}, ranked(self.key, spare), zones)
+        if self.node not in spare or (self.node in needed and len(own) < ABUNDANT):
+            self._surplus_since = None
+        elif self._surplus_since is None:
+            self._surplus_since = now
+
+    def is_settled(self, now: float) -> bool:
+        """Whether no delay is running."""
+        return now - self.created_at >= self.delay and not self._missing_since and self._surplus_since is None
+
+    def is_surplus(self, now: float) -> bool:
+        """Whether this node should drop its spare."""
+        return self._surplus_since is not None and now - self._surplus_since >= self.delay
+
+    def is_coordinator(self, now: float) -> bool:
+        """Whether this node is the one to request and report missing copies."""
+        first = ranked(self.key, self.copies.complete or self.copies.users)[:1]
+        return first == [self.node] and now - self.created_at >= self.delay
+
+    def targets(
+        self,
+        zones: Zones,
+        now: float,
+        *,
+        pending: Collection[str] = (),
+        is_excluded: Callable[[str], bool] = lambda _name: False,
+    ) -> list[str]:
+        """Return the members to which this node should offer a spare.
+
+        Args:
+            zones: the live members
+            now: the current time
+            pending: members that have already accepted, and are preferred
+            is_excluded: whether a member cannot take a spare
+        """
+        is_spread = len(set(self._holders.values()) - {""}) >= self.wanted
+        if is_spread or len(self.copies.own) >= ABUNDANT or not self.is_coordinator(now):
+            return []
+        free = {name for name in zones if name not in self._holders and not is_excluded(name)}
+        groups = free & set(pending), free & self.copies.related, free
+        candidates = dict.fromkeys(name for group in groups for name in ranked(self.key, group))
+        return choose(self.wanted, self._holders, list(candidates), zones)
+
+
+@lru_cache(maxsize=16_384)
+def _hash(text: str) -> int:
+    return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest())

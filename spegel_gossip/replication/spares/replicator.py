@@ -1,0 +1,220 @@
+"""Reviews each image on this node: offers its missing copies to peers, and drops unneeded spares."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NoReturn
+
+import structlog
+import trio
+from prometheus_client import Counter, Gauge
+
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.replication.spares.census import Census
+from spegel_gossip.replication.spares.offer import Reply
+from spegel_gossip.replication.spares.placement import Placement, Zones
+from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.stores.content import ContentEvent, ContentStoreError, PartialChanged
+from spegel_gossip.stores.interface import Image, LocalImage, SpareStore
+from spegel_gossip.util.findings import Check, Finding, some_of
+
+log = structlog.get_logger(__name__)
+
+UNDER_REPLICATED = Gauge(
+    "spegel_gossip_under_replicated_images",
+    "Images with fewer complete copies than --min-copies. One of its holders reports each image.",
+)
+DROPPED = Counter("spegel_gossip_spares_dropped", "Spare copies that this node deleted.", ["reason"])
+
+TICK_INTERVAL: Final = 1.0
+
+MAX_REVIEWS: Final = 16
+"""Images reviewed concurrently."""
+
+MAX_TARGETS: Final = 4
+"""Peers that copy at this node's request at the same time. This leaves bandwidth for real pulls."""
+
+REMOVAL_BACKOFF: Final = 1_800.0
+"""Seconds for which a node declines an image that was removed from it to free space."""
+
+PROBE_INTERVAL: Final = 600.0
+"""Seconds between checks of a registry that is down while its spares have expired."""
+
+
+@dataclass(slots=True)
+class _Tracked:
+    local: LocalImage
+    placement: Placement
+    review_at: float = -math.inf
+    pending: set[str] = field(default_factory=set)
+    """Members that accepted an offer and are copying."""
+
+    declined_until: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(eq=False, kw_only=True)
+class Replicator:
+    node: str
+    store: SpareStore
+    census: Census
+    receiver: Receiver
+    copies_wanted: Callable[[Reference], int]
+    delay: float
+    ttl: float
+    zones: Callable[[], Zones]
+    send_offer: Callable[[str, Image], Awaitable[Reply]]
+
+    is_passive: Callable[[str], bool]
+    """Whether a member is known not to take part in replication."""
+
+    is_registry_up: Callable[[Reference], Awaitable[bool]]
+
+    adopt_name: Callable[[Image], Awaitable[None]]
+    """Copies what the cluster knows about a spare's name, so that this outlives the other holders too."""
+
+    def __post_init__(self) -> None:
+        self._tracked: dict[str, _Tracked] = {}
+        self._refresh_at = -math.inf
+        self._probe_at: dict[str, float] = {}
+        self._idle_interval = 2 * self.delay
+        self._busy_interval = self.delay / 6
+
+    async def on_content(self, event: ContentEvent) -> None:
+        if not isinstance(event, PartialChanged):
+            self._refresh_at = -math.inf
+
+    async def run(self) -> NoReturn:
+        while True:
+            with suppress(ContentStoreError):  # The store reports its own outages.
+                await self._track_images()
+                await self._enforce_limits()
+                await self._review_due()
+            UNDER_REPLICATED.set(len(self._under_replicated()))
+            await trio.sleep(TICK_INTERVAL)
+
+    def findings(self) -> Iterator[Finding]:
+        if names := self._under_replicated():
+            yield Check.COPIES.warn(
+                f"fewer copies than --min-copies: {some_of(sorted(set(names)))}",
+                "if this lasts, check that enough nodes have room within --spare-budget and --min-free-space",
+            )
+        else:
+            yield Check.COPIES.ok("no image is known to have too few copies")
+
+    def _under_replicated(self) -> list[str]:
+        now = trio.current_time()
+        return [
+            str(one.local.image.name)
+            for one in self._tracked.values()
+            if 0 < len(one.placement.copies.complete) < one.placement.wanted
+            and one.placement.is_coordinator(now)
+        ]
+
+    async def _track_images(self) -> None:
+        now = trio.current_time()
+        if now >= self._refresh_at:
+            self._refresh_at = now + self._idle_interval
+            await self.store.refresh()
+        images = self.store.images
+        for key in self._tracked.keys() - images.keys():
+            removed = self._tracked.pop(key).local.image
+            if all(one.image.manifest != removed.manifest for one in images.values()):
+                self.receiver.refuse(removed, REMOVAL_BACKOFF)
+        for key, local in images.items():
+            if key in self._tracked:
+                self._tracked[key].local = local
+            elif (wanted := self.copies_wanted(local.image.name)) > 1:
+                # Ranking by manifest puts the spares of all names of one image on the same nodes.
+                rank_key = str(local.image.manifest.digest)
+                placement = Placement(
+                    node=self.node, key=rank_key, wanted=wanted, delay=self.delay, created_at=now
+                )
+                self._tracked[key] = _Tracked(local, placement)
+            elif local.is_spare:
+                await self._drop(local.image, "not_wanted")
+        self.census.publish(one.local for one in self._tracked.values())
+
+    async def _enforce_limits(self) -> None:
+        """Drop spares until they fit, starting with those that have the most other copies."""
+        spares = [one for one in self._tracked.values() if one.local.is_spare]
+        for one in sorted(spares, key=lambda one: -len(one.placement.copies.complete)):
+            if self.store.headroom() >= 0:
+                return
+            self.receiver.refuse(one.local.image, REMOVAL_BACKOFF)
+            await self._drop(one.local.image, "disk_space")
+
+    async def _review_due(self) -> None:
+        now, live = trio.current_time(), self.zones().keys()
+        due = iter(
+            [
+                one
+                for one in self._tracked.values()
+                if now >= one.review_at or not live >= one.placement.copies.complete
+            ]
+        )
+
+        async def work() -> None:
+            for tracked in due:
+                with suppress(ContentStoreError):
+                    await self._review(tracked)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(MAX_REVIEWS):
+                nursery.start_soon(work)
+
+    async def _review(self, tracked: _Tracked) -> None:
+        image, placement = tracked.local.image, tracked.placement
+        copies = await self.census.count(image, self.is_passive)
+        now = trio.current_time()
+        placement.observe(copies, self.zones(), now)
+        tracked.review_at = now + (self._idle_interval if placement.is_settled(now) else self._busy_interval)
+        if tracked.local.is_spare:
+            if placement.is_surplus(now):
+                return await self._drop(image, "surplus")
+            if await self.census.unused_for(image, copies) >= self.ttl and await self._may_expire(image.name):
+                return await self._drop(image, "expired")
+            await self.adopt_name(image)
+        return await self._offer(tracked)
+
+    async def _offer(self, tracked: _Tracked) -> None:
+        image, placement, now = tracked.local.image, tracked.placement, trio.current_time()
+        declined = tracked.declined_until = {
+            name: at for name, at in tracked.declined_until.items() if at > now
+        }
+        targets = placement.targets(
+            self.zones(),
+            now,
+            pending=tracked.pending,
+            is_excluded=lambda name: name in declined or self.is_passive(name),
+        )
+        if targets and not placement.copies.complete and not await self.census.is_available(image):
+            targets = []
+        tracked.pending &= set(targets)
+        if targets:
+            tracked.review_at = now + self._busy_interval
+        for name in targets:
+            if len({name}.union(*(one.pending for one in self._tracked.values()))) > MAX_TARGETS:
+                continue
+            tracked.review_at = now
+            tracked.pending.add(name)
+            reply = self.receiver.consider(image) if name == self.node else await self.send_offer(name, image)
+            if reply is not Reply.ACCEPTED:
+                tracked.pending.remove(name)
+                # Each refusal lasts longer, so that the search gets past many full nodes.
+                declined[name] = now + self._idle_interval * (1 + len(declined))
+
+    async def _may_expire(self, name: Reference) -> bool:
+        if trio.current_time() < self._probe_at.get(name.registry, -math.inf):
+            return False
+        if not (is_up := await self.is_registry_up(name)):
+            self._probe_at[name.registry] = trio.current_time() + min(PROBE_INTERVAL, self.ttl)
+        return is_up
+
+    async def _drop(self, image: Image, reason: str) -> None:
+        await self.store.remove(image)
+        self._tracked.pop(image.key, None)
+        DROPPED.labels(reason).inc()
+        log.info("spare dropped", image=str(image.name), reason=reason)

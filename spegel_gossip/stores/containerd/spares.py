@@ -1,0 +1,181 @@
+"""Stores spare copies in containerd, as image records that are not unpacked.
+
+The kubelet sees a spare as an unused image and may remove it. The record has a name of ours, because under
+the real name a pod would start without a pull, and so without the registry's checks. Its labels hold the real
+name and protect the blobs, so deleting the record undoes everything.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import Final
+
+import trio
+from prometheus_client import Gauge
+
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import Manifest, ManifestKind
+from spegel_gossip.oci.wholeness import MAX_DEPTH, MAX_MANIFESTS_VISITED
+from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
+from spegel_gossip.stores.containerd.space import SpaceLimits
+from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, SPARE_PREFIX, encode_spare
+from spegel_gossip.stores.containerd.store import ContainerdStore
+from spegel_gossip.stores.content import ContentStoreUnavailableError, local_manifest
+from spegel_gossip.stores.interface import Image, LocalImage, ReadChunk
+from spegel_gossip.stores.inventory import ImageRecord
+
+SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Size of the spare copies on this node.")
+
+LEASE: Final = "spegel-gossip-spare"
+"""Protects the one copy in progress. The name is fixed, so that the next copy cleans up after a crash."""
+
+CLEANUP_TIMEOUT: Final = 2.0
+"""Seconds to wait for the lease's deletion, even when cancelled."""
+
+_CRI_MANAGED: Final = {"io.cri-containerd.image": "managed"}
+"""Without this label the CRI plugin adds a second record, by image ID, which would outlive ours."""
+
+
+def remove_all(service: ContainerdService) -> int:
+    """Delete all spares, and return how many there were. Blocks."""
+    names = [record.name for record in service.images() if record.name.startswith(SPARE_PREFIX)]
+    for name in names:
+        service.delete_image(name)
+    service.delete_lease(LEASE)
+    return len(names)
+
+
+class ContainerdSpares:
+    """Implements `SpareStore`."""
+
+    def __init__(self, store: ContainerdStore, limits: SpaceLimits) -> None:
+        self._store = store
+        self._limits = limits
+        self._manifests: dict[Digest, Manifest] = {}
+        self._refreshing = trio.Lock()
+        self.images: dict[str, LocalImage] = {}
+
+    def headroom(self, *added: Image) -> int:
+        spares = self._spares()
+        used = _size(spares)
+        return self._limits.headroom(self._store.disk_space(), used=used) - (_size([*spares, *added]) - used)
+
+    async def refresh(self) -> None:
+        async with self._refreshing:
+            if not self._store.availability().is_connected:
+                raise ContentStoreUnavailableError("containerd's content has not been listed yet")
+            records = await self._store.link.ask(ContainerdService.images)
+            images: dict[str, LocalImage] = {}
+            for record in _without_aliases([one for one in records if one.spare_of is None]):
+                for image in await self._platforms(record):
+                    images[image.key] = self._local(image, is_spare=False, is_used=True)
+            for record in (one for one in records if one.spare_of is not None):
+                image_of = {_record_name(one): one for one in await self._platforms(record)}
+                if (spare := image_of.get(record.name)) is None:
+                    continue
+                if spare.key in images and await self._is_kept_by_containerd(spare):
+                    await self._delete(spare)
+                else:
+                    images[spare.key] = self._local(spare, is_spare=True, is_used=spare.key in images)
+            self.images = images
+            self._manifests = {key: one for key, one in self._manifests.items() if key in self._store.blobs()}
+            SPARE_BYTES.set(_size(self._spares()))
+
+    async def add(self, image: Image, read: ReadChunk) -> None:
+        link = self._store.link
+        labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate(image.blobs)}
+        labels |= _CRI_MANAGED | {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
+        await link.ask(lambda service: service.delete_lease(LEASE))
+        try:
+            await link.ask(lambda service: service.create_lease(LEASE))
+            for blob in reversed(image.blobs):
+                await self._write(blob, read)
+            # The target is the platform's manifest: CRI would not list an index for another architecture.
+            await link.ask(lambda service: service.create_image(_record_name(image), image.manifest, labels))
+        finally:
+            with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
+                await link.ask(lambda service: service.delete_lease(LEASE))
+        await self.refresh()
+
+    async def remove(self, image: Image) -> None:
+        await self._delete(image)
+        await self.refresh()
+
+    async def _delete(self, image: Image) -> None:
+        await self._store.link.ask(lambda service: service.delete_image(_record_name(image)))
+
+    async def _write(self, blob: Descriptor, read: ReadChunk) -> None:
+        """Write a blob under the lease. Opening one that already exists only adds it to the lease."""
+        link = self._store.link
+        with closing(await link.ask(lambda service: service.writer(blob, lease=LEASE))) as writer:
+            await link.run(writer.open)
+            while writer.offset < blob.size:
+                await link.run(writer.write, await read(blob, writer.offset))
+            await link.run(writer.commit)
+        await self._store.size(blob.digest)  # Adds it to the inventory ahead of its event.
+
+    def _spares(self) -> list[Image]:
+        return [one.image for one in self.images.values() if one.is_spare]
+
+    def _local(self, image: Image, *, is_spare: bool, is_used: bool) -> LocalImage:
+        is_complete = all(blob.digest in self._store.blobs() for blob in image.parts)
+        return LocalImage(image=image, is_complete=is_complete, is_spare=is_spare, is_used=is_used)
+
+    async def _is_kept_by_containerd(self, image: Image) -> bool:
+        labels = await self._store.link.ask(lambda service: service.blob_labels(image.manifest.digest))
+        return f"{GC_REFERENCE}l.0" in (labels or {})
+
+    async def _platforms(self, record: ImageRecord) -> list[Image]:
+        """Return each platform of an image whose manifest is stored here."""
+        images: list[Image] = []
+        paths: list[tuple[Descriptor, ...]] = [(record.target,)]
+        for _ in range(MAX_MANIFESTS_VISITED):
+            if not paths or record.reference is None:
+                break
+            path = paths.pop()
+            if (manifest := await self._manifest(path[-1].digest)) is None:
+                continue
+            if manifest.kind is ManifestKind.IMAGE:
+                images.append(
+                    Image(
+                        name=record.reference,
+                        manifests=path,
+                        parts=manifest.children,
+                        updated_at=record.updated_at,
+                    )
+                )
+            elif len(path) <= MAX_DEPTH:
+                paths += [(*path, one.descriptor) for one in manifest.manifests if not one.is_attestation]
+        await trio.lowlevel.checkpoint()
+        return images
+
+    async def _manifest(self, digest: Digest) -> Manifest | None:
+        if digest not in self._store.blobs():
+            return None
+        if digest not in self._manifests and (manifest := await local_manifest(self._store, digest)):
+            self._manifests[digest] = manifest
+        return self._manifests.get(digest)
+
+
+def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
+    """Drop the `repository@digest` record that CRI adds for each tag. A spare of the tag serves both."""
+    aliases = {
+        replace(one.reference, tag=None, digest=one.target.digest)
+        for one in records
+        if one.reference and one.tag
+    }
+    return [one for one in records if one.reference not in aliases]
+
+
+def _record_name(image: Image) -> str:
+    """Return a name that shows the repository in `crictl images`, within the 255 characters allowed."""
+    repository = image.name.repository[:200].rstrip("/._-")
+    return f"{SPARE_PREFIX}{repository}:{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
+
+
+def _size(images: Iterable[Image]) -> int:
+    return sum({blob.digest: blob.size for image in images for blob in image.blobs}.values())

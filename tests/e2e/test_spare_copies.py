@@ -1,0 +1,160 @@
+"""The life of a spare copy on real containerds."""
+
+import pytest
+
+from lab import images, kubelet
+from lab.images import MIB
+from lab.process import wait_until
+from lab.tokens import LOGIN
+from spegel_gossip.stores.containerd.api import cri_pb2
+
+FLAGS = ("--min-copies=2", "--spare-delay=1s", "--min-free-space=1MiB")
+
+
+@pytest.fixture
+def nodes(lab):
+    for node in lab.nodes:
+        node.containerd.delete()
+    kubelet.enable_cri(lab.nodes)
+    return lab.nodes
+
+
+def spares(node):
+    return [name for name in node.containerd.images() if name.startswith("spare.invalid/")]
+
+
+def wait_spares(nodes, count):
+    """Wait for so many spares in all, and return the nodes that have them."""
+    logs = [node.log for node in nodes]
+    wait_until(lambda: sum(len(spares(node)) for node in nodes) == count, what=f"{count} spares", logs=logs)
+    return [node for node in nodes if spares(node)]
+
+
+def remove(node, name):
+    """Remove an image as the kubelet does, once CRI lists it."""
+    request = cri_pb2.RemoveImageRequest(image=cri_pb2.ImageSpec(image=name)).SerializeToString()
+
+    def is_removed():
+        kubelet._call(node.containerd, "RemoveImage", request)
+        return not node.containerd.digests()
+
+    wait_until(is_removed, what=f"{name} to be removed", logs=[node.containerd.log])
+
+
+def wait_metric(node, name):
+    wait_until(lambda: node.metrics().get(f"spegel_gossip_{name}", 0) > 0, what=name, logs=[node.log])
+
+
+def test_a_spare_needs_the_registrys_consent_like_any_copy_and_goes_when_surplus(lab, nodes):
+    a, b, c = nodes
+    image = images.image(3610, [5 * MIB])
+    name = lab.registry.push(image, "team/private", "v1")
+    by_digest = name.replace(":v1", f"@{image.root.digest}")
+    lab.registry.start(is_private=True)
+    lab.start_nodes(*FLAGS, nodes=[a, b])
+    assert kubelet.pull(a, name, LOGIN).image_id
+    wait_spares([b], 1)
+    a.stop()
+    b.stop()
+    (b.directory / "state" / "facts.json").unlink()
+    lab.start_nodes(*FLAGS, nodes=[b, c])
+    wait_spares([b, c], 2)
+    assert lab.registry.blob_bytes(image) == sum(blob.size for blob in image.blobs)
+    assert b.containerd.images() == spares(b)
+
+    for reference in (name, by_digest):
+        assert not kubelet.pull(b, reference).image_id
+    lab.registry.stop()
+    for reference in (by_digest, name):
+        assert kubelet.pull(b, reference).image_id
+
+    a.start(*FLAGS)
+    wait_spares(nodes, 0)
+    wait_until(lambda: not c.containerd.digests(), what="the space to be freed")
+    assert not b.containerd.wrong_digests(image.digests)
+
+
+@pytest.mark.matrix
+def test_the_kubelet_can_remove_a_spare_of_any_platform_and_it_goes_elsewhere(lab, nodes):
+    a = nodes[0]
+    image = images.index(3611, ["s390x"])
+    lab.start_nodes(*FLAGS)
+    a.containerd.fetch(lab.registry.push(image, "team/foreign", "v1"))
+    (first,) = wait_spares(nodes, 1)
+
+    remove(first, image.blobs[0].digest)
+    (second,) = wait_spares(nodes, 1)
+    assert second is not first
+    remove(second, image.blobs[0].digest)
+
+    wait_metric(a, "under_replicated_images")
+    assert any("team/foreign" in one["summary"] for one in a.admin("/findings")["findings"])
+
+
+@pytest.mark.matrix
+def test_unused_spares_expire_only_once_the_registry_is_back(lab, nodes):
+    a = nodes[0]
+    name = lab.registry.push(images.image(3612), "team/unused", "v1")
+    lab.start_nodes(*FLAGS, "--spare-ttl=1s")
+    assert kubelet.pull(a, name).image_id
+    (holder,) = wait_spares(nodes, 1)
+    lab.registry.stop()
+
+    remove(a, name)
+    wait_metric(holder, "registry_probes_total")
+    wait_spares(nodes, 2)
+
+    lab.registry.start()
+    wait_spares(nodes, 0)
+
+
+@pytest.mark.parametrize("ending", ["uninstall", "--min-copies=1", "--min-free-space=100%"])
+@pytest.mark.matrix
+def test_spares_stay_within_the_pattern_and_the_budget_and_leave_nothing_behind(lab, nodes, ending):
+    a, b, _ = nodes
+    lab.start_nodes(*FLAGS, "--min-copies-match=/team/", "--spare-budget=2MiB", nodes=[a, b])
+    for seed, (repository, size) in enumerate({"other/app": 0, "team/large": 3 * MIB, "team/app": 0}.items()):
+        assert kubelet.pull(a, lab.registry.push(images.image(seed, [size]), repository)).image_id
+    wait_spares([b], 1)
+    assert "team/app" in spares(b)[0]
+
+    b.stop()
+    if ending == "uninstall":
+        b.cli("cleanup", "content", f"--containerd-address={b.containerd.socket}")
+    else:
+        b.start(*FLAGS, ending)
+
+    wait_until(lambda: not b.containerd.digests(), what="the spare to go", logs=[b.log])
+    assert not b.containerd.images()
+    assert not b.containerd.ctr("leases", "ls", "-q")
+
+
+@pytest.mark.matrix
+def test_a_corrupt_copy_is_not_stored(lab, nodes):
+    a, b, _ = nodes
+    image = images.image(3613, [MIB])
+    assert kubelet.pull(a, lab.registry.push(image, "team/corrupt")).image_id
+    a.containerd.blob_path(image.blobs[0].digest).write_bytes(bytes(image.blobs[0].size))
+
+    lab.start_nodes(*FLAGS, nodes=[a, b])
+
+    wait_metric(b, "spare_copies_total")
+    b.stop()
+    assert (b.containerd.images(), b.containerd.digests(), b.containerd.ingested_bytes()) == ([], set(), 0)
+
+
+@pytest.mark.matrix
+def test_a_node_that_does_not_replicate_counts_as_a_holder_and_gets_no_spare(lab, nodes):
+    a, b, passive = nodes
+    shared, single = (lab.registry.push(images.image(seed), f"team/{seed}") for seed in (3614, 3615))
+    lab.start_nodes(*FLAGS, nodes=[a, b])
+    passive.start(seeds=[a.address])
+    assert kubelet.pull(passive, shared).image_id
+    a.wait_holders(shared, passive.name)
+
+    for name in (shared, single):
+        assert kubelet.pull(a, name).image_id
+
+    assert wait_spares(nodes, 1) == [b]
+    wait_until(lambda: not a.metrics()["spegel_gossip_under_replicated_images"], what="enough copies")
+    assert b.metrics()["spegel_gossip_spare_copies_total"] == 1

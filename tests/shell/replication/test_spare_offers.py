@@ -1,0 +1,101 @@
+from dataclasses import replace
+from types import SimpleNamespace
+
+import msgpack
+import pytest
+import trio
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.config.values import Store
+from spegel_gossip.errors import ConfigError, DecodeError
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted, encode_offer
+from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.routing.interface import NoHolderError
+from spegel_gossip.stores.containerd.spare_label import decode_spare, encode_spare
+from spegel_gossip.stores.content import PartialChanged, PartialStatus
+from spegel_gossip.stores.interface import Image
+
+MANIFEST, LAYER = Descriptor(Digest.of(b"m"), 1, "a/m"), Descriptor(Digest.of(b"l"), 9, "a/l")
+IMAGE = Image(name=Reference.parse("r.example/app:v1"), manifests=(MANIFEST,), parts=(LAYER,), updated_at=1.5)
+FIELDS = ["r.example/app:v1", [[str(MANIFEST.digest), 1, "a/m"]], [[str(LAYER.digest), 9, "a/l"]], 1500]
+
+
+def test_the_wire_format_is_fixed_and_extensible():
+    assert encode_offer(IMAGE) == msgpack.packb(FIELDS)
+    assert decode_offer_untrusted(msgpack.packb([*FIELDS, "later"])) == IMAGE
+
+
+@pytest.mark.parametrize("position", range(len(FIELDS)))
+@pytest.mark.parametrize("junk", [None, -1, "A B", [], [[]], [["sha256:0", 1, ""]]])
+def test_a_malformed_offer_is_rejected(position, junk):
+    with pytest.raises(DecodeError):
+        decode_offer_untrusted(msgpack.packb([*FIELDS[:position], junk, *FIELDS[position + 1 :]]))
+
+
+def test_the_stored_label_counts_only_on_a_record_of_ours():
+    label = f'["r.example/app:v1", "{MANIFEST.digest}", 1, "a/m", 1.5]'
+
+    assert encode_spare(IMAGE.name, MANIFEST, 1.5) == label
+    assert decode_spare("spare.invalid/app:1", label).reference == IMAGE.name
+    assert decode_spare("other.example/app:1", label) is None
+    assert decode_spare("spare.invalid/app:1", "{") is None
+
+
+@pytest.mark.parametrize("settings", [{"min_copies": 65}, {"min_copies": 2, "store": Store.LAYOUT}])
+def test_impossible_settings_are_refused(settings):
+    with pytest.raises(ConfigError, match="--min-copies"):
+        NodeConfig(plaintext=True, **settings)
+
+
+@pytest.fixture
+def requests():
+    return []
+
+
+@pytest.fixture
+def receiver(requests):
+    """Has room for one image, and finds no holder for it."""
+
+    async def open_blob(digest, **_):
+        requests.append(digest)
+        raise NoHolderError(digest)
+
+    async def prepare(image):
+        pass
+
+    return Receiver(
+        store=SimpleNamespace(
+            images={}, headroom=lambda *added: 1 - len(added), add=lambda _, read: read(LAYER, 0)
+        ),
+        fetcher=SimpleNamespace(open=open_blob),
+        copies_wanted=lambda _name: 2,
+        retry_interval=30,
+        prepare=prepare,
+        on_wrong_blob=lambda _digest: None,
+    )
+
+
+async def test_queued_offers_count_against_the_budget(receiver):
+    other = replace(IMAGE, name=Reference.parse("r.example/other:v1"))
+
+    assert list(map(receiver.consider, [IMAGE, IMAGE, other])) == [Reply.ACCEPTED] * 2 + [Reply.DECLINED]
+
+
+async def test_a_copy_waits_for_a_pull_and_backs_off_after_a_failure(
+    receiver, requests, nursery, autojump_clock
+):
+    receiver.consider(IMAGE)
+    nursery.start_soon(receiver.run)
+    for offset in range(10):
+        await receiver.on_content(PartialChanged(Digest.of(b"pulled"), PartialStatus(offset, 10)))
+        await trio.sleep(0.5)
+    assert requests == []
+
+    await trio.sleep(1)
+    assert requests == [LAYER.digest]
+    assert receiver.consider(IMAGE) is Reply.DECLINED
+    await trio.sleep(30)
+    assert receiver.consider(IMAGE) is Reply.ACCEPTED
