@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import trio
@@ -38,6 +38,7 @@ _RETAGGED: Final = 1
 _PULLED: Final = 2
 
 _ANY_PLATFORM: Final = ""
+_ARM_VARIANTS: Final = ("v5", "v6", "v7")
 _PORT: Final = re.compile(r":[0-9]+$")
 
 
@@ -49,8 +50,16 @@ class Candidate:
     confirmed_at_ms: int = 0
     rank: int = _PULLED
 
+    is_presumed: bool = False
+    """Whether `confirmed_at_ms` is inferred from a pull that no resolver saw."""
+
+    is_contested: bool = False
+    """Whether this import replaces an image that was presumably pulled."""
+
     @property
     def origin(self) -> Origin:
+        if self.is_contested:
+            return Origin.RETAGGED
         return {_PULLED: Origin.PULLED, _RETAGGED: Origin.RETAGGED}.get(self.rank, Origin.IMPORTED)
 
 
@@ -70,38 +79,43 @@ class Catalog:
     # -- the cluster's images -------------------------------------------------------------------
 
     async def find(self, name: Reference) -> Candidate | None:
-        """Return the digest that the registry confirmed last, or else the image with the highest rank."""
         found: list[Candidate] = []
 
         async def look_up(kind: FactKind, platform: str = _ANY_PLATFORM) -> None:
             if (fact := await self.facts.lookup(FactKey(kind, str(name), platform))) is None:
                 return
-            if kind is FactKind.CONFIRMED:
-                found.append(Candidate(fact.digest, confirmed_at_ms=fact.version))
-            else:
+            if kind in {FactKind.HELD, FactKind.LOCAL}:
                 found.append(Candidate(fact.digest, rank=fact.version))
+            elif fact.version:
+                found.append(Candidate(fact.digest, fact.version, is_presumed=kind is FactKind.PRESUMED))
 
         async def look_up_legacy(tag: TagName) -> None:
             with suppress(RoutingError):
                 record = await self.router.lookup_tag(tag)
                 if any(self.is_legacy(peer.name) for peer in record.holders):
                     at_ms = int(record.observed_at * 1000)
-                    found.append(Candidate(record.digest, at_ms, _PULLED if at_ms else _RETAGGED))
+                    found.append(
+                        Candidate(record.digest, at_ms, _PULLED if at_ms else _RETAGGED, is_presumed=True)
+                    )
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(look_up, FactKind.CONFIRMED)
             if name.tag_name is None:
                 nursery.start_soon(look_up, FactKind.LOCAL)
             else:
-                nursery.start_soon(look_up, FactKind.HELD)
-                nursery.start_soon(look_up, FactKind.HELD, _platform_key(self.platform))
+                nursery.start_soon(look_up, FactKind.PRESUMED)
+                for platform in _runnable_on(self.platform):
+                    nursery.start_soon(look_up, FactKind.HELD, platform)
                 nursery.start_soon(look_up_legacy, name.tag_name)
-        default = None if name.digest is None else Candidate(name.digest)
-        return max(found, key=lambda one: (one.confirmed_at_ms, one.rank, str(one.digest)), default=default)
+        if not found:
+            return None if name.digest is None else Candidate(name.digest)
+        return _choose(found)
 
     def adopt(self, name: Reference, candidate: Candidate) -> None:
         """Copy the facts about an image that this node receives, so that they outlive its first holder."""
-        if candidate.confirmed_at_ms:
+        if candidate.confirmed_at_ms and candidate.is_presumed:
+            self.presume(name, candidate.digest, candidate.confirmed_at_ms)
+        elif candidate.confirmed_at_ms:
             self.confirm(name, candidate.digest, candidate.confirmed_at_ms)
         elif candidate.origin is not Origin.PULLED:
             self.facts.publish(_local_key(name, candidate.digest), Fact(candidate.rank, candidate.digest))
@@ -129,6 +143,27 @@ class Catalog:
         self.facts.withdraw(_local_key(name, digest))
         for subject in (name, pinned(name, digest)):
             self.facts.publish(FactKey(FactKind.CONFIRMED, str(subject)), Fact(at_ms, digest))
+
+    def presume(self, name: Reference, digest: Digest, at_ms: int) -> None:
+        """Record when a tag came to a digest. The first time stands: later ones reflect relabelling."""
+        key = FactKey(FactKind.PRESUMED, str(name))
+        known = self.facts.own(key)
+        if name.tag is not None and (known is None or known.digest != digest):
+            self.facts.publish(key, Fact(at_ms, digest))
+
+    def account_for_unseen_pull(self, image: ImageChanged, *, has_other_tag: bool) -> None:
+        """Date an image that was pulled before the mirror ran, by an older release, or bypassing the mirror.
+
+        A digest that is explained otherwise may have got its tag from `ctr images tag`.
+        """
+        confirmed = FactKey(FactKind.CONFIRMED, str(pinned(image.name, image.digest)))
+        if self.facts.own(confirmed) or self.facts.own(_local_key(image.name, image.digest)):
+            return
+        observed_at_ms = self._observed_at_ms(image)
+        if self.pull_sources is None or 0 < observed_at_ms < self.started_at_ms:
+            self.presume(image.name, image.digest, observed_at_ms)
+        elif not has_other_tag:
+            self.presume(image.name, image.digest, int(image.updated_at * 1000))
 
     async def origin_in_store(self, image: ImageChanged) -> Origin:
         """Return the origin as the store records it. To the store, a copy of a peer's import was pulled."""
@@ -177,20 +212,10 @@ class Catalog:
         key = _local_key(image.name, image.digest)
         if origin is Origin.IMPORTED:
             self.facts.publish(key, Fact(max(int(image.updated_at * 1000), _PULLED + 1), image.digest))
-        elif self.facts.own(key) is None:
-            if origin is Origin.RETAGGED:
-                self.facts.publish(key, Fact(_RETAGGED, image.digest))
-            else:
-                self._confirm_from_observation(image)
+        elif origin is Origin.RETAGGED and self.facts.own(key) is None:
+            self.facts.publish(key, Fact(_RETAGGED, image.digest))
         local = self.facts.own(key)
         return _PULLED if local is None else local.version
-
-    def _confirm_from_observation(self, image: ImageChanged) -> None:
-        """Use `tags.json` for pulls that the resolver did not see: before an upgrade, or into a layout."""
-        at_ms = self._observed_at_ms(image)
-        is_known = self.facts.own(FactKey(FactKind.CONFIRMED, str(image.name))) is not None
-        if at_ms and (self.pull_sources is None or (at_ms < self.started_at_ms and not is_known)):
-            self.confirm(image.name, image.digest, at_ms)
 
     def _observed_at_ms(self, image: ImageChanged) -> int:
         tag = image.name.tag_name
@@ -221,9 +246,33 @@ class Catalog:
                 await reader.aclose()
             if not config.get("architecture"):
                 return _ANY_PLATFORM
-            return _platform_key(Platform(config.get("os") or "linux", config["architecture"]))
+            return _platform_key(
+                Platform(config.get("os") or "linux", config["architecture"], config.get("variant") or "")
+            )
         except (ContentStoreError, ValueError, AttributeError, RecursionError):
             return "unknown/unknown"
+
+
+def _choose(found: Collection[Candidate]) -> Candidate:
+    """Return the image that the registry confirmed last, or else the one with the highest rank.
+
+    A presumed pull may really be a copy of an import. So it yields to an import of the same digest, and to a
+    newer import wherever the registry cannot have the tag.
+    """
+    pulled = max(found, key=lambda one: (one.confirmed_at_ms, one.rank, str(one.digest)))
+    imported = max(found, key=lambda one: (one.rank, str(one.digest)))
+    is_confirmed = any(one.confirmed_at_ms and not one.is_presumed for one in found)
+    if is_confirmed or imported.origin is not Origin.IMPORTED:
+        return pulled
+    if imported.digest == pulled.digest:
+        return imported
+    return replace(imported, is_contested=True) if imported.rank > pulled.confirmed_at_ms else pulled
+
+
+def _runnable_on(platform: Platform) -> set[str]:
+    normal = normalize(platform)
+    older = (replace(normal, variant=one) for one in _ARM_VARIANTS if one < normal.variant)
+    return {_ANY_PLATFORM, *map(_platform_key, (normal, *older))}
 
 
 def _local_key(name: Reference, digest: Digest) -> FactKey:
@@ -232,4 +281,9 @@ def _local_key(name: Reference, digest: Digest) -> FactKey:
 
 def _platform_key(platform: Platform) -> str:
     normal = normalize(platform)
-    return f"{normal.os}/{normal.architecture}".encode("ascii", "replace").decode()
+    # Only on 32-bit ARM does the machine name tell which variants a node can run.
+    return (
+        str(normal if normal.architecture == "arm" else replace(normal, variant=""))
+        .encode("ascii", "replace")
+        .decode()
+    )

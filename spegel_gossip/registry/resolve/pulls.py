@@ -16,6 +16,9 @@ from spegel_gossip.util.bounded import BoundedTable
 MAX_PULL_MS: Final = 2 * 3_600_000
 """Longest time from a resolve request to the stored image."""
 
+MAX_UNCHANGED_PULL_MS: Final = 30_000
+"""The same for a pull that requests no manifest, because the node has the image."""
+
 MAX_REPOSITORIES: Final = 1_024
 
 MAX_PULLS: Final = 64
@@ -40,6 +43,13 @@ class DeferredPull:
     probes_blocked_since_ms: int = 0
     fetched: set[Digest] = field(default_factory=set)
     """Manifests of the repository that the runtime has requested since."""
+
+    def may_have_stored(self, digest: Digest, stored_at_ms: int) -> bool:
+        age_ms = stored_at_ms - self.resolved_at_ms
+        if digest in self.fetched:
+            return 0 <= age_ms <= MAX_PULL_MS
+        # While the registry seems down, an operator's `ctr images tag` is more likely than a pull.
+        return 0 <= age_ms <= MAX_UNCHANGED_PULL_MS and not self.is_registry_down
 
 
 @dataclass(slots=True)
@@ -72,18 +82,10 @@ class PullTracker:
                     pull.fetched.add(digest)
 
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
-        """Return the deferred pull that stored an image, if any, and forget it and earlier attempts.
-
-        A runtime does not request a manifest that it already has. While the registry seems down, such an
-        image is more likely an operator's `ctr images tag` than a successful pull.
-        """
+        """Return the deferred pull that stored an image, if any, and forget it and earlier attempts."""
         repository = self._get(name)
         matching = [
-            pull
-            for pull in repository.pulls
-            if pull.name == name
-            and 0 <= stored_at_ms - pull.resolved_at_ms <= MAX_PULL_MS
-            and (digest in pull.fetched or not pull.is_registry_down)
+            one for one in repository.pulls if one.name == name and one.may_have_stored(digest, stored_at_ms)
         ]
         best = max(matching, key=lambda pull: (digest in pull.fetched, pull.resolved_at_ms), default=None)
         if best is not None:

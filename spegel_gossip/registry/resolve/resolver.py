@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
@@ -25,7 +26,7 @@ from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.catalog import Candidate, Catalog, PullSources
 from spegel_gossip.registry.resolve.decision import Action, Origin, RegistryState, decide, effective_policy
 from spegel_gossip.registry.resolve.probe import ProbeResult
-from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker
+from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker, pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
 from spegel_gossip.registry.rules import RegistryConfig
@@ -93,6 +94,7 @@ class Resolver:
         self._pulls = PullTracker()
         self._confirmed_blobs: BoundedTable[Digest, bool] = BoundedTable(MAX_TRACKED_BLOBS)
         self._images: dict[Reference, ImageChanged] = {}
+        self._tag_counts: Counter[Reference] = Counter()
         self._published: dict[Reference, dict[FactKey, Fact]] = {}
         self._backlog: dict[Reference, ImageChanged] = {}
         self._has_backlog = trio.Event()
@@ -142,6 +144,7 @@ class Resolver:
     def resolved_by_cluster(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
         """Log and count a response that was given in place of the registry."""
         self._pulls.resolved_by_cluster(name)
+        self.catalog.presume(name, digest, 0)
         metrics.FALLBACKS.labels(reason).inc()
         log.info(
             "resolved without the registry", image=str(name), digest=str(digest), reason=reason, detail=detail
@@ -208,16 +211,26 @@ class Resolver:
             case BlobRemoved(digest):
                 self.scope.blob_removed(digest)
             case ImageChanged(name) if self._filters.allows(name.registry, name.repository, name.tag):
+                self._forget(name)
                 self._images[name] = event
+                if name.tag is not None:
+                    self._tag_counts[pinned(name, event.digest)] += 1
                 await self._update(name)
             case ImageRemoved(name):
-                self._images.pop(name, None)
+                self._forget(name)
                 self._replace_facts(name, {})
             case TagChanged(tag) | TagRemoved(tag):
                 # The image became complete or incomplete.
                 await self._update(Reference(tag.registry, tag.repository, tag.tag, None))
             case _:
                 pass
+
+    def _forget(self, name: Reference) -> None:
+        if (image := self._images.pop(name, None)) is not None and name.tag is not None:
+            key = pinned(name, image.digest)
+            self._tag_counts[key] -= 1
+            if not self._tag_counts[key]:
+                del self._tag_counts[key]
 
     async def _update(self, name: Reference) -> None:
         """Publish a new image at once. Those found at startup must not delay the store's other events."""
@@ -240,6 +253,8 @@ class Resolver:
     def _finish_pull(self, image: ImageChanged) -> None:
         pull = self._pulls.finish(image.name, image.digest, int(image.updated_at * 1000))
         if pull is None:
+            has_other_tag = self._tag_counts[pinned(image.name, image.digest)] > 1
+            self.catalog.account_for_unseen_pull(image, has_other_tag=has_other_tag)
             return
         self.catalog.confirm(image.name, image.digest, pull.resolved_at_ms)
         if pull.is_registry_down or pull.probes_blocked_since_ms:

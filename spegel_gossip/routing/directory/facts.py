@@ -33,6 +33,12 @@ class FactKind(StrEnum):
     CONFIRMED = "confirmed"
     """The registry resolved this tag or `repository@digest` for a pull."""
 
+    PRESUMED = "presumed"
+    """This tag appears to have been pulled while no resolver watched. Version 0: it came from a peer."""
+
+    LISTED = "listed"
+    """The registry granted an anonymous request for this name, which a node has imported too."""
+
     PUBLIC = "public"
     """The repository granted an anonymous request."""
 
@@ -47,6 +53,9 @@ class FactKind(StrEnum):
 
     PROBES_BLOCKED = "probes-blocked"
     """containerd reached this registry although the publisher's probes fail."""
+
+    PROBES_REJECTED = "probes-rejected"
+    """containerd pulled from this registry although the publisher's probe got a 5xx response."""
 
     USED = "used"
     """For `--min-copies`: the publisher pulled or imported this image."""

@@ -198,6 +198,7 @@ async def test_with_repository_scope_a_deferred_tag_is_still_fetched_from_the_cl
 
 async def test_a_local_tag_does_not_replace_the_confirmed_digest_until_a_purge(start):
     mirror = await start()
+    await mirror.pull(NEW)
     await mirror.pull(OLD)
     await mirror.add(NEW, SOURCE)
     mirror.outcome = Outcome.FAILED
@@ -296,3 +297,22 @@ async def test_concurrent_pulls_of_a_repository_share_one_probe(start):
         await wait_all_tasks_blocked()
 
     assert mirror.probes == 1
+
+
+async def test_a_pull_that_the_mirror_missed_is_not_rolled_back(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    await mirror.add(NEW, SOURCE)
+    mirror.outcome = Outcome.FAILED
+
+    assert await mirror.resolve() == NEW.root.digest
+
+
+async def test_an_import_replaces_a_missed_pull_only_where_the_registry_cannot_have_the_tag(start):
+    mirror = await start()
+    await mirror.add(OLD, SOURCE)
+    await mirror.add(NEW)
+
+    assert await mirror.resolve() == 404
+    for mirror.outcome in (Outcome.NOT_FOUND, Outcome.FAILED):
+        assert await mirror.resolve() == NEW.root.digest
