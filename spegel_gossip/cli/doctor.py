@@ -10,12 +10,14 @@ from typing import Any
 
 import click
 
+from spegel_gossip.cli.cluster import print_health
 from spegel_gossip.cli.inspect import key_argument
 from spegel_gossip.cli.output import print_finding, print_json, say
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import SETTINGS, admin_socket_path
 from spegel_gossip.diagnostics.admin.client import AdminError, NodeAwayError, ask_node
 from spegel_gossip.diagnostics.admin.shapes import ExplainShape, FindingShape, FindingsShape, finding_shape
+from spegel_gossip.diagnostics.cluster.shapes import HealthShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.reference import without_transport
 from spegel_gossip.util.findings import Check, Finding, Level, in_order
@@ -34,6 +36,7 @@ _CHECKS = [check.value for check in Check]
 
 @click.command("doctor")
 @click.argument("image", required=False)
+@click.option("--cluster", is_flag=True, help="Check every member, and group equal findings.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.option(
     "--bundle",
@@ -42,7 +45,7 @@ _CHECKS = [check.value for check in Check]
     help="Also pack all that a bug report needs into a new .tar.gz file, without secrets.",
 )
 @setting_options(*SETTINGS, in_help=_FOUND_BY)
-def doctor(image: str | None, as_json: bool, bundle: Path | None, **flags: Any) -> None:  # noqa: ANN401 - raw texts
+def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None, **flags: Any) -> None:  # noqa: ANN401 - raw texts
     """Find what is wrong with this node, and say what to do.
 
     The running node is asked. Where none answers, the machine is looked at from outside, with
@@ -51,10 +54,15 @@ def doctor(image: str | None, as_json: bool, bundle: Path | None, **flags: Any) 
 
     The exit code is 1 if a check fails.
     """
+    if cluster and (image is not None or bundle is not None):
+        raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
     if image is not None:
         key_argument(image)
     where = load_settings({name: flags[name] for name in _FOUND_BY})
     socket = admin_socket_path(where["admin_socket"], where["state_dir"])
+    if cluster:
+        _check_cluster(socket, as_json=as_json)
+        return
     answer = _examine(socket, image, flags)
     if as_json:
         print_json(answer)
@@ -64,6 +72,16 @@ def doctor(image: str | None, as_json: bool, bundle: Path | None, **flags: Any) 
         _pack(bundle, socket, answer, flags)
         say(f"{bundle} is ready: look through it before you send it", err=True)
     if any(one["level"] == Level.FAIL for one in answer["findings"]):
+        raise click.exceptions.Exit(1)
+
+
+def _check_cluster(socket: Path, *, as_json: bool) -> None:
+    health: HealthShape = ask_node(socket, "/cluster/findings")
+    if as_json:
+        print_json(health)
+    else:
+        print_health(health)
+    if health["level"] == Level.FAIL:
         raise click.exceptions.Exit(1)
 
 

@@ -54,6 +54,7 @@ COMMANDS: Final = {
         "doctor",
         "Find what is wrong with a node, and say what to do.",
         "doctor",
+        "doctor --cluster",
         "doctor nginx:1.27",
         "doctor --bundle report.tar.gz",
     ),
@@ -67,6 +68,12 @@ COMMANDS: Final = {
         "Show each member's share of the ring, or who owns a key.",
         "ring",
         "ring --digest nginx:1.27",
+    ),
+    "images": Command(
+        "cluster",
+        "List the images in the cluster and their copies.",
+        "images",
+        "images 'team/*:v2' --at-risk",
     ),
     "holders": Command(
         "inspect",

@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
     from spegel_gossip.diagnostics.admin.shapes import FindingShape
 
-_WIDE = 10_000
-"""Columns of an output that is not a terminal: a program must not get cells cut short."""
+_MAX_WRAPPED_ROWS = 1_000
+"""Longer tables are printed plainly, because rich would take seconds to lay them out."""
 
 _LEVEL_MARKS = {"ok": ("ok    ", "green"), "warn": ("warn  ", "yellow"), "fail": ("FAIL  ", "red")}
-_INDENT = " " * 6
+INDENT = " " * 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,15 +44,16 @@ def print_json(value: object) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    """Print rows under headings; without colour, and unwrapped, when not to a terminal."""
-    # Only here: rich costs more to import than all the rest of a command.
+    """Print a table. Only a terminal gets colours, and cells that are wrapped to its width."""
+    # Imported late: rich takes longer to import than the rest of a command takes to run.
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
     console = Console(highlight=False)
-    if not console.is_terminal:
-        console = Console(highlight=False, color_system=None, width=_WIDE)
+    if not console.is_terminal or len(rows) > _MAX_WRAPPED_ROWS:
+        _print_aligned([columns, *rows])
+        return
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
         table.add_column(column, overflow="fold")
@@ -67,6 +68,12 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
     with console.capture() as capture:
         console.print(table)
     click.echo("\n".join(line.rstrip() for line in capture.get().splitlines()))
+
+
+def _print_aligned(rows: Sequence[Sequence[object]]) -> None:
+    cells = [[printable(str(cell)) for cell in row] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    click.echo("\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells))
 
 
 def say(text: object = "", *, err: bool = False, mark: str = "", colour: str | None = None) -> None:
@@ -138,18 +145,23 @@ def print_facts(facts: Mapping[str, str]) -> None:
         say(f"{name + ':':<{width}} {value}")
 
 
+def print_level(level: str, text: str) -> None:
+    """Print a line that starts with ok, warn or FAIL."""
+    mark, colour = _LEVEL_MARKS.get(level, ("?     ", "yellow"))
+    say(text, mark=mark, colour=colour)
+
+
 def print_finding(finding: FindingShape) -> None:
     """Print what a check found, and below it what to do."""
-    mark, colour = _LEVEL_MARKS.get(finding["level"], ("?     ", "yellow"))
     age = finding["age_s"]
     since = "" if age is None else f" (for {human_seconds(age)})"
     if age is not None and finding["check"] == Check.IMAGE:
         since = f", {human_seconds(age)} ago"
-    say(f"{finding['summary']}{since}", mark=mark, colour=colour)
+    print_level(finding["level"], f"{finding['summary']}{since}")
     if finding["remedy"]:
-        say(f"{_INDENT}{finding['remedy']}")
+        say(f"{INDENT}{finding['remedy']}")
     for line in finding.get("diff", "").splitlines():  # Older nodes send none.
-        say(f"{_INDENT}{line.expandtabs()}")
+        say(f"{INDENT}{line.expandtabs()}")
 
 
 class ProgressView(Protocol):

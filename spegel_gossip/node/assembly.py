@@ -75,6 +75,7 @@ class Parts(InspectedParts):
     peer_client: PeerClient
     peer_tls: PeerTls | None
     puller: ImagePuller
+    seeds: Seeds
 
 
 async def build(config: NodeConfig, stack: ExitStack) -> Parts:
@@ -95,10 +96,11 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         gossip.change_record(replace(gossip.own.record, addresses=addresses))
         lookup.moved(addresses)
 
+    seeds = Seeds(_seed_sources(config, peers.port, rng))
     advertising = Advertising(
         config,
         peers.port,
-        Seeds(_seed_sources(config, peers.port, rng)),
+        seeds,
         on_change=move,
         members=lambda: gossip.addresses_of_others(),
     )
@@ -228,6 +230,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         fetcher=fetcher,
         reports=reports,
         transfer_server=transfer_server,
+        seeds=seeds,
         puller=make_puller(config, store),
         reach=reach,
         diagnosis=diagnosis,

@@ -29,6 +29,7 @@ from spegel_gossip.net.splice.lateness import run_lateness_probe
 from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
 from spegel_gossip.node.assembly import Parts, build, follow_configuration
+from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, Prefetching, purge
 from spegel_gossip.node.listeners import allow_many_connections
 from spegel_gossip.node.spares import start_spares
@@ -89,6 +90,9 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     use = None if configuration is None else MirrorUse(config, configuration)
     views = Snapshots(parts, started_at=trio.current_time())
     snapshots = views.by_name() | {"explain": Explainer(parts, use).explain}
+    reporter = Reporter(parts)
+    cluster = make_cluster_view(parts, reporter)
+    snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
     keyring = KeyringControl(config.cluster_key_file, parts.credentials)
     prefetching = Prefetching(parts)
     admin = AdminServer(
@@ -96,6 +100,8 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         {f"/{name}": snapshot for name, snapshot in snapshots.items()}
         | {
             "/findings": views.examine,
+            "/cluster/findings": cluster.findings,
+            "/cluster/images": cluster.images,
             "/settings": views.settings,
             "/keyring": keyring.show,
             "/log": show_log,
@@ -118,6 +124,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         parts.lookup.on_content,
         parts.reports.on_content,
         prefetching.jobs.on_content,
+        reporter.on_content,
     ]
     if configuration is not None and use is not None:
         listeners.append(configuration.on_content)
@@ -134,6 +141,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     nursery.start_soon(parts.reports.run)
     nursery.start_soon(parts.resolver.run)
     nursery.start_soon(prefetching.run)
+    nursery.start_soon(cluster.run)
     if parts.peer_tls is not None:
         await nursery.start(parts.peer_tls.run)
     await nursery.start(parts.datagrams.run)

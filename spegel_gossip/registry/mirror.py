@@ -124,6 +124,8 @@ class Mirror:
         self._resolver = resolver
         self._wall_clock = wall_clock
         self.last_pulls = LastPulls()
+        self.observers: list[Callable[[ManifestRequest | BlobRequest, bool], None]] = []
+        """Called with each request that passes the filters, and whether it is a `HEAD`."""
         self._blobs = Blobs(store=store, fetcher=fetcher)
         self._manifests = Manifests(store=store, fetcher=fetcher)
         self._tags = Tags(store=store, router=router)
@@ -174,6 +176,8 @@ class Mirror:
         reference = request.reference if isinstance(request, ManifestRequest) else request.digest
         scope = self._reach if self._config.repository_scope else None
         check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
+        for observer in self.observers:
+            observer(request, is_head)
         if isinstance(reference, Digest):
             # Also where nobody has it: containerd gets it from the registry then, and this node can share it.
             self._note_reach(request, (reference,))

@@ -94,6 +94,7 @@ class RegistryServer:
             wall_clock=wall_clock,
         )
         self.last_pulls = self._mirror.last_pulls
+        self.observers = self._mirror.observers
         self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
         """Awaited before each response to a runtime's blob request, including a 404."""
         probes = QuartTrio(__name__, static_folder=None)

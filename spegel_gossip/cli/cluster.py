@@ -1,0 +1,137 @@
+"""Commands about the whole cluster: `images`, and the output of `doctor --cluster`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+import click
+
+from spegel_gossip.cli.inspect import ask, inspecting
+from spegel_gossip.cli.output import INDENT, Cell, human_bytes, print_json, print_level, print_table, say
+from spegel_gossip.diagnostics.cluster.shapes import (
+    CatalogShape,
+    CheckShape,
+    ClusterImageShape,
+    HealthShape,
+    ProblemShape,
+)
+from spegel_gossip.util.findings import some_of
+
+MAX_DETAILED = 4
+"""Problems printed with their remedy."""
+
+MAX_LISTED = 10
+"""Problems printed at all, so that the output fits a screen."""
+
+_SHOWN_HEX = 12
+
+_GROUPS = {
+    "cluster": ("responding", "joined", "versions", "members", "seeds", "api-server", "node-name"),
+    "network": ("peer-udp", "peer-tcp", "cluster-key", "plaintext"),
+    "containerd": ("containerd", "hosts-read", "hosts-written", "mirror-port", "layers-kept"),
+    "images": ("registry", "image", "wrong-blobs", "copies"),
+}
+_DEFAULT_GROUP = "nodes"
+
+
+def print_health(health: HealthShape) -> None:
+    """Print the checks by group, then the problems, then the verdict."""
+    versions = some_of(
+        [f"{version or 'unknown'} on {count:,}" for version, count in health["versions"].items()]
+    )
+    checked = f"{health['responded']:,} of {_count(health['members'], 'member')} checked"
+    say(f"cluster {health['cluster']}, seen from {health['node']}: {checked}; release {versions}")
+    say()
+    group_of = {check: group for group, checks in _GROUPS.items() for check in checks}
+    for group in (*_GROUPS, _DEFAULT_GROUP):
+        if checks := [one for one in health["checks"] if group_of.get(one["check"], _DEFAULT_GROUP) == group]:
+            _print_group(group, checks)
+    if health["findings"]:
+        say()
+        _print_problems(health["findings"])
+    say()
+    levels = Counter(one["level"] for one in health["findings"])
+    if levels["fail"]:
+        say(
+            f"unhealthy: {_count(levels['fail'], 'failure')}, {_count(levels['warn'], 'warning')}",
+            colour="red",
+        )
+    elif levels["warn"]:
+        say(f"working, with {_count(levels['warn'], 'warning')}", colour="yellow")
+    else:
+        say(f"healthy: all {len(health['checks'])} checks passed", colour="green")
+
+
+def _print_group(group: str, checks: Sequence[CheckShape]) -> None:
+    def label(check: CheckShape) -> str:
+        bad = check["warn"] + check["fail"]
+        return f"{check['check']} ({check['ok']}/{check['ok'] + bad} ok)" if bad else check["check"]
+
+    ordered = sorted(checks, key=lambda one: (-one["fail"], -one["warn"]))
+    level = "fail" if ordered[0]["fail"] else "warn" if ordered[0]["warn"] else "ok"
+    print_level(level, f"{group:<12}{', '.join(map(label, ordered))}")
+
+
+def _print_problems(problems: Sequence[ProblemShape]) -> None:
+    # One check with many different findings must not push the other checks off the screen.
+    seen: Counter[str] = Counter()
+    ranked = []
+    for position, problem in enumerate(problems):
+        ranked.append((seen[problem["check"]], position, problem))
+        seen[problem["check"]] += 1
+    for printed, (_, _, problem) in enumerate(sorted(ranked)[:MAX_LISTED]):
+        print_level(problem["level"], f"{problem['check']}: {problem['title']}")
+        if printed < MAX_DETAILED:
+            for line in (f"{problem['nodes'][0]}: {problem['summary']}", problem["remedy"], problem["link"]):
+                say(INDENT + line)
+    if len(problems) > MAX_DETAILED:
+        say(f"{INDENT}--json has all {len(problems):,} problems with their remedies")
+
+
+@click.command("images")
+@click.argument("pattern", required=False)
+@click.option("--at-risk", is_flag=True, help="List only images with a single copy, or fewer than wanted.")
+@inspecting
+def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -> None:
+    """List the images in the cluster with their size, platforms, copies and zones.
+
+    PATTERN matches any part of the name, ignoring case. It may contain the wildcards * and ?, or a digest.
+    """
+    query = {"pattern": pattern or ""} | ({"at_risk": "1"} if at_risk else {})
+    catalog: CatalogShape = ask(flags, "/cluster/images", query)
+    if as_json:
+        print_json(catalog)
+    elif catalog["images"]:
+        columns = ("IMAGE", "DIGEST", "SIZE", "PLATFORMS", "COPIES", "ZONES", "NOTE")
+        print_table(columns, list(map(_image_row, catalog["images"])))
+        say(f"{_count(catalog['total'], 'image')}, {catalog['at_risk']:,} at risk", err=True)
+    elif pattern:
+        say(
+            f"no image{' at risk' if at_risk else ''} matches {pattern!r}; the wildcards are * and ?",
+            err=True,
+        )
+    else:
+        say("no image is at risk" if at_risk else "the cluster holds no images", err=True)
+    if catalog["missing"]:
+        missing = some_of([f"{name} ({reason})" for name, reason in catalog["missing"].items()])
+        say(f"warning: images on these members are not counted: {missing}", err=True)
+    if catalog["truncated"]:
+        say("warning: the cluster has too many images to list them all; use `holders IMAGE`", err=True)
+
+
+def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
+    holder = f", on {image['holders'][0]}" if image["copies"] == 1 else ""
+    return (
+        image["name"].partition("@")[0],
+        image["digest"].partition(":")[2][:_SHOWN_HEX],
+        human_bytes(image["size"]),
+        ",".join(image["platforms"]) or "-",
+        image["copies"],
+        ",".join(image["zones"]) or "-",
+        Cell(image["risk"] + holder, "red" if image["copies"] < image["wanted"] else "yellow"),
+    )
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

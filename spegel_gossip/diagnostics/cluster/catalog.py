@@ -1,0 +1,119 @@
+"""Merges the inventories of all members into one list of images."""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import Final
+
+from spegel_gossip.diagnostics.cluster.reports import HeldImage
+from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, ClusterImageShape
+from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.reference import Reference, without_transport
+
+MAX_IMAGES: Final = 50_000
+"""Distinct images in one list, which must fit the chart's memory limit."""
+
+MAX_HOLDERS: Final = 3
+"""Holders named per image; the `holders` command lists more."""
+
+
+@dataclass(slots=True)
+class _Copies:
+    """The copies of one digest in one repository, under any tag."""
+
+    tags: set[str] = field(default_factory=set)
+    size: int = 0
+    count: int = 0
+    platforms: dict[str, int] = field(default_factory=dict)
+    zones: list[str] = field(default_factory=list)
+    holders: list[str] = field(default_factory=list)
+    last_holder: str = ""
+
+    def add(self, image: HeldImage, node: str, zone: str) -> None:
+        self.tags.add(image.tag)
+        self.size = max(self.size, image.size)
+        if not image.is_complete or node == self.last_holder:
+            return
+        self.last_holder = node
+        self.count += 1
+        for platform in image.platforms:
+            self.platforms[platform] = self.platforms.get(platform, 0) + 1
+        if zone and zone not in self.zones:
+            insort(self.zones, zone)
+        insort(self.holders, node)
+        del self.holders[MAX_HOLDERS:]
+
+    def risk(self, wanted: int) -> str:
+        if self.count == 0:
+            return "no complete copy"
+        # A copy for another platform cannot start the pod, so the scarcest platform decides.
+        fewest, platform = min(((n, name) for name, n in self.platforms.items()), default=(self.count, ""))
+        suffix = f" for {platform}" if fewest < self.count else ""
+        if fewest < wanted:
+            return f"{fewest} of {wanted} copies{suffix}"
+        return f"single copy{suffix}" if fewest == 1 else ""
+
+
+class Catalog:
+    """Accumulates inventories. Its memory grows with the distinct images, not with the members."""
+
+    def __init__(self) -> None:
+        self._images: dict[tuple[str, str], _Copies] = {}
+        self.is_truncated = False
+
+    def add(self, images: Iterable[HeldImage], *, node: str, zone: str) -> None:
+        """Add the whole inventory of one member."""
+        for image in images:
+            key = image.repository, image.digest
+            if key not in self._images:
+                if len(self._images) >= MAX_IMAGES:
+                    self.is_truncated = True
+                    continue
+                self._images[key] = _Copies()
+            self._images[key].add(image, node, zone)
+
+    def rows(
+        self, filters: ContentFilter, copies_wanted: Callable[[Reference], int]
+    ) -> Iterator[ClusterImageShape]:
+        """Yield a row for each tag and digest, and for each digest that has no tag on any node."""
+        for (repository, digest), copies in self._images.items():
+            for name in [f"{repository}:{tag}" for tag in copies.tags if tag] or [f"{repository}@{digest}"]:
+                try:
+                    reference = Reference.parse(name)
+                except InvalidReferenceError:
+                    continue
+                if filters.allows(reference.registry, reference.repository, reference.tag):
+                    wanted = copies_wanted(reference)
+                    yield {
+                        "name": name,
+                        "digest": digest,
+                        "size": copies.size,
+                        "platforms": dict(sorted(copies.platforms.items())),
+                        "copies": copies.count,
+                        "wanted": wanted,
+                        "zones": copies.zones,
+                        "holders": copies.holders,
+                        "risk": copies.risk(wanted),
+                    }
+
+
+def select(catalog: CatalogShape, pattern: str, *, only_at_risk: bool = False) -> CatalogShape:
+    """Keep the images whose `name@digest` contains `pattern`, which may have shell wildcards."""
+    pattern = without_transport(pattern.strip()).lower()
+    # Otherwise "db" or "12" would match every fourth image by its digest.
+    has_digest = "sha256:" in pattern or "sha512:" in pattern
+
+    def matches(image: ClusterImageShape) -> bool:
+        name, digest = image["name"].lower().partition("@")[0], image["digest"]
+        texts = (f"{name}@{digest}", f"{name.rpartition(':')[0]}@{digest}") if has_digest else (name,)
+        return any(pattern in text or fnmatchcase(text, f"*{pattern}*") for text in texts)
+
+    images = [one for one in catalog["images"] if one["risk"] or not only_at_risk]
+    if pattern:
+        images = list(filter(matches, images))
+    at_risk = sum(bool(one["risk"]) for one in images)
+    return {**catalog, "images": images, "total": len(images), "at_risk": at_risk}

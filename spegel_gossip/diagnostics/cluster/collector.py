@@ -1,0 +1,140 @@
+"""Exchanges reports over the peer port: one direct request per member, with no leader or relay."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from http import HTTPStatus
+from typing import Final, TypeVar
+
+import trio
+
+from spegel_gossip.errors import DecodeError
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.net.wire.response import WireError
+from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
+from spegel_gossip.routing.interface import Peer
+from spegel_gossip.swim.address import Address
+
+STATUS_PATH: Final = "/report/status"
+CHECKUP_PATH: Final = "/report/checkup"
+"""The status report, after the member has rerun its active checks."""
+
+IMAGES_PATH: Final = "/report/images"
+
+IDENTIFY_PATH: Final = "/gossip/identify"
+"""Needs no handler: under /gossip/, every release accepts an unaddressed request and signs its 404."""
+
+REQUEST_TIMEOUT: Final = 3.0
+IDENTIFY_TIMEOUT: Final = 2.0
+
+PREPARATION_TIMEOUT: Final = 25.0
+"""Seconds for a member that keeps responding that its report is not ready."""
+
+RETRY_INTERVAL: Final = 0.05
+
+STARTS_PER_TURN: Final = 4
+"""Requests started per turn of the event loop. This keeps the loop responsive for pulls. Unlike a
+concurrency limit, it does not let unreachable members delay the others."""
+
+ReportSource = Callable[[], Awaitable[bytes | None]]
+"""Returns an encoded report, or None if it needs another call to finish."""
+
+_Item = TypeVar("_Item")
+
+
+@dataclass(slots=True)
+class Gaps:
+    """The members that supplied no report."""
+
+    failed: dict[str, str] = field(default_factory=dict)
+    """The reason, by member."""
+
+    unsupported: list[str] = field(default_factory=list)
+    """Members whose release has no such report."""
+
+
+class Collector:
+    """Serves this node's reports, and requests those of other members."""
+
+    def __init__(
+        self, own_name: str, client: PeerClient, server: PeerServer, sources: Mapping[str, ReportSource]
+    ) -> None:
+        self._own_name = own_name
+        self._client = client
+        self._sources = sources
+        for path in sources:
+            server.route(path, partial(self._serve, path))
+
+    async def collect(self, peers: Sequence[Peer], path: str, accept: Callable[[Peer, bytes], None]) -> Gaps:
+        """Pass each member's report to `accept` as it arrives; `accept` may raise `DecodeError`."""
+        gaps = Gaps()
+
+        async def collect_from(peer: Peer) -> None:
+            try:
+                status, body = await self._request_until_ready(peer, path)
+                if status == HTTPStatus.OK:
+                    accept(peer, body)
+                elif status == HTTPStatus.NOT_FOUND:
+                    gaps.unsupported.append(peer.name)
+                else:
+                    gaps.failed[peer.name] = f"HTTP status {status}"
+            except trio.TooSlowError:
+                gaps.failed[peer.name] = "still preparing its report; try again"
+            except WireError as exc:
+                gaps.failed[peer.name] = exc.reason
+            except DecodeError as exc:
+                gaps.failed[peer.name] = str(exc)
+
+        await _fan_out(peers, collect_from)
+        return gaps
+
+    async def find_outsiders(
+        self, addresses: Iterable[Address], is_member: Callable[[str], bool]
+    ) -> dict[Address, str]:
+        """Return the addresses at which no member responds, each with the reason."""
+        outsiders = {}
+
+        async def identify(address: Address) -> None:
+            peer = Peer("", "", (address,))
+            try:
+                response = await self._client.call(peer, "GET", IDENTIFY_PATH, timeout=IDENTIFY_TIMEOUT)
+            except WireError as exc:
+                outsiders[address] = exc.reason.removeprefix(f"{address}: ")
+            else:
+                if not is_member(response.sender):
+                    outsiders[address] = f"{response.sender or 'a server'} responds but is not a member"
+
+        await _fan_out(addresses, identify)
+        return outsiders
+
+    async def _request_until_ready(self, peer: Peer, path: str) -> tuple[int, bytes]:
+        with trio.fail_after(PREPARATION_TIMEOUT):
+            while True:
+                status, body = await self._request(peer, path)
+                if status != HTTPStatus.ACCEPTED:
+                    return status, body
+                await trio.sleep(RETRY_INTERVAL)
+
+    async def _request(self, peer: Peer, path: str) -> tuple[int, bytes]:
+        if peer.name == self._own_name:
+            return await self._own_report(path)
+        response = await self._client.call(peer, "GET", path, timeout=REQUEST_TIMEOUT)
+        return response.status, response.body
+
+    async def _own_report(self, path: str) -> tuple[int, bytes]:
+        body = await self._sources[path]()
+        return (HTTPStatus.ACCEPTED, b"") if body is None else (HTTPStatus.OK, body)
+
+    async def _serve(self, path: str, _request: PeerRequest, exchange: PeerExchange) -> None:
+        status, body = await self._own_report(path)
+        await exchange.answer(status, body=body, sealed=True)
+
+
+async def _fan_out(items: Iterable[_Item], work: Callable[[_Item], Awaitable[None]]) -> None:
+    async with trio.open_nursery() as nursery:
+        for started, item in enumerate(items, start=1):
+            nursery.start_soon(work, item)
+            if started % STARTS_PER_TURN == 0:
+                await trio.lowlevel.checkpoint()

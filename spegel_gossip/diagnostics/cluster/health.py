@@ -1,0 +1,134 @@
+"""Merges the findings of all members, and adds the checks that only the cluster as a whole can fail."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from spegel_gossip.diagnostics.cluster.collector import Gaps
+from spegel_gossip.diagnostics.cluster.reports import ReportedFinding
+from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape
+from spegel_gossip.util.findings import some_of
+
+DOCS: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs"
+
+_CLUSTER_CHECKS: Final = ("responding", "joined", "versions")
+_SEVERITY: Final = {"ok": 0, "warn": 1, "fail": 2}
+_QUANTITY = re.compile(r"(?<![^\s(])\d+(?:\.\d+)?(?= )")
+
+
+@dataclass(frozen=True, slots=True)
+class RollCall:
+    """The result of comparing the seed addresses with the members."""
+
+    absent: Mapping[str, str] = field(default_factory=dict)
+    """The reason, by former member or address."""
+
+    lists_all_nodes: bool = False
+    """The seeds come from DNS or Kubernetes. A static list, in contrast, may be out of date."""
+
+    is_complete: bool = True
+
+
+class HealthSummary:
+    """Accumulates findings, one node at a time."""
+
+    def __init__(self) -> None:
+        self._levels: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        self._groups: defaultdict[tuple[str, ...], dict[str, ReportedFinding]] = defaultdict(dict)
+
+    def add(self, node: str, findings: Iterable[ReportedFinding]) -> None:
+        for finding in findings:
+            levels = self._levels[finding.check]
+            levels[node] = _worst([levels.get(node, "ok"), finding.level])
+            if finding.level != "ok":
+                # Counts and ages differ between nodes that have the same problem.
+                cause = finding.cause or _QUANTITY.sub("#", finding.summary)
+                self._groups[finding.check, finding.level, cause].setdefault(node, finding)
+
+    def finish(
+        self, *, cluster: str, node: str, versions: Mapping[str, str], gaps: Gaps, roll_call: RollCall
+    ) -> HealthShape:
+        """Return the verdict as seen from `node`. `versions` has the release of every live member."""
+        newest = max(versions.values(), key=natural_order, default="")
+        for name, version in versions.items():
+            self.add(name, [_responding(gaps.failed.get(name), node)])
+            self.add(name, [_version(version, newest, is_supported=name not in gaps.unsupported)])
+            self.add(name, [ReportedFinding("joined", "ok")])
+        for name, finding in _not_joined(roll_call, node):
+            self.add(name, [finding])
+        total = len(versions) + len(roll_call.absent)
+        problems = [_problem(group, total) for group in self._groups.values()]
+        problems.sort(key=lambda one: (-_SEVERITY[one["level"]], -len(one["nodes"]), one["title"]))
+        return {
+            "cluster": cluster,
+            "node": node,
+            "level": _worst(one["level"] for one in problems),
+            "members": len(versions),
+            "responded": len(versions) - len(gaps.failed) - len(gaps.unsupported),
+            "versions": dict(Counter(versions.values()).most_common()),
+            "checks": [_count(check, levels.values()) for check, levels in sorted(self._levels.items())],
+            "findings": problems,
+        }
+
+
+def natural_order(text: str) -> str:
+    """Return a sort key that puts node-2 before node-10, and 0.9 before 0.10."""
+    return re.sub(r"\d+", lambda number: number[0].zfill(12), text)
+
+
+def _worst(levels: Iterable[str]) -> str:
+    return max(levels, key=_SEVERITY.__getitem__, default="ok")
+
+
+def _count(check: str, levels: Iterable[str]) -> CheckShape:
+    counts = Counter(levels)
+    return {"check": check, "ok": counts["ok"], "warn": counts["warn"], "fail": counts["fail"]}
+
+
+def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
+    nodes = sorted(group, key=natural_order)
+    first = group[nodes[0]]
+    where = f"{len(nodes):,} of {total:,} {'node' if total == 1 else 'nodes'}: {some_of(nodes)}"
+    page = "cluster.md" if first.check in _CLUSTER_CHECKS else "operations.md"
+    return {
+        "check": first.check,
+        "level": first.level,
+        "title": f"{first.cause or 'reported'} on {where}",
+        "nodes": nodes,
+        "summary": first.summary,
+        "remedy": first.remedy,
+        "link": f"{DOCS}/{page}#{first.check}",
+    }
+
+
+def _responding(failure: str | None, own_name: str) -> ReportedFinding:
+    if failure is None:
+        return ReportedFinding("responding", "ok")
+    remedy = f"run `spegel-gossip doctor` there, and check that {own_name} can reach its peer port over TCP"
+    return ReportedFinding("responding", "fail", "the mirror did not respond", failure, remedy)
+
+
+def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFinding:
+    if not is_supported:
+        cause = "the release is too old to be checked"
+        remedy = "upgrade the mirror; until then, run `spegel-gossip doctor` on each of these nodes"
+    elif version != newest:
+        cause, remedy = "an older release is running", f"finish the upgrade to {newest}"
+    else:
+        return ReportedFinding("versions", "ok")
+    return ReportedFinding("versions", "warn", cause, f"runs {version or 'an unknown release'}", remedy)
+
+
+def _not_joined(roll_call: RollCall, own_name: str) -> Iterator[tuple[str, ReportedFinding]]:
+    level, remedy = "fail", "check that the mirror is running there, then run `spegel-gossip doctor` on it"
+    if not roll_call.lists_all_nodes:
+        level, remedy = "warn", f"{remedy}; if the node is gone, remove it from --seed"
+    for name, reason in roll_call.absent.items():
+        yield name, ReportedFinding("joined", level, "the mirror is not in the cluster", reason, remedy)
+    if not roll_call.is_complete:
+        summary, remedy = "nodes that never joined cannot be detected", "check the node's DNS or API access"
+        yield own_name, ReportedFinding("joined", "warn", "seed discovery timed out", summary, remedy)

@@ -1,0 +1,143 @@
+"""Lists this node's images with their sizes and platforms. Manifests are read only on request."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from spegel_gossip.diagnostics.cluster.reports import HeldImage
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidManifestError
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.manifest import (
+    MAX_MANIFEST_BYTES,
+    MAX_SIZE,
+    Manifest,
+    ManifestKind,
+    Platform,
+    parse_config_platform_untrusted,
+)
+from spegel_gossip.oci.media_type import MANIFESTS
+from spegel_gossip.oci.platforms import normalize
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
+from spegel_gossip.stores.content import (
+    ContentEvent,
+    ContentStore,
+    ContentStoreError,
+    ImageChanged,
+    ImageRemoved,
+    local_manifest,
+    read_whole,
+)
+
+READ_TIMEOUT: Final = 1.0
+"""Seconds that one call spends reading manifests. The next call continues where it stopped."""
+
+IMAGES_PER_TURN: Final = 256
+
+
+@dataclass(slots=True)
+class _Contents:
+    """What the store has of one image. Valid until one of the listed blobs is added or removed."""
+
+    size: int = 0
+    is_complete: bool = False
+    platforms: tuple[str, ...] = ()
+    present: list[Digest] = field(default_factory=list)
+    absent: list[Digest] = field(default_factory=list)
+
+
+class ImageInventory:
+    def __init__(self, store: ContentStore, filters: ContentFilter) -> None:
+        self._store = store
+        self._filters = filters
+        self._targets: dict[Reference, Digest] = {}
+        self._contents: dict[Digest, _Contents] = {}
+
+    async def on_content(self, event: ContentEvent) -> None:
+        if isinstance(event, ImageChanged | ImageRemoved) and event.name in self._targets:
+            self._contents.pop(self._targets.pop(event.name), None)
+        if isinstance(event, ImageChanged):
+            self._targets[event.name] = event.digest
+
+    async def images(self) -> list[HeldImage] | None:
+        """Return the images that the filters allow, or None if more manifests remain to be read."""
+        images = []
+        time_left = READ_TIMEOUT
+        for number, (name, digest) in enumerate(self._listed()):
+            if number % IMAGES_PER_TURN == 0:
+                await trio.lowlevel.checkpoint()
+            contents = self._contents.get(digest)
+            if contents is None or not self._is_current(contents):
+                if time_left <= 0:
+                    return None
+                started_at = trio.current_time()
+                contents = self._contents[digest] = await self._read(digest)
+                time_left -= trio.current_time() - started_at
+            identity = f"{name.registry}/{name.repository}", name.tag or "", str(digest)
+            images.append(HeldImage(*identity, contents.size, contents.is_complete, contents.platforms))
+        return images
+
+    def _listed(self) -> list[tuple[Reference, Digest]]:
+        # CRI records each tag under its digest too. That alias would also reveal a filtered tag's image.
+        tagged = {
+            (name.registry, name.repository, digest) for name, digest in self._targets.items() if name.tag
+        }
+        return [
+            (name, digest)
+            for name, digest in self._targets.items()
+            if (name.tag or (name.registry, name.repository, digest) not in tagged)
+            and self._filters.allows(name.registry, name.repository, name.tag)
+        ]
+
+    def _is_current(self, contents: _Contents) -> bool:
+        is_held = self._store.blobs().__contains__
+        return all(map(is_held, contents.present)) and not any(map(is_held, contents.absent))
+
+    async def _read(self, root: Digest) -> _Contents:
+        contents = _Contents()
+        pending: list[tuple[Digest, Platform | None]] = [(root, None)]
+        for _ in range(MAX_MANIFESTS_VISITED):
+            if not pending:
+                break
+            digest, platform = pending.pop()
+            manifest = await local_manifest(self._store, digest) if digest in self._store.blobs() else None
+            if manifest is None:
+                contents.absent.append(digest)
+                continue
+            contents.present.append(digest)
+            entries = [one for one in manifest.manifests if one.descriptor.media_type in MANIFESTS]
+            pending += [(one.descriptor.digest, one.platform) for one in entries if not one.is_attestation]
+            if not entries:
+                await self._add_platform(contents, manifest, platform)
+        return contents
+
+    async def _add_platform(self, contents: _Contents, manifest: Manifest, platform: Platform | None) -> None:
+        sizes = {part.digest: part.size for part in manifest.children}
+        absent = {digest for digest in sizes if digest not in self._store.blobs()}
+        contents.present += sizes.keys() - absent
+        contents.absent += absent
+        size = min(sum(sizes.values()), MAX_SIZE)
+        if absent:
+            contents.size = contents.size or size
+            return
+        contents.size = max(contents.size, size) if contents.is_complete else size
+        contents.is_complete = True
+        if platform := platform or await self._platform_in_config(manifest):
+            contents.platforms = tuple(sorted({*contents.platforms, str(normalize(platform))}))
+
+    async def _platform_in_config(self, manifest: Manifest) -> Platform | None:
+        if manifest.kind is not ManifestKind.IMAGE or manifest.config is None:
+            return None
+        try:
+            reader = await self._store.open(manifest.config.digest)
+            try:
+                is_small = reader.size <= MAX_MANIFEST_BYTES
+                return parse_config_platform_untrusted(await read_whole(reader)) if is_small else None
+            finally:
+                await reader.aclose()
+        except (ContentStoreError, InvalidManifestError):
+            return None

@@ -1,0 +1,211 @@
+"""Follows this node's pulls: which image, how far, from which sources and how fast.
+
+The runtime's requests supply the name and the blobs. The store's events supply the progress, also for blobs
+that come from the registry. A blob request names only its repository, so concurrent pulls from one
+repository count as one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import MAX_SIZE, ManifestKind
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.stores.content import (
+    BlobAdded,
+    ContentEvent,
+    ContentStore,
+    ImageChanged,
+    PartialChanged,
+    local_manifest,
+)
+from spegel_gossip.util.bounded import BoundedTable
+
+MAX_PULLS: Final = 32
+MAX_NAMES: Final = 4
+MAX_BLOBS: Final = 512
+"""Per pull."""
+
+RATE_WINDOW: Final = 3.0
+"""Time constant of the moving average, in seconds."""
+
+RESOLVE_WINDOW: Final = 2.0
+"""Seconds within which two resolve requests are taken for concurrent pulls."""
+
+STALL_TIMEOUT: Final = 15.0
+
+RETENTION: Final = 300.0
+"""Seconds for which a pull is reported after its last progress."""
+
+
+@dataclass(slots=True)
+class _Meter:
+    """Measures one source's rate over the time in which it had something to send."""
+
+    received: int = 0
+    recent_bytes: float = 0.0
+    recent_seconds: float = 0.0
+    updated_at: float = -math.inf
+
+    def add(self, count: int, *, since: float, now: float) -> None:
+        elapsed = now - max(since, self.updated_at)
+        weight = math.exp(-elapsed / RATE_WINDOW)
+        self.received += count
+        self.recent_bytes = self.recent_bytes * weight + count
+        self.recent_seconds = self.recent_seconds * weight + elapsed
+        self.updated_at = now
+
+    def rate(self, *, idle: float) -> int:
+        if idle > RATE_WINDOW or not self.recent_seconds:
+            return 0
+        return int(self.recent_bytes / self.recent_seconds)
+
+
+@dataclass(slots=True)
+class _Blob:
+    updated_at: float
+    offset: int = 0
+    size: int = 0
+    source: str | None = None
+    is_complete: bool = False
+
+
+@dataclass(slots=True)
+class _Pull:
+    repository: str
+    updated_at: float
+    names: list[TagName | Digest] = field(default_factory=list)
+    unread_manifests: set[Digest] = field(default_factory=set)
+    expected: dict[Digest, int] = field(default_factory=dict)
+    """The sizes of the blobs that its manifests list."""
+
+    blobs: dict[Digest, _Blob] = field(default_factory=dict)
+    meters: dict[str, _Meter] = field(default_factory=dict)
+    is_registered: bool = False
+    """The store has recorded the image, so the runtime needs no further blobs."""
+
+    @property
+    def image(self) -> str:
+        names = sorted(f":{one.tag}" if isinstance(one, TagName) else f"@{one}" for one in self.names)
+        return self.repository + ", ".join(names)
+
+    @property
+    def is_downloading(self) -> bool:
+        return not all(blob.is_complete for blob in self.blobs.values())
+
+
+class PullTracker:
+    def __init__(self, store: ContentStore, source_of: Callable[[Digest, int], str]) -> None:
+        """`source_of` returns the member that sent a blob's bytes just before an offset, or `REGISTRY`."""
+        self._store = store
+        self._source_of = source_of
+        self._latest: BoundedTable[str, _Pull] = BoundedTable(MAX_PULLS)
+        """By repository. Many of these resolve a name and download nothing."""
+
+        self._reported: list[_Pull] = []
+
+    def on_request(self, request: ManifestRequest | BlobRequest, is_head: bool) -> None:
+        repository, now = f"{request.registry}/{request.repository}", trio.current_time()
+        pull = self._latest.get(repository)
+        if pull is None or now - pull.updated_at > RETENTION:
+            pull = self._latest[repository] = _Pull(repository, now)
+        if isinstance(request, BlobRequest):
+            if not is_head and request.digest not in self._store.blobs():
+                self._add_blob(pull, request.digest, now)
+        elif is_head or isinstance(request.reference, TagName):
+            self._add_name(pull, request.reference, now)
+        elif len(pull.unread_manifests) < MAX_BLOBS:
+            pull.unread_manifests.add(request.reference)
+
+    async def on_content(self, event: ContentEvent) -> None:
+        match event:
+            case PartialChanged(digest, status):
+                self._advance(digest, status.offset, status.total, is_complete=False)
+            case BlobAdded(digest, size):
+                self._advance(digest, size, size, is_complete=True)
+            case ImageChanged(name=name):
+                for pull in self._reported:
+                    if pull.repository == f"{name.registry}/{name.repository}":
+                        pull.is_registered |= not pull.names or (name.tag_name or name.digest) in pull.names
+            case _:
+                pass
+
+    async def pulls(self) -> tuple[PullProgress, ...]:
+        """Return the current and recent pulls, the latest one of each image."""
+        now = trio.current_time()
+        self._reported = [pull for pull in self._reported if now - pull.updated_at < RETENTION]
+        latest = {pull.image: pull for pull in self._reported}
+        for pull in latest.values():
+            await self._read_manifests(pull)
+        return tuple(self._progress(pull, now) for pull in latest.values())
+
+    def _add_name(self, pull: _Pull, name: TagName | Digest, now: float) -> None:
+        idle = now - pull.updated_at
+        if pull.is_downloading and idle < STALL_TIMEOUT:
+            if self._is_held(name):
+                return  # A pod with imagePullPolicy: Always only revalidates its image.
+        elif pull.blobs or idle > RESOLVE_WINDOW or all(map(self._is_held, pull.names)):
+            pull = _Pull(pull.repository, now)
+            self._latest[pull.repository] = pull
+        if name not in pull.names and len(pull.names) < MAX_NAMES:
+            pull.names.append(name)
+
+    def _is_held(self, name: TagName | Digest) -> bool:
+        return name in (self._store.tags() if isinstance(name, TagName) else self._store.blobs())
+
+    def _add_blob(self, pull: _Pull, digest: Digest, now: float) -> None:
+        if not pull.blobs:
+            self._reported = [*self._reported, pull][-MAX_PULLS:]
+        if digest not in pull.blobs and len(pull.blobs) < MAX_BLOBS:
+            resumed = self._store.partials().get(digest)
+            pull.blobs[digest] = _Blob(now, offset=0 if resumed is None else resumed.offset)
+            pull.updated_at = now
+
+    def _advance(self, digest: Digest, offset: int, size: int, *, is_complete: bool) -> None:
+        now = trio.current_time()
+        # The newest pull gets the bytes: an older one that lists the blob was abandoned.
+        pull = next((one for one in reversed(self._reported) if digest in one.blobs), None)
+        if pull is None or (blob := pull.blobs[digest]).is_complete:
+            return
+        blob.size, blob.is_complete = size, is_complete
+        if offset > blob.offset:
+            blob.source = self._source_of(digest, offset)
+            meter = pull.meters.setdefault(blob.source, _Meter())
+            meter.add(offset - blob.offset, since=blob.updated_at, now=now)
+            blob.offset = offset
+            blob.updated_at = pull.updated_at = now
+
+    async def _read_manifests(self, pull: _Pull) -> None:
+        for digest in [one for one in pull.unread_manifests if one in self._store.blobs()]:
+            manifest = await local_manifest(self._store, digest)
+            pull.unread_manifests.discard(digest)
+            if manifest is None or manifest.kind is ManifestKind.INDEX:
+                continue
+            # `ctr` also fetches the manifests of other platforms, but none of their layers.
+            if any(layer.digest in pull.blobs for layer in manifest.layers):
+                pull.expected |= {part.digest: part.size for part in manifest.children}
+            elif not pull.is_registered:
+                pull.unread_manifests.add(digest)
+
+    def _progress(self, pull: _Pull, now: float) -> PullProgress:
+        unfinished = {digest: blob for digest, blob in pull.blobs.items() if not blob.is_complete}
+        remaining = [max(0, pull.expected.get(key, one.size) - one.offset) for key, one in unfinished.items()]
+        if not pull.is_registered:
+            queued = pull.expected.keys() - pull.blobs.keys()
+            remaining += [pull.expected[digest] for digest in queued if digest not in self._store.blobs()]
+        active = {blob.source for blob in unfinished.values()}
+        links = []
+        for source, meter in pull.meters.items():
+            rate = meter.rate(idle=now - meter.updated_at if source in active else 0)
+            links.append(Link(source, meter.received, rate, source in active))
+        state = "stalled" if now - pull.updated_at > STALL_TIMEOUT else "pulling"
+        total = min(sum(link.received for link in links) + sum(remaining), MAX_SIZE)
+        return PullProgress(pull.image, state if remaining else "done", total, tuple(links))

@@ -1,0 +1,125 @@
+"""Merges the members' pulls of one image into a tree from the registry to the nodes.
+
+Each layer takes its own route, so the links of a whole image form a graph with cycles. The tree spans that
+graph along the links that carried the most bytes. A node's other links are listed with it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from spegel_gossip.diagnostics.cluster.health import natural_order
+from spegel_gossip.diagnostics.cluster.reports import REGISTRY, Link, PullProgress
+from spegel_gossip.diagnostics.cluster.shapes import RolloutShape, TreeNodeShape
+
+MAX_ROWS: Final = 40
+"""Rows per tree, not counting the path to the slowest link."""
+
+MIN_SHARE: Final = 0.02
+"""A finished link that carried less of a pull, such as only its config, has no meaningful rate."""
+
+RATE_TOLERANCE: Final = 1.25
+"""Rates within this factor of each other count as equal."""
+
+_Links = Mapping[str, list[Link]]
+"""By receiving node."""
+
+
+def rollout(image: str, pulls: Mapping[str, PullProgress]) -> RolloutShape:
+    """Build the tree of one image from its pulls, by node."""
+    links = {
+        node: [one for one in pull.links if one.is_active or one.received >= MIN_SHARE * pull.total]
+        for node, pull in pulls.items()
+    }
+    parents = _spanning_tree(links)
+    slowest = _slowest_link(links)
+    rows = list(_depth_first(parents))
+    shown = {name for name, _ in sorted(rows, key=lambda row: row[1])[:MAX_ROWS]}
+    ancestor = None if slowest is None else slowest[1]
+    while ancestor is not None:
+        shown.add(ancestor)
+        ancestor = parents[ancestor]
+
+    def row(name: str, depth: int) -> TreeNodeShape:
+        pull = pulls.get(name, PullProgress(image, "source", 0, ()))
+        inbound = sorted(links.get(name, ()), key=lambda one: (one.source != parents[name], -one.received))
+        return {
+            "name": name,
+            "depth": depth,
+            "state": pull.state,
+            "received": sum(one.received for one in pull.links),
+            "total": pull.total,
+            "links": [
+                {
+                    "source": one.source,
+                    "received": one.received,
+                    "rate": one.rate,
+                    "active": one.is_active,
+                    "slowest": (one.source, name) == slowest,
+                }
+                for one in inbound
+            ],
+        }
+
+    all_links = [link for pull in pulls.values() for link in pull.links]
+    return {
+        "image": image,
+        "nodes": len(pulls),
+        "done": sum(pull.state == "done" for pull in pulls.values()),
+        "upstream": sum(link.received for link in all_links if link.source == REGISTRY),
+        "peers": sum(link.received for link in all_links if link.source != REGISTRY),
+        "tree": [row(name, depth) for name, depth in rows if name in shown],
+        "more": len(rows) - len(shown),
+    }
+
+
+def _spanning_tree(links: _Links) -> dict[str, str | None]:
+    """Return each node's parent (Prim's algorithm). The registry and members that only send are roots."""
+    outbound = defaultdict(list)
+    for node, inbound in links.items():
+        for link in inbound:
+            outbound[link.source].append((-link.received, node, link.source))
+    parents: dict[str, str | None] = {}
+    frontier: list[tuple[int, str, str]] = []
+
+    def attach(node: str, parent: str | None) -> None:
+        if node not in parents:
+            parents[node] = parent
+            for edge in outbound.get(node, ()):
+                heapq.heappush(frontier, edge)
+
+    for root in sorted(source for source in outbound if not links.get(source)):
+        attach(root, None)
+    for node in sorted(links, key=natural_order):
+        while frontier:
+            attach(*heapq.heappop(frontier)[1:])
+        attach(node, None)  # No root leads here: it is waiting for a source, or part of a closed cycle.
+    return parents
+
+
+def _depth_first(parents: Mapping[str, str | None]) -> Iterator[tuple[str, int]]:
+    children = defaultdict(list)
+    for node in sorted(parents, key=natural_order, reverse=True):
+        children[parents[node]].append(node)
+    stack = [(root, 0) for root in children[None]]
+    while stack:
+        node, depth = stack.pop()
+        yield node, depth
+        stack += [(child, depth + 1) for child in children[node]]
+
+
+def _slowest_link(links: _Links) -> tuple[str, str] | None:
+    """Return the bottleneck's source and target, among the active links if there are any."""
+    edges = [(link, node) for node, inbound in links.items() for link in inbound]
+    if len(edges) <= 1:
+        return None
+    edges = [(link, node) for link, node in edges if link.is_active] or edges
+    limit = RATE_TOLERANCE * min(link.rate for link, _ in edges)
+    slow = [(link, node) for link, node in edges if link.rate <= limit]
+    # A node cannot forward faster than it receives, so the first slow link of a chain is the cause.
+    starved = {node for _, node in slow}
+    link, node = min(slow, key=lambda edge: (edge[0].source in starved, edge[0].rate, edge[1]))
+    return link.source, node

@@ -1,0 +1,238 @@
+"""The snapshots behind `doctor --cluster`, `images` and the status page.
+
+Nothing is sent until one is requested. A command on the admin socket always polls the members. Requests on
+the unauthenticated status port share one rate-limited poll.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final, Generic, TypeVar
+
+import trio
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
+from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
+from spegel_gossip.diagnostics.cluster.health import HealthSummary, RollCall
+from spegel_gossip.diagnostics.cluster.reports import (
+    PullProgress,
+    StatusReport,
+    decode_images_untrusted,
+    decode_status_untrusted,
+)
+from spegel_gossip.diagnostics.cluster.rollouts import rollout
+from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
+from spegel_gossip.routing.interface import Peer
+from spegel_gossip.swim.address import Address
+from spegel_gossip.swim.introspection import MemberDetail
+from spegel_gossip.swim.member import MemberState
+
+MIN_POLL_INTERVAL: Final = 1.0
+
+POLL_RATE: Final = 200
+"""Status requests per second that viewers can cause. Larger clusters are polled less often."""
+
+SLOW_POLL_FACTOR: Final = 10
+"""Images and seeds are polled this many times less often than the status."""
+
+DISCOVERY_TIMEOUT: Final = 1.5
+
+DEPARTURE_GRACE: Final = 60.0
+"""Seconds for which DNS may still list a member that has left."""
+
+MAX_ROLLOUTS: Final = 6
+MAX_PAGE_IMAGES: Final = 25
+MAX_PATTERN_LENGTH: Final = 512
+ROWS_PER_TURN: Final = 256
+
+_Value = TypeVar("_Value")
+
+
+class SharedPoll(Generic[_Value]):
+    """A value that is refreshed on demand, at most once per interval.
+
+    The poll runs in its own task, so a viewer that disconnects neither aborts nor repeats it.
+    """
+
+    _value: _Value
+
+    def __init__(self, poll: Callable[[], Awaitable[_Value]], interval: Callable[[], float]) -> None:
+        self._poll = poll
+        self._interval = interval
+        self._expires_at = -math.inf
+        self._wanted = trio.Event()
+        self._refreshed = trio.Event()
+
+    async def get(self) -> _Value:
+        if trio.current_time() >= self._expires_at:
+            self._wanted.set()
+            await self._refreshed.wait()
+        return self._value
+
+    async def run(self) -> None:
+        while True:
+            await self._wanted.wait()
+            self._value = await self._poll()
+            self._expires_at = trio.current_time() + self._interval()
+            self._refreshed.set()
+            self._wanted, self._refreshed = trio.Event(), trio.Event()
+
+
+class ClusterView:
+    def __init__(
+        self,
+        config: NodeConfig,
+        collector: Collector,
+        *,
+        members: Callable[[], Sequence[MemberDetail]],
+        find_seeds: Callable[[], Awaitable[Sequence[Address]]],
+    ) -> None:
+        self._config = config
+        self._collector = collector
+        self._members = members
+        self._find_seeds = find_seeds
+        self._overview = SharedPoll(self._poll_overview, self._interval)
+        self._catalog = SharedPoll(self._poll_images, lambda: SLOW_POLL_FACTOR * self._interval())
+        self._roll_call = SharedPoll(self._call_roll, lambda: SLOW_POLL_FACTOR * self._interval())
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            for poll in (self._overview, self._catalog, self._roll_call):
+                nursery.start_soon(poll.run)
+
+    async def findings(self, _query: Mapping[str, str]) -> HealthShape:
+        """Check every member now."""
+        health, _ = await self._poll_status(CHECKUP_PATH, self._call_roll)
+        return health
+
+    async def images(self, query: Mapping[str, str]) -> CatalogShape:
+        """List the images that the members hold now."""
+        return select(await self._poll_images(), query.get("pattern", ""), only_at_risk="at_risk" in query)
+
+    async def page_overview(self, _query: Mapping[str, str]) -> OverviewShape:
+        return await self._overview.get()
+
+    async def page_images(self, query: Mapping[str, str]) -> CatalogShape:
+        """Return one screen of images, those with too few copies first."""
+        catalog = select(await self._catalog.get(), query.get("pattern", "")[:MAX_PATTERN_LENGTH])
+        catalog["images"] = heapq.nsmallest(
+            MAX_PAGE_IMAGES,
+            catalog["images"],
+            key=lambda one: (one["copies"] >= one["wanted"], not one["risk"]),
+        )
+        return catalog
+
+    def _live(self) -> list[MemberDetail]:
+        return [one for one in self._members() if one.member.is_live]
+
+    def _interval(self) -> float:
+        return max(MIN_POLL_INTERVAL, len(self._live()) / POLL_RATE)
+
+    async def _poll_status(
+        self, path: str, call_roll: Callable[[], Awaitable[RollCall]]
+    ) -> tuple[HealthShape, dict[str, StatusReport]]:
+        live, summary, roll_call = self._live(), HealthSummary(), RollCall()
+        reports = {}
+
+        def accept(peer: Peer, data: bytes) -> None:
+            report = decode_status_untrusted(data)
+            summary.add(peer.name, report.findings)
+            reports[peer.name] = report._replace(findings=())
+
+        async def compare_seeds() -> None:
+            nonlocal roll_call
+            roll_call = await call_roll()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(compare_seeds)
+            gaps = await self._collector.collect(list(map(_peer, live)), path, accept)
+        health = summary.finish(
+            cluster=self._config.cluster_name,
+            node=self._config.node_name,
+            versions={one.member.name: one.member.record.version for one in live},
+            gaps=gaps,
+            roll_call=roll_call,
+        )
+        return health, reports
+
+    async def _poll_overview(self) -> OverviewShape:
+        health, reports = await self._poll_status(STATUS_PATH, self._roll_call.get)
+        pulls: defaultdict[str, dict[str, PullProgress]] = defaultdict(dict)
+        for node, report in reports.items():
+            for pull in report.pulls:
+                pulls[pull.image][node] = pull
+
+        def priority(image: str) -> tuple[bool, bool, int, str]:
+            states = [pull.state for pull in pulls[image].values()]
+            return "pulling" not in states, "stalled" not in states, -len(states), image
+
+        rollouts = []
+        for image in heapq.nsmallest(MAX_ROLLOUTS, pulls, key=priority):
+            await trio.lowlevel.checkpoint()
+            rollouts.append(rollout(image, pulls[image]))
+        down = Counter(registry for report in reports.values() for registry in report.registries_down)
+        return {
+            "health": health,
+            "upstream": sum(report.registry_bytes for report in reports.values()),
+            "peers": sum(report.peer_bytes for report in reports.values()),
+            "registries_down": dict(sorted(down.items())),
+            "rollouts": rollouts,
+            "more": len(pulls) - len(rollouts),
+        }
+
+    async def _poll_images(self) -> CatalogShape:
+        peers, catalog = list(map(_peer, self._live())), Catalog()
+
+        def accept(peer: Peer, data: bytes) -> None:
+            catalog.add(decode_images_untrusted(data), node=peer.name, zone=peer.zone)
+
+        gaps = await self._collector.collect(peers, IMAGES_PATH, accept)
+        rows = []
+        for row in catalog.rows(self._config.content_filter, self._config.copies_wanted):
+            rows.append(row)
+            if len(rows) % ROWS_PER_TURN == 0:
+                await trio.lowlevel.checkpoint()
+        missing = gaps.failed | dict.fromkeys(gaps.unsupported, "its release cannot list images")
+        return {
+            "images": sorted(rows, key=lambda row: (row["name"], row["digest"])),
+            "total": len(rows),
+            "at_risk": sum(bool(row["risk"]) for row in rows),
+            "members": len(peers),
+            "missing": dict(sorted(missing.items())),
+            "truncated": catalog.is_truncated,
+        }
+
+    async def _call_roll(self) -> RollCall:
+        """Find the seed addresses that belong to no live member."""
+        try:
+            with trio.fail_after(DISCOVERY_TIMEOUT):
+                seeds = await self._find_seeds()
+        except trio.TooSlowError:
+            return RollCall(is_complete=False)
+        members = self._members()
+        names = {address: one.member.name for one in members for address in one.member.record.addresses}
+        present = [
+            one.member
+            for one in members
+            if one.member.is_live
+            or (one.member.state is MemberState.LEFT and one.state_age < DEPARTURE_GRACE)
+        ]
+        known = {address for member in present for address in member.record.addresses}
+        # A dual-stack name lists each node twice, even if the mirror listens on one family only.
+        families = {":" in address.host for address in known}
+        unknown = [seed for seed in seeds if seed not in known and (":" in seed.host) in families]
+        # A member may be listed under an address that it does not advertise, so ask who is there.
+        outsiders = await self._collector.find_outsiders(unknown, {one.name for one in present}.__contains__)
+        return RollCall(
+            absent={names.get(address, str(address)): reason for address, reason in outsiders.items()},
+            lists_all_nodes=bool(self._config.seed_dns or self._config.kubernetes_service),
+        )
+
+
+def _peer(detail: MemberDetail) -> Peer:
+    record = detail.member.record
+    return Peer(record.name, record.zone, tuple(dict.fromkeys((detail.address, *record.addresses))))

@@ -1,0 +1,73 @@
+"""Connects the cluster view to the components that this node's reports come from."""
+
+from __future__ import annotations
+
+import trio
+
+from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
+from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
+from spegel_gossip.diagnostics.cluster.progress import PullTracker
+from spegel_gossip.diagnostics.cluster.reports import REGISTRY, ReportedFinding, StatusReport, encode
+from spegel_gossip.diagnostics.cluster.view import ClusterView
+from spegel_gossip.node.assembly import Parts
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.stores.content import ContentEvent
+from spegel_gossip.util.findings import Finding, Level
+
+REFRESH_TIMEOUT = 2.2
+"""Seconds for the active checks, which must end before the request for the report times out."""
+
+
+class Reporter:
+    """Produces this node's reports."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._inventory = ImageInventory(parts.store, parts.config.content_filter)
+        self._pulls = PullTracker(parts.store, self._source_of)
+        parts.registry.observers.append(self._pulls.on_request)
+
+    async def on_content(self, event: ContentEvent) -> None:
+        await self._inventory.on_content(event)
+        await self._pulls.on_content(event)
+
+    async def status(self) -> bytes:
+        parts = self._parts
+        upstream, peers = parts.reports.arrivals.upstream_and_peers()
+        report = StatusReport(
+            findings=tuple(map(_reported, parts.diagnosis.findings())),
+            registry_bytes=upstream,
+            peer_bytes=peers,
+            pulls=await self._pulls.pulls(),
+        )
+        return encode(report)
+
+    async def checkup(self) -> bytes:
+        with trio.move_on_after(REFRESH_TIMEOUT):
+            await self._parts.diagnosis.refresh()
+        return await self.status()
+
+    async def images(self) -> bytes | None:
+        images = await self._inventory.images()
+        return None if images is None else encode(images)
+
+    def _source_of(self, digest: Digest, offset: int) -> str:
+        arrivals = self._parts.reports.arrivals
+        senders = list(self._parts.fetcher.senders(digest))
+        is_from_peer = arrivals.is_sent(digest) or arrivals.upstream_and_peers([digest])[1] >= offset
+        return senders[-1] if senders and is_from_peer else REGISTRY
+
+
+def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:
+    collector = Collector(
+        parts.config.node_name,
+        parts.peer_client,
+        parts.peer_server,
+        {STATUS_PATH: reporter.status, CHECKUP_PATH: reporter.checkup, IMAGES_PATH: reporter.images},
+    )
+    return ClusterView(parts.config, collector, members=parts.gossip.details, find_seeds=parts.seeds)
+
+
+def _reported(finding: Finding) -> ReportedFinding:
+    texts = () if finding.level is Level.OK else (finding.cause, finding.summary, finding.remedy)
+    return ReportedFinding(finding.check.value, finding.level.value, *texts)

@@ -1,0 +1,57 @@
+"""`doctor --cluster`, `images` and roll-out trees on real containerds."""
+
+from e2e import herds
+from e2e.herds import Herd, Links
+from lab import images
+from lab.cluster import Lab
+from lab.containerd import ANY
+from lab.node import PEER_PORT
+from lab.process import wait_until
+
+CONTAINERD_VERSIONS = ANY
+
+
+def test_a_roll_out_is_named_while_it_runs_and_its_copies_are_listed(running_lab: Lab) -> None:
+    a, b, observer = running_lab.nodes
+    image = images.image(3501, [8 * images.MIB] * 2)
+    size = sum(blob.size for blob in image.blobs)
+    reference = running_lab.registry.push(image, "view/app", "v1")
+    herds.limit(running_lab, Links(registry=25.0))
+
+    def rollouts():
+        return [one for one in observer.admin("/cluster")["rollouts"] if one["image"] == reference]
+
+    def has_active_link():
+        links = [link for one in rollouts() for row in one["tree"] for link in row["links"]]
+        return any(link["active"] and link["rate"] for link in links)
+
+    with Herd(running_lab, image, reference) as herd:
+        herd.begin(a, b)
+        wait_until(has_active_link, what="the roll-out to appear")
+        herd.wait_ended()
+    herds.lift(running_lab)
+    wait_until(lambda: rollouts()[0]["done"] == 2, what="the roll-out to finish")
+
+    (rollout,) = rollouts()
+    assert {row["name"]: row["received"] for row in rollout["tree"]} == {"": 0, "a": size, "b": size}
+    assert min(rollout["upstream"], rollout["peers"]) > 0
+    wait_until(
+        lambda: [one["holders"] for one in observer.cli_json("images", "view/app")["images"]] == [["a", "b"]],
+        what="both copies to be listed",
+    )
+    (listed,) = observer.admin("/cluster/images", pattern="view/app")["images"]
+    assert (listed["name"], listed["size"], listed["platforms"]) == (reference, size, {"linux/amd64": 2})
+
+
+def test_a_healthy_node_reports_the_faults_of_the_others(running_lab: Lab) -> None:
+    a, b, c = running_lab.nodes
+    assert "3 of 3 members checked" in a.cli("doctor", "--cluster")
+
+    b.containerd.stop()
+    c.namespace.reset_port(PEER_PORT)
+
+    def failing():
+        findings = a.admin("/cluster/findings")["findings"]
+        return {(one["check"], *one["nodes"]) for one in findings}
+
+    wait_until(lambda: failing() >= {("containerd", "b"), ("responding", "c")}, what="both faults")

@@ -1,0 +1,175 @@
+"""`doctor --cluster`, `images` and the page's polls, from the command line to other members' peer ports."""
+
+import json
+from contextlib import ExitStack
+
+import pytest
+import trio
+
+from fakes.reporting_members import ReportingMembers, held_image
+from spegel_gossip.cli.main import run_cli
+from spegel_gossip.diagnostics.admin.server import AdminServer
+from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, encode
+from spegel_gossip.diagnostics.cluster.view import SharedPoll
+from spegel_gossip.net.wire.keyring import Keyring
+from spegel_gossip.swim.member import MemberState
+
+
+@pytest.fixture
+async def cluster():
+    with ExitStack() as stack:
+        async with trio.open_nursery() as nursery:
+            members = ReportingMembers(nursery, stack)
+            await members.add("n1", zone="east")
+            yield members
+            nursery.cancel_scope.cancel()
+
+
+@pytest.fixture
+async def cli(cluster, nursery, tmp_path, capsys):
+    view, path = cluster.view(), tmp_path / "admin.sock"
+    routes = {"/cluster/findings": view.findings, "/cluster/images": view.images}
+    await nursery.start(AdminServer(path, routes).run)
+
+    async def run(*arguments):
+        code = await trio.to_thread.run_sync(run_cli, [*arguments, f"--admin-socket={path}"])
+        return code, *capsys.readouterr()
+
+    return run
+
+
+def reporting(check, level, summary, cause=""):
+    return encode(StatusReport((ReportedFinding(check, level, cause, summary, "fix it"),)))
+
+
+def problems(health):
+    return [(one["check"], one["level"], one["nodes"]) for one in health["findings"]]
+
+
+async def test_a_healthy_node_reports_the_failures_of_others_as_one_group(cluster, cli):
+    assert (await cli("doctor", "--cluster"))[0] == 0
+    for name in ("n10", "n2"):
+        status = reporting("hosts-read", "fail", f"{name}\x1b[2J", "containerd bypasses the mirror")
+        await cluster.add(name, status=status)
+
+    code, out, _ = await cli("doctor", "--cluster")
+
+    assert code == 1
+    assert "containerd bypasses the mirror on 2 of 3 nodes: n2 and n10" in out
+    assert "docs/operations.md#hosts-read" in out
+    assert "\x1b" not in out
+
+
+async def test_findings_that_differ_only_in_quantities_are_grouped(cluster):
+    for name, registry, age in [("n2", "10.0.0.1", 3), ("n3", "10.0.0.1", 41), ("n4", "10.0.0.2", 3)]:
+        await cluster.add(name, status=reporting("registry", "warn", f"{registry} is down ({age} s ago)"))
+
+    assert [nodes for *_, nodes in problems(await cluster.view().findings({}))] == [["n2", "n3"], ["n4"]]
+
+
+async def test_older_releases_are_listed_without_failing(cluster, cli):
+    await cluster.add("n2", version="0.2.0", has_reports=False)
+    await cluster.add("n3", version="0.10.0")
+
+    code, out, _ = await cli("doctor", "--cluster", "--json")
+
+    assert (code, json.loads(out)["responded"]) == (0, 2)
+    assert problems(json.loads(out)) == [("versions", "warn", ["n1"]), ("versions", "warn", ["n2"])]
+    assert "not counted: n2" in (await cli("images"))[2]
+
+
+async def test_members_without_a_valid_report_fail_the_check(cluster):
+    await cluster.add("frozen", is_frozen=True)
+    await cluster.add("garbled", status=b"\xc1")
+
+    assert problems(await cluster.view().findings({})) == [("responding", "fail", ["frozen", "garbled"])]
+
+
+@pytest.mark.parametrize(("settings", "level"), [({"seed_dns": "peers.example"}, "fail"), ({}, "warn")])
+async def test_seeds_that_are_not_members_are_reported(cluster, settings, level):
+    await cluster.add("split", state=MemberState.DEAD)
+    await cluster.add("just-left", state=MemberState.LEFT)
+    await cluster.add("not-back", state=MemberState.LEFT, state_age=600.0)
+    stranger = await cluster.add("other-key", keyring=Keyring((bytes(32),)))
+    await cluster.add("n1")  # A second address of a member.
+    cluster.seeds = [member.address for member in cluster.members]
+    del cluster.members[-2:]
+
+    health = await cluster.view(**settings).findings({})
+
+    assert problems(health) == [("joined", level, [str(stranger.address), "not-back", "split"])]
+
+
+async def test_many_different_problems_fit_a_screen_and_hide_no_check(cluster, cli):
+    for number in range(60):
+        await cluster.add(f"m{number}", status=reporting("peer-tcp", "fail", f"cannot reach x{number}"))
+    await cluster.add("late", status=reporting("a-future-check", "warn", "something new"))
+
+    _, out, _ = await cli("doctor", "--cluster")
+
+    assert len(out.splitlines()) <= 33
+    assert "late: something new" in out
+
+
+async def test_cluster_and_image_exclude_each_other(cli):
+    assert (await cli("doctor", "--cluster", "nginx"))[0] == 2
+
+
+async def test_ten_thousand_images_are_listed_and_searched(cluster, cli):
+    cluster.members[0].images = encode([held_image(number) for number in range(10_000)])
+    await cluster.add("n2", zone="west", images=encode([held_image(number) for number in range(9_999)]))
+
+    assert len((await cli("images"))[1].splitlines()) == 1 + 10_000
+    _, row = (await cli("images", "APP-77:*"))[1].splitlines()
+    assert row.split()[-3:] == ["linux/amd64", "2", "east,west"]
+    _, row = (await cli("images", "--at-risk"))[1].splitlines()
+    assert "app-9999:v1" in row
+    assert row.endswith("single copy, on n1")
+
+
+async def test_a_member_that_is_still_reading_manifests_is_asked_again(cluster, nursery):
+    slow = await cluster.add("n2", images=None)
+
+    async def finish():
+        while slow.requests < 2:
+            await trio.lowlevel.checkpoint()
+        slow.images = encode([held_image(1)])
+
+    nursery.start_soon(finish)
+
+    assert (await cluster.view().images({}))["total"] == 1
+
+
+async def test_concurrent_viewers_share_one_request_per_member_and_report(cluster):
+    status = encode(StatusReport(registry_bytes=1, peer_bytes=20, registries_down=("registry.example",)))
+    others = [await cluster.add(name, status=status) for name in ("n2", "n3")]
+    view = cluster.view()
+
+    async with trio.open_nursery() as viewers:
+        for number in range(50):
+            viewers.start_soon(view.page_overview, {})
+            viewers.start_soon(view.page_images, {"pattern": str(number)})
+
+    assert [member.requests for member in others] == [2, 2]
+    overview = await view.page_overview({})
+    assert (overview["upstream"], overview["peers"]) == (2, 40)
+    assert overview["registries_down"] == {"registry.example": 2}
+
+
+async def test_polling_is_rate_limited_and_stops_without_viewers(nursery, autojump_clock):
+    polls = []
+
+    async def poll():
+        polls.append(trio.current_time())
+        await trio.sleep(1)
+
+    shared = SharedPoll(poll, lambda: 9)
+    nursery.start_soon(shared.run)
+    await trio.sleep(1000)
+    while trio.current_time() < 1025:
+        with trio.move_on_after(0.1):  # A viewer that disconnects before the result.
+            await shared.get()
+        await trio.sleep(0.1)
+    await trio.sleep(1000)
+
+    assert len(polls) == 3
