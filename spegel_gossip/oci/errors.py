@@ -31,6 +31,10 @@ class UnknownEndpointError(SpegelGossipError, ValueError):
         super().__init__(f"nothing is served at {self.path!r}")
 
 
+class InvalidTagError(InvalidReferenceError):
+    """The repository is valid, but the tag is not."""
+
+
 class InvalidManifestError(SpegelGossipError, ValueError):
     """The bytes are not a manifest, or one past the limits."""
 

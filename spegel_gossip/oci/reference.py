@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
+from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError, InvalidTagError
 
 DOCKER_HUB = "docker.io"
 _DOCKER_HUB_ALIASES = frozenset({"docker.io", "index.docker.io", "registry-1.docker.io"})
@@ -90,7 +90,7 @@ class TagName:
         """
         name = cls(normalize_registry(registry), check_repository(repository), tag)
         if _TAG.fullmatch(tag) is None:
-            raise InvalidReferenceError(str(name), "a tag has up to 128 letters, digits, '_', '.' and '-'")
+            raise InvalidTagError(str(name), "a tag has up to 128 letters, digits, '_', '.' and '-'")
         return name
 
     @classmethod

@@ -21,6 +21,7 @@ from spegel_gossip.oci.errors import (
     InvalidDigestError,
     InvalidRangeError,
     InvalidReferenceError,
+    InvalidTagError,
     UnknownEndpointError,
 )
 from spegel_gossip.oci.range import ByteRange, unsatisfied_content_range
@@ -128,6 +129,13 @@ class RegistryDownError(SpegelGossipError):
         super().__init__(f"Registry outage: {registry} is unreachable ({detail}) and no node has this image")
 
 
+class IncompleteImageError(SpegelGossipError):
+    """A served index lacks the requested platform. podman would not retry after MANIFEST_UNKNOWN."""
+
+    def __init__(self, name: Reference) -> None:
+        super().__init__(f"no node holds all of {name}")
+
+
 class ForeignManifestError(SpegelGossipError):
     def __init__(self, name: Reference) -> None:
         super().__init__(f"no node holds the manifest {name}")
@@ -210,6 +218,11 @@ ANSWERS: tuple[tuple[type[Exception], ErrorAnswer], ...] = (
     (DeferredToRegistryError, ErrorAnswer(404, "", _UPSTREAM)),
     (ForeignManifestError, ErrorAnswer(404, "", _UPSTREAM)),
     (RegistryDownError, ErrorAnswer(503, "UNAVAILABLE", "check the registry, or import the image on a node")),
+    (
+        IncompleteImageError,
+        ErrorAnswer(404, "MANIFEST_BLOB_UNKNOWN", "retry the pull, which then uses the registry"),
+    ),
+    (InvalidTagError, ErrorAnswer(404, "MANIFEST_UNKNOWN", _FIX_REQUEST, AnswerOutcome.ERROR)),
     (OutOfScopeError, ErrorAnswer(404, "", _UPSTREAM, AnswerOutcome.FILTERED)),
     (FilteredError, ErrorAnswer(404, "NAME_UNKNOWN", _UPSTREAM, AnswerOutcome.FILTERED)),
     (InvalidRangeError, ErrorAnswer(416, "RANGE_INVALID", "ask for bytes that it has", AnswerOutcome.ERROR)),

@@ -7,6 +7,7 @@ itself, so every "nobody has it" ends in one.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 
@@ -19,19 +20,23 @@ from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.answers import (
     AnswerOutcome,
     DeferredToRegistryError,
+    IncompleteImageError,
     Kind,
     RegistryAnswer,
     TagLeftToUpstreamError,
     content_headers,
 )
 from spegel_gossip.registry.blobs import Blobs
+from spegel_gossip.registry.clients import Client, is_lazy_probe
 from spegel_gossip.registry.manifests import Manifests, Tags, VerifiedManifest
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig, check_name
+from spegel_gossip.registry.sticky import StickyPulls
 from spegel_gossip.routing.interface import Router, RoutingError
 from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.transfer.interface import BlobFetcher
@@ -128,6 +133,7 @@ class Mirror:
         """Called with each request that passes the filters, and whether it is a `HEAD`."""
         self._blobs = Blobs(store=store, fetcher=fetcher)
         self._manifests = Manifests(store=store, fetcher=fetcher)
+        self._sticky = StickyPulls(self._manifests, self._blobs)
         self._tags = Tags(store=store, router=router)
         self._repeated: BoundedTable[str, tuple[VerifiedManifest, RegistryAnswer]] = BoundedTable(
             MAX_REPEATED
@@ -156,7 +162,7 @@ class Mirror:
         self._repeated[target] = manifest, answer
 
     async def answer(
-        self, request: DistributionRequest, *, is_head: bool, range_header: str | None, is_runtime: bool
+        self, request: DistributionRequest, *, is_head: bool, range_header: str | None, client: Client
     ) -> RegistryAnswer:
         """Return the answer to a request; the caller sends it and closes its body.
 
@@ -164,14 +170,14 @@ class Mirror:
             request: what was asked for
             is_head: whether only the head of the answer will be sent
             range_header: a GET's Range; If-Range is always true of what has a digest
-            is_runtime: whether the client is a container runtime, whose requests go through the resolver
+            client: determines how names are resolved
 
         Raises:
             SpegelGossipError: there is none; `registry/answers.py` says how to tell.
         """
         if isinstance(request, ApiRequest):
             return RegistryAnswer(Kind.OTHER, 200, _API_HEADERS, b"{}", AnswerOutcome.LOCAL)
-        if isinstance(request, ManifestRequest):
+        if isinstance(request, ManifestRequest) and not client.is_sticky:
             self.last_pulls.asked(request)
         reference = request.reference if isinstance(request, ManifestRequest) else request.digest
         scope = self._reach if self._config.repository_scope else None
@@ -181,16 +187,18 @@ class Mirror:
         if isinstance(reference, Digest):
             # Also where nobody has it: containerd gets it from the registry then, and this node can share it.
             self._note_reach(request, (reference,))
-        resolver = self._resolver if is_runtime else None
+        resolver = None if client is Client.OTHER else self._resolver
         if isinstance(request, BlobRequest):
-            answer = await self._blob(request, resolver, is_head=is_head, range_header=range_header)
+            answer = await self._blob(request, client, is_head=is_head, range_header=range_header)
             return answer.because(_BY_DIGEST[answer.outcome])
         if resolver is None:
             manifest, why = await self._manifest(request.reference, is_head=is_head)
+        elif client.is_sticky:
+            manifest, why = await self._manifest_for_sticky_client(request, resolver, client)
         else:
             manifest, why = await self._manifest_for_runtime(request, resolver, is_head=is_head)
         self._note_reach(request, (manifest.digest, *manifest.children))
-        if not is_head:
+        if not is_head and not client.is_sticky:
             self._tell_what_lacks(manifest)
         return _answer_manifest(manifest).because(why)
 
@@ -213,15 +221,51 @@ class Mirror:
             self._note_reach(request, () if deferred.known is None else (deferred.known,))
             raise
 
+    async def _manifest_for_sticky_client(
+        self, request: ManifestRequest, resolver: Resolver, client: Client
+    ) -> tuple[VerifiedManifest, str]:
+        name = _name_of(request, request.reference)
+        # The request names no platform. Assume this node's only if a retry can correct the guess.
+        platform = None if client is Client.STICKY_NO_RETRY else resolver.catalog.platform
+
+        async def load(digest: Digest) -> VerifiedManifest:
+            manifest = await self._manifests.get(digest, may_lease=False)
+            await self._sticky.require_complete(manifest, platform)
+            return manifest
+
+        if name.digest is not None and self._sticky.is_promised(name):
+            with suppress(RoutingError, DeferredToRegistryError):
+                if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
+                    return await load(name.digest), "part of an index that was just served"
+            self._sticky.record_failure(name.digest)
+            raise IncompleteImageError(name)
+        is_unqualified = client is Client.STICKY_UNQUALIFIED
+        if is_unqualified or self._config.resolve_policies.policy_of(name) is ResolvePolicy.CLUSTER:
+            manifest, why = await self._manifest(request.reference, is_head=True)
+            await self._sticky.require_complete(manifest, platform)
+        else:
+            manifest, why = await resolver.resolve_anonymously(name, load)
+        if not is_unqualified:
+            self._sticky.promise(name, manifest)
+        return manifest, why
+
     async def _blob(
-        self, request: BlobRequest, resolver: Resolver | None, *, is_head: bool, range_header: str | None
+        self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
     ) -> RegistryAnswer:
         name, digest = _name_of(request, request.digest), request.digest
-        if resolver is not None and resolver.handles(name):
+        resolver, requested = self._resolver, parse_range_header(range_header)
+        if resolver is not None and is_lazy_probe(requested):
+            raise DeferredToRegistryError("a lazily loaded container must not depend on the mirror")
+        if resolver is not None and client is Client.RUNTIME and resolver.handles(name):
             await resolver.admit_blob(name, digest, is_head=is_head)
         if is_head:
             return await self._blobs.head(digest)
-        return await self._blobs.get(digest, parse_range_header(range_header))
+        try:
+            return await self._blobs.get(digest, requested)
+        except RoutingError:
+            if client.is_sticky:
+                self._sticky.record_failure(digest)
+            raise
 
     def _note_reach(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
         if self._reach is not None:

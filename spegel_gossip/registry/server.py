@@ -29,8 +29,8 @@ from spegel_gossip.registry.answers import (
     RegistryAnswer,
     answer_failure,
 )
+from spegel_gossip.registry.clients import Client, identify, split_location
 from spegel_gossip.registry.mirror import Mirror
-from spegel_gossip.registry.resolve.decision import is_runtime
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.tag_lists import TagsOf, answer_tag_list
@@ -101,6 +101,7 @@ class RegistryServer:
         add_probes(probes, health)
         self._quart = QuartHandler(probes)
         self._pump = pump
+        self._is_mirror = resolver is not None
         self._default_registry = config.default_registry
         self._tags_of = tags_of
         self._server = HttpServer(listener, self._serve)
@@ -117,14 +118,15 @@ class RegistryServer:
         """Answer one request; stop looking for an answer when the client is gone."""
         request, begun_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
-        from_runtime = is_runtime(request.headers.get("user-agent", ""))
-        answer = None if method == "other" or from_runtime else self._mirror.answer_again(request.target)
+        client = identify(request.headers.get("user-agent", ""))
+        is_cacheable = method != "other" and client is Client.OTHER
+        answer = self._mirror.answer_again(request.target) if is_cacheable else None
         if answer is None:
             if method != "other" and request.path in QUART_PATHS:
                 await self._quart(exchange)
                 return
             with exchange.while_client_waits():
-                answer = await self._answer(request, from_runtime=from_runtime)
+                answer = await self._answer(request, client)
             if answer is None:
                 raise trio.BrokenResourceError("the client left while its answer was looked for")
         counts = metrics.counts(answer.kind.value, method, answer.outcome.value)
@@ -133,7 +135,7 @@ class RegistryServer:
         log.debug("answered", method=method, target=request.target, status=answer.status)
         # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
-        exchange.is_chunked = from_runtime and answer.status == 206
+        exchange.is_chunked = client is Client.RUNTIME and answer.status == 206
         # From here on it is the sender who finds out that the client left, and says how much went out.
         if isinstance(answer.body, BlobBody):
             counts.sent_bytes.inc(await self._send_blob(answer, answer.body, exchange))
@@ -164,7 +166,7 @@ class RegistryServer:
             )
         return delivery.moved
 
-    async def _answer(self, request: Request, *, from_runtime: bool) -> RegistryAnswer:
+    async def _answer(self, request: Request, client: Client) -> RegistryAnswer:
         """Return an answer to whatever was asked. This is where a bug becomes a logged 500."""
         kind = Kind.OTHER
         try:
@@ -176,23 +178,25 @@ class RegistryServer:
                 )
                 if tag_list is not None:
                     return tag_list
-            asked = parse_request_untrusted(
-                request.path, request.query().get("ns"), default_registry=self._default_registry
-            )
+            path, registry = request.path, request.query().get("ns")
+            if not registry and self._is_mirror:
+                path, registry = split_location(path)
+                client = client.without_ns(has_location=registry is not None)
+            asked = parse_request_untrusted(path, registry, default_registry=self._default_registry)
             kind = _KINDS[type(asked)]
-            if from_runtime and isinstance(asked, BlobRequest) and self.before_blob is not None:
+            if client is Client.RUNTIME and isinstance(asked, BlobRequest) and self.before_blob is not None:
                 await self.before_blob(asked.digest)
             answer = await self._mirror.answer(
                 asked,
                 is_head=request.method == "HEAD",
                 range_header=request.headers.get("range"),
-                is_runtime=from_runtime,
+                client=client,
             )
         except Exception as exc:
             answer = answer_failure(exc, kind)
             if answer.status == 500:
                 log.exception("a request failed by a bug", path=request.path)
         else:
-            if not from_runtime:
+            if client is Client.OTHER:
                 self._mirror.keep_answer(request.target, asked, answer)
         return answer

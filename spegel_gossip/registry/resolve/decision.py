@@ -72,6 +72,11 @@ def decide(state: RegistryState, origin: Origin) -> Action:
     return _TABLE[state][list(Origin).index(origin)]
 
 
+def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -> Action:
+    """Like `decide`, for a client whose credentials the registry never sees: public images only."""
+    return decide(state, origin) if is_public and origin is Origin.PULLED else Action.DEFER
+
+
 def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
     """Return the policy for a name. An explicit `--tag-policy` rule replaces the default."""
     policy, tag = config.resolve_policies.policy_of(name), name.tag_name

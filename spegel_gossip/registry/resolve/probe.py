@@ -21,7 +21,9 @@ import httpcore
 import trio
 
 from spegel_gossip.net.proxies import Proxies, is_loopback
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.errors import InvalidDigestError
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.version import __version__
@@ -84,6 +86,9 @@ class ProbeResult:
     server: ProbeResult | None = None
     """The result from the registry's own server; None if an endpoint before it had the image."""
 
+    digest: Digest | None = None
+    """The digest to which the registry resolved the name, if it said so."""
+
 
 class Prober:
     """Probes registries. Both callables may block."""
@@ -144,6 +149,7 @@ class _EndpointProbe:
         self._pools: dict[str | None, httpcore.AsyncConnectionPool] = {}
         self._requested_at = 0.0
         self._has_connected = False
+        self._digest: Digest | None = None
 
     async def run(self, deadline: float) -> ProbeResult:
         try:
@@ -153,7 +159,7 @@ class _EndpointProbe:
                 closing.shield = True
                 for pool in self._pools.values():
                     await pool.aclose()
-        return ProbeResult(outcome, f"{self._host}: {detail}")
+        return ProbeResult(outcome, f"{self._host}: {detail}", digest=self._digest)
 
     async def _classify(self, deadline: float) -> tuple[Outcome, str]:
         try:
@@ -203,6 +209,9 @@ class _EndpointProbe:
             async for chunk in response.aiter_stream():
                 body = (body + chunk)[:MAX_TOKEN_BYTES]
         fields = {key.decode().lower(): value.decode("latin-1") for key, value in reversed(response.headers)}
+        if method == "HEAD" and response.status == 200:
+            with suppress(InvalidDigestError):
+                self._digest = Digest.parse(fields.get("docker-content-digest", ""))
         return _Response(response.status, fields, body, url)
 
     async def _trace(self, event: str, _info: object) -> None:

@@ -24,7 +24,14 @@ from spegel_gossip.registry.answers import (
 )
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.catalog import Candidate, Catalog, PullSources
-from spegel_gossip.registry.resolve.decision import Action, Origin, RegistryState, decide, effective_policy
+from spegel_gossip.registry.resolve.decision import (
+    Action,
+    Origin,
+    RegistryState,
+    decide,
+    decide_anonymous,
+    effective_policy,
+)
 from spegel_gossip.registry.resolve.probe import ProbeResult
 from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker, pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
@@ -132,6 +139,41 @@ class Resolver:
         if action is Action.REPORT_OUTAGE:
             raise RegistryDownError(name.registry, registry.detail)
         raise DeferredToRegistryError(_REGISTRY_DECIDES, None if candidate is None else candidate.digest)
+
+    async def resolve_anonymously(
+        self, name: Reference, load: Callable[[Digest], Awaitable[VerifiedManifest]]
+    ) -> tuple[VerifiedManifest, str]:
+        """Resolve a name for a client that fetches from whichever host resolves it.
+
+        The probe stands in for the client's own request to the registry.
+
+        Raises:
+            DeferredToRegistryError: the image is not known to be public.
+            ForeignManifestError: no node holds it for this repository.
+        """
+        policy = effective_policy(name, self._config)
+        if policy is ResolvePolicy.REGISTRY:
+            raise DeferredToRegistryError(_STRICT)
+        await self.upstreams.refresh(name.registry)
+        probed_at_ms = self._unix_ms()
+        registry = await self.upstreams.assess(name, is_exact=True)
+
+        async def load_in_scope(digest: Digest) -> VerifiedManifest:
+            if not await self.scope.allows(name, digest):
+                raise ForeignManifestError(pinned(name, digest))
+            return await load(digest)
+
+        if registry.state is RegistryState.HAS_IMAGE and (digest := name.digest or registry.digest):
+            self.catalog.confirm(name, digest, probed_at_ms)
+            return await load_in_scope(digest), "the registry confirmed this public image"
+        if policy is ResolvePolicy.FALLBACK and (candidate := await self.catalog.find(name)):
+            is_public = await self.upstreams.is_public(name)
+            action = decide_anonymous(registry.state, candidate.origin, is_public=is_public)
+            if action in _REASONS:
+                manifest = await load_in_scope(candidate.digest)
+                self.resolved_by_cluster(name, candidate.digest, action.value, registry.detail)
+                return manifest, _REASONS[action]
+        raise DeferredToRegistryError(f"{name} is not known to be public ({registry.detail})")
 
     async def preview(self, name: Reference) -> tuple[Candidate | None, bool, str]:
         """Return the cluster's image, whether `resolve` would use it, and why. Sends no probe."""

@@ -13,6 +13,7 @@ from typing import Final
 import structlog
 import trio
 
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.resolve.decision import RegistryState
@@ -46,6 +47,9 @@ class Assessment:
 
     blocked_since_ms: int = 0
     """Since when probes are known to fail although containerd reaches the registry; 0 if they are not."""
+
+    digest: Digest | None = None
+    """The registry's digest for the name; set only by an exact assessment."""
 
 
 @dataclass(slots=True)
@@ -110,7 +114,8 @@ class Upstreams:
             return Assessment(RegistryState.DOWN, result.detail)
         if result.outcome is Outcome.THROTTLED and await self.is_public(name):
             return Assessment(RegistryState.RATE_LIMITED, result.detail)
-        return Assessment(_STATES.get(result.outcome, RegistryState.UNDISCLOSED), result.detail)
+        state = _STATES.get(result.outcome, RegistryState.UNDISCLOSED)
+        return Assessment(state, result.detail, digest=result.digest if is_exact else None)
 
     def last_assessment(self, registry: str) -> Assessment:
         """Return the registry's state as far as it is known without a probe."""

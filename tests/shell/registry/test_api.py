@@ -107,8 +107,6 @@ async def test_an_upload_hears_that_it_is_refused_though_nobody_reads_it(client:
         ("/v2/a%20b/manifests/latest", "NAME_INVALID"),
         ("/v2/" + "a" * 256 + "/manifests/latest", "NAME_INVALID"),
         ("/v2/" + "a/" * 2000 + "a/manifests/latest", "NAME_INVALID"),
-        ("/v2/a/manifests/.latest", "NAME_INVALID"),
-        ("/v2/a/manifests/" + "t" * 129, "NAME_INVALID"),
         ("/v2/a/manifests/latest?ns=..", "NAME_INVALID"),
         ("/v2/a/manifests/latest?ns=http://docker.io", "NAME_INVALID"),
         ("/v2/a/manifests/latest?ns=" + "x" * 5000, "NAME_INVALID"),
@@ -129,6 +127,14 @@ async def test_a_name_that_cannot_be_is_a_bad_request(client: HttpClient, target
     assert reply.json()["errors"][0]["code"] == code
     assert len(reply.body) < 2000
     assert (await client.ask(target, method="HEAD")).headers["content-length"] == str(len(reply.body))
+
+
+@pytest.mark.parametrize("tag", [".INVALID_MANIFEST_NAME", "t" * 129])
+async def test_an_invalid_tag_is_an_unknown_manifest(client, tag):
+    reply = await client.ask(f"/v2/a/manifests/{tag}")
+
+    assert (reply.status, reply.json()["errors"][0]["code"]) == (404, "MANIFEST_UNKNOWN")
+    assert (await client.ask(f"/v2/a/manifests/{tag}", method="HEAD")).status == 404
 
 
 async def test_the_parameter_ns_names_the_registry(
