@@ -84,10 +84,13 @@ class ProbeResult:
     """For operators: `registry.example: connection refused`."""
 
     server: ProbeResult | None = None
-    """The result from the registry's own server; None if an endpoint before it had the image."""
+    """The result from the registry's own server; None if an endpoint before it settled the probe."""
 
     digest: Digest | None = None
     """The digest to which the registry resolved the name, if it said so."""
+
+    is_server_error: bool = False
+    """Whether the failure is a 5xx response."""
 
 
 class Prober:
@@ -111,7 +114,8 @@ class Prober:
 
         async def run(probe: _EndpointProbe, done: trio.Event) -> None:
             results[probe] = await probe.run(started_at + PROBE_TIMEOUT)
-            if results[probe].outcome is Outcome.FOUND:
+            # With its credentials and CA, containerd would probably get no further than this endpoint.
+            if results[probe].outcome <= Outcome.INCONCLUSIVE:
                 nursery.cancel_scope.cancel()
             done.set()
 
@@ -149,6 +153,7 @@ class _EndpointProbe:
         self._pools: dict[str | None, httpcore.AsyncConnectionPool] = {}
         self._requested_at = 0.0
         self._has_connected = False
+        self._last_status = 0
         self._digest: Digest | None = None
 
     async def run(self, deadline: float) -> ProbeResult:
@@ -159,12 +164,14 @@ class _EndpointProbe:
                 closing.shield = True
                 for pool in self._pools.values():
                     await pool.aclose()
-        return ProbeResult(outcome, f"{self._host}: {detail}", digest=self._digest)
+        return ProbeResult(
+            outcome, f"{self._host}: {detail}", digest=self._digest, is_server_error=self._last_status >= 500
+        )
 
     async def _classify(self, deadline: float) -> tuple[Outcome, str]:
         try:
             with trio.move_on_at(deadline):
-                status = await self._status()
+                status = self._last_status = await self._status()
                 other = Outcome.FAILED if status >= 500 else Outcome.INCONCLUSIVE
                 return _BY_STATUS.get(status, other), f"HTTP {status}"
         except (httpcore.NetworkError, httpcore.RemoteProtocolError, OSError) as exc:

@@ -125,7 +125,10 @@ class Resolver:
             nursery.start_soon(self.upstreams.refresh, name.registry)
             candidate = await self.catalog.find(name)
         origin = _origin_of(candidate)
-        registry = await self.upstreams.assess(name, is_exact=origin in {Origin.IMPORTED, Origin.RETAGGED})
+        if origin in {Origin.IMPORTED, Origin.RETAGGED}:
+            registry = await self.upstreams.assess_for_import(name)
+        else:
+            registry = await self.upstreams.assess(name, is_exact=False)
         action = decide(registry.state, origin)
         if candidate is not None and action in _REASONS:
             with suppress(RoutingError, NotAManifestError):
@@ -231,6 +234,8 @@ class Resolver:
 
     def _adopt(self, name: Reference, candidate: Candidate) -> None:
         self.catalog.adopt(name, candidate)
+        if candidate.origin is Origin.PULLED:
+            self.upstreams.note_pulled_image(name.registry)
         if name.tag_name is not None:
             self._router.tag_answered(name.tag_name, candidate.confirmed_at_ms / 1000)
 

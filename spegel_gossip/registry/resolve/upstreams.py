@@ -29,6 +29,9 @@ log = structlog.get_logger(__name__)
 UNREACHABLE_INTERVAL: Final = 5.0
 """Seconds for which a connect timeout is reused for all images of a registry."""
 
+FLAPPING_INTERVAL_MS: Final = 60_000
+"""For this long after a successful pull, 5xx responses from a registry that used to work are no outage."""
+
 REPORT_INTERVAL: Final = 600.0
 """Seconds for which `doctor` reports a failed probe. The kubelet retries a pull every five minutes."""
 
@@ -65,7 +68,9 @@ class _Failure:
 
     result: ProbeResult
     failed_at: float
-    is_air_gapped: bool = False
+    was_reached: bool = True
+    has_pulled_images: bool = False
+    is_contradicted: bool = False
 
 
 class Upstreams:
@@ -110,6 +115,8 @@ class Upstreams:
             result = probe.result
         if since := self._blocked_since(name.registry):
             return Assessment(RegistryState.UNDISCLOSED, "the mirror's probes are blocked", since)
+        if result.is_server_error and await self._is_flapping(name.registry):
+            return Assessment(RegistryState.UNDISCLOSED, result.detail, self._unix_ms())
         if result.outcome.is_failure:
             return Assessment(RegistryState.DOWN, result.detail)
         if result.outcome is Outcome.THROTTLED and await self.is_public(name):
@@ -117,10 +124,26 @@ class Upstreams:
         state = _STATES.get(result.outcome, RegistryState.UNDISCLOSED)
         return Assessment(state, result.detail, digest=result.digest if is_exact else None)
 
+    async def assess_for_import(self, name: Reference) -> Assessment:
+        """Like an exact `assess`, but an earlier anonymous 200 for the name stands until a 404."""
+        assessment, key = await self.assess(name, is_exact=True), FactKey(FactKind.LISTED, str(name))
+        if assessment.state is RegistryState.HAS_IMAGE:
+            self._facts.publish(key, Fact(self._unix_ms()))
+        elif assessment.state is RegistryState.LACKS_IMAGE:
+            self._facts.withdraw(key)
+        elif assessment.state is not RegistryState.DOWN and await self._facts.lookup(key):
+            return replace(assessment, state=RegistryState.HAS_IMAGE)
+        return assessment
+
+    def note_pulled_image(self, registry: str) -> None:
+        """Record that the cluster holds an image pulled from a registry, which is thus not air-gapped."""
+        if (failure := self._failures.get(registry)) is not None:
+            failure.has_pulled_images = True
+
     def last_assessment(self, registry: str) -> Assessment:
         """Return the registry's state as far as it is known without a probe."""
         failure = self._recent_failures().get(registry)
-        if failure is None or self._blocked_since(registry):
+        if failure is None or failure.is_contradicted or self._blocked_since(registry):
             return Assessment(RegistryState.UNDISCLOSED, "not known to be down")
         return Assessment(RegistryState.DOWN, failure.result.detail)
 
@@ -133,6 +156,12 @@ class Upstreams:
     def pull_succeeded(self, name: Reference, *, failing_since_ms: int) -> None:
         """Record that containerd reached a registry for a pull whose probe did not."""
         if self._reached_at(name.registry) > failing_since_ms:
+            return
+        failure = self._failures.get(name.registry)
+        if failure is not None and failure.result.is_server_error and failure.was_reached:
+            # An outage often begins with intermittent errors, so this evidence must expire.
+            self._facts.publish(FactKey(FactKind.PROBES_REJECTED, name.registry), Fact(self._unix_ms()))
+            failure.is_contradicted = True
             return
         self._facts.publish(FactKey(FactKind.PROBES_BLOCKED, name.registry), Fact(failing_since_ms))
         self._blocked[name.registry] = failing_since_ms
@@ -149,14 +178,20 @@ class Upstreams:
         for registry, failure in self._recent_failures().items():
             if self._blocked_since(registry):
                 continue
-            if failure.is_air_gapped:
+            if failure.is_contradicted:
+                yield Check.REGISTRY.warn(
+                    f"containerd reaches {registry} but the mirror's probes fail ({failure.result.detail})",
+                    "check the registry's error rate, and any proxy that only the mirror uses",
+                )
+                continue
+            if not failure.was_reached and not failure.has_pulled_images:
                 air_gapped.append(registry)
                 continue
             age = trio.current_time() - failure.failed_at
             yield Check.REGISTRY.warn(
                 f"{registry} is considered down ({failure.result.detail}, {age:.0f} s ago); "
                 "the cluster serves the images that it holds",
-                "check the registry and the network path to it; the next pull probes it again",
+                "check the registry; if it is up, allow the mirror's egress or set its HTTPS_PROXY",
             )
         yield Check.REGISTRY.ok(
             f"never reached, so considered down or air-gapped: {some_of(air_gapped)}"
@@ -178,6 +213,14 @@ class Upstreams:
         """A block on any node applies here too, unless a probe from this node has succeeded since."""
         since = self._blocked.get(registry, 0)
         return since if since >= self._reached_at(registry) else 0
+
+    async def _is_flapping(self, registry: str) -> bool:
+        pulled = await self._facts.lookup(FactKey(FactKind.PROBES_REJECTED, registry))
+        since_ms = max(self._reached_at(registry), self._unix_ms() - FLAPPING_INTERVAL_MS)
+        is_flapping = pulled is not None and pulled.version > since_ms
+        if (failure := self._failures.get(registry)) is not None:
+            failure.is_contradicted = is_flapping
+        return is_flapping
 
     def _reached_at(self, registry: str) -> int:
         reached = self._facts.own(FactKey(FactKind.REACHED, registry))
@@ -221,7 +264,7 @@ class Upstreams:
         if registry not in self._failures:
             log.warning("registry probe failed", registry=registry, reason=result.detail)
         failure = self._failures[registry] = _Failure(result, trio.current_time())
-        failure.is_air_gapped = await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is None
+        failure.was_reached = await self._facts.lookup(FactKey(FactKind.REACHED, registry)) is not None
 
     def _record_response(self, name: Reference, result: ProbeResult) -> None:
         if self._failures.pop(name.registry, None) is not None:

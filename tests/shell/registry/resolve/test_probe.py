@@ -82,7 +82,8 @@ TOKEN = response(200, body='{"access_token": "anonymous"}')
 async def test_responses_are_classified(serve, responses, outcome):
     url, requests = await serve(*responses)
 
-    assert (await probe(url)).outcome is outcome
+    result = await probe(url)
+    assert (result.outcome, result.is_server_error) == (outcome, responses[-1].startswith("HTTP/1.1 5"))
     assert len(requests) == len(responses)
 
 
@@ -96,11 +97,12 @@ async def test_an_anonymous_token_is_not_sent_to_another_host(serve):
     assert ["Authorization" in one for one in (*requests, *redirected)] == [False, False, True, False]
 
 
-async def test_a_cache_that_has_the_image_spares_the_registry(serve):
-    cache, _ = await serve(response(200))
+@pytest.mark.parametrize(("status", "outcome"), [(200, Outcome.FOUND), (401, Outcome.DENIED)])
+async def test_a_cache_that_may_have_the_image_spares_the_registry(serve, status, outcome):
+    cache, _ = await serve(response(status))
     registry, requests = await serve()
 
-    assert (await probe(f"http://127.0.0.1:{free_port()}", cache, registry)).outcome is Outcome.FOUND
+    assert (await probe(f"http://127.0.0.1:{free_port()}", cache, registry)).outcome is outcome
     assert requests == []
 
 

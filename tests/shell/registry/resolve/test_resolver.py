@@ -40,6 +40,7 @@ class Mirror:
     def __init__(self, node, fetcher, clock, config):
         self.node, self.store, self._fetcher, self._clock = node, MemoryStore(), fetcher, clock
         self.outcome, self.server_outcome, self.probes, self.gate = Outcome.DENIED, None, 0, trio.Lock()
+        self.is_server_error, self.clock_offset = False, 0
         self._sources = {}
         shared = {"store": self.store, "router": node.lookup, "filters": ContentFilter(), "config": config}
         self.resolver = Resolver(
@@ -48,7 +49,7 @@ class Mirror:
             pull_sources=self._pull_sources,
             is_legacy=lambda name: name == "legacy",
             platform=Platform("linux", "amd64"),
-            wall_clock=clock,
+            wall_clock=lambda: clock() + self.clock_offset,
             **shared,
         )
         listener = listen("--registry-listen", Address("127.0.0.1", 0))
@@ -66,6 +67,8 @@ class Mirror:
     async def _probe(self, name):
         self.probes += 1
         async with self.gate:
+            if self.is_server_error:
+                return ProbeResult(Outcome.FAILED, "test", is_server_error=True)
             return ProbeResult(self.outcome, "test", ProbeResult(self.server_outcome or self.outcome, "test"))
 
     async def _pull_sources(self, digest):
@@ -316,3 +319,25 @@ async def test_an_import_replaces_a_missed_pull_only_where_the_registry_cannot_h
     assert await mirror.resolve() == 404
     for mirror.outcome in (Outcome.NOT_FOUND, Outcome.FAILED):
         assert await mirror.resolve() == NEW.root.digest
+
+
+async def test_intermittent_server_errors_postpone_the_fallback_but_do_not_disable_it(start):
+    mirror = await start()
+    await mirror.resolve()
+    mirror.is_server_error = True
+    await mirror.pull(OLD)
+    assert await mirror.resolve() == 404
+
+    mirror.is_server_error, mirror.outcome = False, Outcome.FAILED
+    assert await mirror.resolve() == OLD.root.digest
+
+    mirror.is_server_error, mirror.clock_offset = True, 61
+    assert await mirror.resolve() == OLD.root.digest
+
+
+async def test_an_anonymous_200_keeps_overruling_an_import(start):
+    mirror = await start()
+    await mirror.add(OLD)
+
+    for mirror.outcome in (Outcome.FOUND, Outcome.THROTTLED, Outcome.DENIED):
+        assert await mirror.resolve() == 404
