@@ -1,7 +1,7 @@
-"""The root of every error this project raises, the two that belong to no part, and one out of many.
+"""Base exception classes, and helpers for exception groups.
 
-Errors are told apart by what the reader should do next. `except
-SpegelGossipError` means "one of ours"; anything else that escapes is a bug.
+There is one class for each way that a caller reacts. Any escaping exception that is not a `SpegelGossipError`
+is a bug.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from contextlib import contextmanager
 
 
 class SpegelGossipError(Exception):
-    """Any failure that this project foresaw."""
+    """Base class of all expected errors."""
 
 
 class ConfigError(SpegelGossipError):
-    """The operator gave a wrong flag, file or environment.
+    """A flag, configuration file or environment variable is invalid.
 
     The message is one sentence that names the setting and the remedy. The
     program exits with 2 before it starts anything.
@@ -23,14 +23,11 @@ class ConfigError(SpegelGossipError):
 
 
 class DecodeError(SpegelGossipError):
-    """Bytes from the network are not what they should be.
-
-    The shell counts it, drops the message and goes on.
-    """
+    """A network message is malformed. The receiver counts it and drops it."""
 
 
 def first_of(group: BaseExceptionGroup) -> BaseException:
-    """Return the first exception of a group that is none itself."""
+    """Return the first leaf exception of a possibly nested group."""
     first: BaseException = group
     while isinstance(first, BaseExceptionGroup):
         first = first.exceptions[0]
@@ -39,10 +36,9 @@ def first_of(group: BaseExceptionGroup) -> BaseException:
 
 @contextmanager
 def one_failure() -> Iterator[None]:
-    """Raise the first failure of a group alone, unless the group has a bug in it.
+    """Unwrap an exception group to its first error, if all its errors are expected ones.
 
-    Several tasks may fail for one cause, and a nursery wraps each; a person wants one
-    sentence, and a bug its whole traceback.
+    Several tasks often fail for one cause, and the user needs one message. A bug keeps its full traceback.
     """
     try:
         yield

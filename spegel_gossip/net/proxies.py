@@ -1,7 +1,7 @@
-"""Which proxy the environment names for an address.
+"""Selects a URL's proxy from the environment.
 
-Companies hand out one list for every tool, so it is read as Go's tools and curl read it. Where
-the two differ (`.example.com`), Go's rule counts: containerd, docker and skopeo follow it.
+One NO_PROXY list is usually shared by all tools, so it is read as Go and curl read it. Where they differ
+(`.example.com`), Go's rule applies, as in containerd, Docker and skopeo.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Proxies:
     """The proxies of HTTP_PROXY, HTTPS_PROXY and ALL_PROXY, and the exceptions of NO_PROXY."""
 
     def __init__(self, named: Mapping[str, str] | None = None) -> None:
-        """Take them from the environment, or as `getproxies` returns them."""
+        """`named` has the format of `getproxies()`, and defaults to the environment."""
         named = getproxies() if named is None else named
         self._by_scheme = {
             scheme: proxy if "://" in proxy else f"http://{proxy}"
@@ -35,7 +35,7 @@ class Proxies:
         return frozenset(self._by_scheme.values())
 
     def proxy_of(self, url: str) -> str | None:
-        """Return the proxy through which an address is reached; None for none."""
+        """Return the proxy for a URL, or None for a direct connection."""
         parts = urlsplit(url)
         proxy = self._by_scheme.get(parts.scheme)
         if proxy is None:

@@ -1,11 +1,13 @@
-"""Content stores: what this node holds, whichever way it is kept (`content.ContentStore`).
+"""The content stores, which hold this node's blobs and images.
 
-containerd    follows the containerd of this node
-layout        an OCI image layout, which other programs may write too
-content_root  which file on disk is which blob, as both have it
-disk_watch    sees files come and go
-ingests       blobs that are still arriving
-images        which tags may be promised
-inventory     what is held, and the events that say so
-metrics       what all of it counts
+content       the `ContentStore` interface and its events
+pulling       the `ImagePuller` interface
+containerd    the store backed by the node's containerd
+layout        the store backed by an OCI image layout
+content_root  file paths, which are the same in both stores
+disk_watch    watches those files
+ingests       blobs being downloaded
+images        tracks which images are complete
+inventory     the in-memory list of content
+metrics       Prometheus metrics
 """

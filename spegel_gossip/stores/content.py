@@ -1,8 +1,7 @@
-"""The content store port: what this node holds, and news of it.
+"""The content store interface and its events.
 
-Two stores implement it: containerd's (`stores/containerd`) and an OCI image
-layout (`stores/layout`). "The store answered no" and "nobody could answer" are
-different errors, so that a containerd that is down is never taken for a miss.
+`stores/containerd` and `stores/layout` implement it. "Not found" and "unavailable" are separate errors, so
+that a containerd outage is never mistaken for a miss.
 """
 
 from __future__ import annotations
@@ -23,51 +22,49 @@ if TYPE_CHECKING:
 
 
 class ContentStoreError(SpegelGossipError):
-    """The content store did not give what was asked."""
+    """Base class of content store errors."""
 
 
 class ContentNotFoundError(ContentStoreError):
-    """The store answered that it lacks this content: ask the ring."""
+    """The content is definitely not in the store."""
 
     def __init__(self, what: Digest | TagName) -> None:
-        """Keep what was asked for."""
         self.what = what
         super().__init__(f"{what} is not in the local content store")
 
 
 class ContentStoreUnavailableError(ContentStoreError):
-    """The store gave no usable answer: nobody knows; do not pretend it is a miss."""
+    """The store failed or is unreachable. This must not be treated as a miss."""
 
 
 class ContentMismatchError(ContentStoreError):
-    """What was received is not what its digest says: fetch it again, from somewhere else."""
+    """Received content does not match its digest or size."""
 
     def __init__(self, digest: Digest, reason: str) -> None:
-        """Keep which blob it should have been."""
         self.digest = digest
-        super().__init__(f"the bytes received are not {digest}: {reason}")
+        super().__init__(f"content does not match {digest}: {reason}")
 
 
 @dataclass(frozen=True, slots=True)
 class Availability:
-    """Whether the store can be used now, and if not quite, why."""
+    """Whether the store is usable, and why not."""
 
     is_connected: bool
-    """The store's own service answers (containerd's socket), and all that it holds was read."""
+    """The store's service (containerd) responds, and the initial listing is complete."""
 
     is_readable: bool
-    """Blobs that are held can be read and served, from disk if not otherwise."""
+    """Stored blobs can be served, if only directly from disk."""
 
     reason: str = ""
-    """What is wrong and what to do, for logs, `/readyz` and `status`; empty if nothing is."""
+    """The problem and its remedy, for logs, `/readyz` and `status`. Empty if healthy."""
 
     version: str = ""
-    """The release of the store's own service; empty while it is not known, or where there is none."""
+    """The version of the store's service. Empty if unknown or not applicable."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartialStatus:
-    """How far a blob that is still arriving has come, in bytes."""
+    """The download progress of a blob, in bytes."""
 
     offset: int
     total: int
@@ -76,7 +73,7 @@ class PartialStatus:
 
 @dataclass(frozen=True, slots=True)
 class BlobAdded:
-    """A whole, committed blob is held from now on."""
+    """A complete blob was committed to the store."""
 
     digest: Digest
     size: int
@@ -84,18 +81,17 @@ class BlobAdded:
 
 @dataclass(frozen=True, slots=True)
 class BlobRemoved:
-    """A blob is no longer held."""
+    """A blob was removed from the store."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class TagChanged:
-    """A tag now names `target`, and the whole image is here.
+    """A tag now points to `target`, and its image is complete on this node.
 
-    Whole: the manifest, the config and all layers of at least one platform, or for
-    an artifact all that its manifest names. A tag whose image is not whole is
-    reported as removed.
+    Complete means the manifest, config and all layers of at least one platform, or everything that an
+    artifact's manifest references. A tag whose image is incomplete is reported as removed.
     """
 
     name: TagName
@@ -150,14 +146,14 @@ class PartialRemoved:
 
 @dataclass(frozen=True, slots=True)
 class PartialLeft:
-    """An ingest's writer closed it before its end; no more comes unless another pull goes on with it."""
+    """A writer closed an incomplete ingest. It grows again only if another pull resumes it."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class AvailabilityChanged:
-    """The store came, went, or changed its reason."""
+    """The store's `Availability` changed."""
 
     availability: Availability
 
@@ -178,9 +174,9 @@ ContentEvent = (
 
 @runtime_checkable
 class BlobReader(Protocol):
-    """An open, committed blob. Stays readable if the blob is collected meanwhile.
+    """An open, committed blob. It stays readable even if the blob is garbage-collected.
 
-    It is a `stores.content_root.FileReader`, or a `stores.containerd.store.ServiceReader` without a file.
+    Implemented by `FileReader`, and by `ServiceReader` where there is no file access.
     """
 
     @property
@@ -188,10 +184,7 @@ class BlobReader(Protocol):
         """Bytes in the whole blob."""
 
     def fileno(self) -> int | None:
-        """The descriptor of a regular file with exactly the blob's bytes, or None.
-
-        None means the bytes can only be had through `read_at`.
-        """
+        """Return the blob's file descriptor, or None if it can be read only with `read_at`."""
 
     async def read_at(self, offset: int, length: int) -> bytes:
         """Return up to `length` bytes from `offset`; empty only at the end.
@@ -210,7 +203,7 @@ def is_committed(source: object) -> TypeIs[BlobReader]:
 
 
 async def read_whole(reader: BlobReader) -> bytes:
-    """Return all bytes of an open blob that is known to be small; fewer if its file was cut short.
+    """Read a small blob into memory. The result is short if the file was truncated.
 
     Raises:
         ContentStoreError: the store failed in the middle.
@@ -226,10 +219,7 @@ async def read_whole(reader: BlobReader) -> bytes:
 
 @runtime_checkable
 class PartialBlob(Protocol):
-    """An open ingest: a blob that is still arriving, in order, from byte 0.
-
-    It is a `stores.ingests.GrowingFile`.
-    """
+    """A reader of a blob that is still being downloaded, in order. Implemented by `GrowingFile`."""
 
     @property
     def total(self) -> int:
@@ -239,13 +229,13 @@ class PartialBlob(Protocol):
         """The descriptor of the growing file; it survives the commit."""
 
     def poll(self) -> PartialStatus | None:
-        """Return how far it is now, or None once it was aborted.
+        """Return the current progress, or None if the ingest was aborted.
 
         After the commit `offset` equals `total` and stays so.
         """
 
     async def change(self) -> None:
-        """Return once the store hears that it has grown or ended; it need not hear of everything."""
+        """Wait until the ingest grows or ends. Changes can be missed, so callers must also poll."""
 
     async def aclose(self) -> None:
         """Release the descriptor. Safe to call twice."""
@@ -255,12 +245,11 @@ Emit = Callable[[ContentEvent], Awaitable[None]]
 
 
 class ContentStore(Protocol):
-    """What this node holds: `stores.containerd.store.ContainerdStore` or `stores.layout.store.LayoutStore`.
+    """The content on this node. Implemented by `ContainerdStore` and `LayoutStore`.
 
-    `run` keeps an inventory and emits its changes; replaying every event since
-    the start gives the inventory. The synchronous methods read that inventory and
-    never block; the asynchronous ones may look further (disk, service), so that
-    content committed a moment ago is found before its event.
+    `run` maintains an inventory and emits every change to it. The synchronous methods read that inventory and
+    never block. The asynchronous ones may also check the disk or the service, so they find content whose
+    event has not arrived yet.
     """
 
     def availability(self) -> Availability:
@@ -270,7 +259,7 @@ class ContentStore(Protocol):
         """Return the held blobs with their sizes; a live view, do not keep it across an await."""
 
     def tags(self) -> Mapping[TagName, TagChanged]:
-        """Return the tags whose images are whole here; a live view."""
+        """Return a live view of the tags whose images are complete on this node."""
 
     def partials(self) -> Mapping[Digest, PartialStatus]:
         """Return the open ingests; a live view."""
@@ -299,7 +288,7 @@ class ContentStore(Protocol):
         """
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Return what a tag names here, only while its whole image is here.
+        """Resolve a tag, provided that its image is complete on this node.
 
         Raises:
             ContentNotFoundError: no such tag, or its image is not whole.
@@ -307,35 +296,34 @@ class ContentStore(Protocol):
         """
 
     async def run(self, emit: Emit) -> None:
-        """Follow the store until cancelled, through every loss of its service."""
+        """Track the store and emit its events until cancelled, reconnecting as needed."""
 
 
 @runtime_checkable
 class Ingest(Protocol):
-    """A blob that this task is putting into a store, in order; nobody else writes it meanwhile.
+    """Exclusive, sequential write access to one blob. Implemented by `LayoutIngest`.
 
-    It ends by `commit`, `abort` or `keep`, whatever happens; a second ending is nothing.
-    It is a `stores.layout.writer.LayoutIngest`.
+    Always end it with `commit`, `abort` or `keep`. Further `abort` or `keep` calls do nothing.
     """
 
     @property
     def offset(self) -> int:
-        """Bytes that are here and hashed; the next `write` goes on from there, with 0 or a resumed one."""
+        """Number of bytes written so far, including those of a resumed ingest."""
 
     @property
     def total(self) -> int:
         """The full size in bytes; 0 if unknown."""
 
     async def write(self, data: bytes | memoryview) -> None:
-        """Append bytes. A cancelled write has been done in full or not begun.
+        """Append bytes. A cancelled write either completes or does not start.
 
         Raises:
-            ContentMismatchError: they are more than `total`; the ingest was aborted.
-            ContentStoreUnavailableError: the disk failed or is full; what fitted is kept.
+            ContentMismatchError: the data exceeds `total`. The ingest is aborted.
+            ContentStoreUnavailableError: the disk failed or is full. Bytes already written are kept.
         """
 
     async def commit(self) -> None:
-        """Verify, sync, and make it a held blob, all at once for every reader.
+        """Verify the blob, sync it and add it to the store atomically.
 
         Raises:
             ContentMismatchError: too few bytes, or not those of the digest; the ingest was aborted.
@@ -343,36 +331,32 @@ class Ingest(Protocol):
         """
 
     async def abort(self) -> None:
-        """Give it up, and its bytes."""
+        """Discard the ingest and its data."""
 
     async def keep(self) -> None:
-        """Stop here; whoever opens an ingest of the same digest goes on from `offset`."""
+        """Close the ingest. The next ingest of the same digest resumes at `offset`."""
 
 
 class ContentWriter(Protocol):
-    """The way into a store that this project writes itself; containerd writes its own.
-
-    It is `stores.layout.writer.LayoutWriter`.
-    """
+    """Write access to a store. Only `LayoutWriter` implements it: containerd writes its own store."""
 
     async def open_ingest(self, ref: str, digest: Digest, total: int) -> Ingest | None:
-        """Begin to put a blob in, or resume; None if the store holds it, in full and verified.
+        """Start or resume an ingest. Return None if the blob is already stored and verified.
 
-        While somebody else, in any process, is putting the same blob in, this waits for
-        that one's end. Ask for every blob of an image, held or not: those that are here are
-        then safe from `gc` until the image is tagged.
+        Waits while any other task or process is writing the same blob. Call it for every blob of an image,
+        since it also protects existing blobs from `gc` until the image is tagged.
 
         Args:
-            ref: what the ingest is called, ending with the digest: `layer-sha256:…`
-            digest: of the whole blob
-            total: its size in bytes; 0 if unknown
+            ref: the ingest's name, ending with the digest: `layer-sha256:…`
+            digest: the blob's digest
+            total: its size in bytes, or 0 if unknown
 
         Raises:
             ContentStoreUnavailableError: the store cannot be written.
         """
 
     async def tag(self, name: TagName, target: Descriptor) -> None:
-        """Let a tag name a held manifest or index, in place of what it named before.
+        """Point a tag at a stored manifest or index, replacing its previous target.
 
         Raises:
             ContentNotFoundError: the store does not hold `target`.
@@ -380,7 +364,7 @@ class ContentWriter(Protocol):
         """
 
     async def untag(self, name: TagName) -> None:
-        """Forget a tag; one that is not there is no error.
+        """Remove a tag if it exists.
 
         Raises:
             ContentStoreUnavailableError: the store cannot be written.

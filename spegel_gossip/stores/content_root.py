@@ -1,4 +1,4 @@
-"""A content store on disk: which file is what, and its blobs opened.
+"""Locates and opens the files of a content store on disk.
 
 containerd has laid its own out like this from 1.0 to 2.2, and `stores/layout` does as it does:
 
@@ -24,11 +24,14 @@ INGEST_DATA = "data"
 """The growing file in an ingest's directory."""
 
 MAX_INGESTS = 1_024
-"""Open ingests followed at once, each one inotify watch. A node pulls a few dozen blobs at a time;
-what cancelled pulls leave behind is collected by containerd within a day, and by `gc` in a layout."""
+"""Maximum number of ingests tracked, at one inotify watch each.
+
+A node pulls a few dozen blobs at a time. containerd removes abandoned ingests within a day, and `gc` removes
+those of a layout.
+"""
 
 MAX_REF_BYTES = 4_096
-"""Of an ingest's `ref` file that are read."""
+"""Maximum number of bytes read from an ingest's `ref` file."""
 
 
 class ContentRoot:
@@ -38,7 +41,7 @@ class ContentRoot:
         self.path = path
         self.ingests = path / "ingest"
         self.blobs = path / "blobs"
-        # Blobs are opened and growing ingests looked at by joined strings: pathlib costs ten times as much.
+        # Hot paths join strings, because pathlib is ten times slower.
         self._blobs = os.fspath(self.blobs)
         self._ingests = os.fspath(self.ingests)
 
@@ -49,14 +52,14 @@ class ContentRoot:
         )
 
     def is_to_come(self) -> bool:
-        """Return whether it is not there, and would be seen as soon as it is.
+        """Return whether the directory does not exist yet, but its parent is readable.
 
         containerd 2 makes its content directory with its first ingest.
         """
         try:
             return not self.path.exists() and os.access(self.path.parent, os.R_OK | os.X_OK)
         except OSError:
-            return False  # an ordinary user may not even look
+            return False  # an unprivileged user may not be allowed to stat it
 
     def blob_path(self, digest: Digest) -> str:
         """Return the file of a committed blob, whether it exists or not."""
@@ -70,10 +73,10 @@ class ContentRoot:
             return None
 
     def open_blob(self, digest: Digest, size: int) -> FileReader:
-        """Open a blob that is known to be held; `size` is what its file must have, or it is not this blob.
+        """Open a blob's file and check that it has the expected size.
 
         Raises:
-            BlobVanishedError: it is not there as it should be.
+            BlobVanishedError: the file is missing or has a different size.
             ContentStoreUnavailableError: the disk failed, or the whole store is gone.
         """
         try:
@@ -93,7 +96,7 @@ class ContentRoot:
         return reader
 
     def read_manifest(self, digest: Digest) -> bytes:
-        """Return a blob's bytes, at most one more than a manifest may have.
+        """Read a manifest's bytes, up to one byte past the size limit.
 
         Raises:
             ContentNotFoundError: it is not there.
@@ -112,7 +115,7 @@ class ContentRoot:
         found = set()
         for algorithm in ALGORITHMS:
             for name in _names(self.blobs / algorithm):
-                # Others may put files of their own there.
+                # Other programs may leave unrelated files here.
                 if (digest := Digest.parse_or_none(f"{algorithm}:{name}")) is not None:
                     found.add(digest)
         return found
@@ -126,7 +129,7 @@ class ContentRoot:
         return self._ingest_file(ingest_id, "ref") or None
 
     def ingest_total(self, ingest_id: str) -> int:
-        """Return the size that an ingest will have, or 0 where its writer said none that can be."""
+        """Return an ingest's expected size, or 0 if it is missing or invalid."""
         text = self._ingest_file(ingest_id, "total")
         is_size = text.isascii() and text.isdigit() and len(text) < len(str(MAX_SIZE))
         return int(text) if is_size else 0
@@ -136,7 +139,7 @@ class ContentRoot:
         return self.ingests / ingest_id / INGEST_DATA
 
     def ingest_size(self, ingest_id: str) -> int:
-        """Return how far the growing file of an ingest is.
+        """Return the current size of an ingest's data file.
 
         Raises:
             OSError: it is not there, or the disk failed.
@@ -152,7 +155,7 @@ class ContentRoot:
 
 
 def _size(path: str) -> int:
-    return os.stat(path).st_size  # noqa: PTH116 - a Path to say it by would cost more than the call
+    return os.stat(path).st_size  # noqa: PTH116 - creating a Path costs more than the call
 
 
 def _names(directory: Path) -> list[str]:
@@ -164,32 +167,29 @@ def _names(directory: Path) -> list[str]:
 
 
 class BlobVanishedError(ContentNotFoundError):
-    """A blob that should be held is not on disk as it should be: it is held no more."""
+    """A blob in the inventory is missing from the disk or has the wrong size."""
 
     def __init__(self, digest: Digest, reason: str) -> None:
-        """Keep what was found instead."""
         super().__init__(digest)
         self.reason = reason
 
 
 class OpenFile:
-    """A file that is closed once, however often that is asked for."""
+    """A file descriptor that is safe to close more than once."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def fileno(self) -> int:
-        """Its descriptor, which outlives the file's name."""
+        """Return the descriptor, which stays valid if the file is renamed or deleted."""
         return self._descriptor
 
     def close(self) -> None:
-        """Release the descriptor."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
 
     async def aclose(self) -> None:
-        """Release the descriptor. Safe to call twice."""
         self.close()
 
 
@@ -199,30 +199,29 @@ class FileReader(OpenFile):
     def __init__(self, descriptor: int, size: int) -> None:
         super().__init__(descriptor)
         self.size = size
-        """Bytes in the whole blob."""
 
     async def read_at(self, offset: int, length: int) -> bytes:
         """Return up to `length` bytes from `offset`; from a thread, since the disk may be slow."""
-        # A duplicate: a cancelled read leaves its thread running, which must not find
-        # its number closed, or worse, given to another file.
+        # A cancelled read leaves its thread running. Give the thread a duplicate descriptor, which cannot be
+        # closed or reused under it.
         lent = [os.dup(self._descriptor)]
         try:
             return await trio.to_thread.run_sync(_read, lent, offset, length, abandon_on_cancel=True)
         finally:
-            # Where no thread took it, none will close it.
+            # Close the duplicate if the thread never started.
             with suppress(IndexError):
                 os.close(lent.pop())
 
 
 def _read(lent: list[int], offset: int, length: int) -> bytes:
-    """Read from a descriptor that was lent: whoever takes it out of the list closes it."""
+    """Take ownership of the descriptor in `lent`, read from it and close it."""
     try:
         descriptor = lent.pop()
     except IndexError:
-        return b""  # given up before it began; nobody hears it
+        return b""  # cancelled before the thread started
     try:
         return os.pread(descriptor, length, offset)
     except OSError as exc:
-        raise ContentStoreUnavailableError(f"reading a blob failed: {exc}; look at the disk") from exc
+        raise ContentStoreUnavailableError(f"reading a blob failed: {exc}; check the disk") from exc
     finally:
         os.close(descriptor)

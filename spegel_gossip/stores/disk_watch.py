@@ -1,4 +1,4 @@
-"""Watches the content root: blobs that come and go, ingests that grow."""
+"""Watches the content root for added and removed blobs and growing ingests."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ from spegel_gossip.util.inotify import FileEvent, Inotify, Mask
 log = structlog.get_logger(__name__)
 
 BATCH_INTERVAL = 0.02
-"""Seconds between two readings of the kernel's queue: a download at full speed writes a thousand
-times a second, and each batch costs one look at each ingest."""
+"""Seconds between reads of the inotify queue.
+
+A fast download writes a thousand times a second. Batching reduces that to one stat per ingest and batch.
+"""
 
 RESCAN_INTERVAL = 1.0
-"""Seconds between looks at a root that is not there (yet), or that the kernel gives no watches for."""
+"""Seconds between scans when the root is missing or inotify is unavailable."""
 
 _DIRECTORY = Mask.CREATE | Mask.MOVED_TO | Mask.DELETE | Mask.MOVED_FROM
 _FILES = _DIRECTORY | Mask.CLOSE_WRITE
@@ -39,34 +41,28 @@ _DIRECTORIES = ("blobs", "ingest")
 
 @dataclass(frozen=True, slots=True)
 class DiskNews:
-    """Whom to tell; all of it is synchronous."""
+    """Synchronous callbacks for changes on disk."""
 
     on_watching: Callable[[], None]
-    """From now on nothing is missed; what happened before must be compared."""
+    """The watches are in place. Rescan to catch earlier changes."""
 
     on_arrival: Callable[[Digest], None]
-    """A file was moved into `blobs/` in one piece; in containerd's store, only containerd knows whose."""
+    """A file was renamed into `blobs/`. In containerd's store it may belong to any namespace."""
 
     on_removal: Callable[[list[Digest]], None]
     """Files disappeared from `blobs/`."""
 
     on_written_in_place: Callable[[Digest], None]
-    """A file in `blobs/` was begun or closed by a writer: nobody says that it is whole."""
+    """A file in `blobs/` was created or written in place, and may be incomplete."""
 
     on_file: Callable[[str], None]
-    """A file right beneath the root, by its name, came, went, or was written."""
+    """The named file directly under the root was created, removed or written."""
 
 
 class DiskWatch:
-    """Follows one content root at a time, with inotify, or by looking where there is none to be had."""
+    """Watches one content root with inotify, falling back to polling."""
 
     def __init__(self, ingests: Ingests, news: DiskNews) -> None:
-        """Prepare; nothing is watched before `run`.
-
-        Args:
-            ingests: is told of every ingest that opens, grows or ends
-            news: is told of blobs
-        """
         self._ingests = ingests
         self._news = news
         self._root: ContentRoot | None = None
@@ -87,7 +83,7 @@ class DiskWatch:
             self._turn.cancel()
 
     async def run(self) -> None:
-        """Watch until cancelled, through everything that can happen to the directory."""
+        """Watch until cancelled, even if the directory is removed or replaced."""
         while True:
             with trio.CancelScope() as self._turn:
                 if self._root is None:
@@ -104,13 +100,13 @@ class DiskWatch:
         try:
             inotify = Inotify()
         except OSError as exc:
-            log.debug("no inotify instance to be had", reason=str(exc))
+            log.debug("cannot create an inotify instance", reason=str(exc))
             return
         try:
             await _until_made(inotify, root.path)
             await _Watches(inotify, root, self._ingests, self._news).follow()
         except OSError as exc:
-            # The root is not there, or there are no more watches to be had.
+            # The root is missing, or the inotify watch limit is reached.
             log.debug("content root cannot be watched", root=str(root.path), reason=str(exc))
         finally:
             inotify.close()
@@ -126,10 +122,10 @@ class DiskWatch:
 
 
 async def _until_made(inotify: Inotify, path: Path) -> None:
-    """Return when a directory is there, or when nobody would see it come.
+    """Wait until a directory exists, or until its parent is removed or moved.
 
     Raises:
-        OSError: the directory that it is to be made in is not there either.
+        OSError: the parent does not exist.
     """
     if os.access(path, os.F_OK):
         return
@@ -155,7 +151,7 @@ class _Watches:
         self._ids: dict[int, str] = {}
 
     async def follow(self) -> None:
-        """Read news until the root's directory itself is gone."""
+        """Process events until the root directory is removed or moved."""
         self._watch_all()
         while True:
             await self._inotify.wait()
@@ -164,8 +160,7 @@ class _Watches:
                 return
 
     def _watch_all(self) -> None:
-        # Each directory is watched before it is listed, so nothing falls in between;
-        # what is seen twice is the same news.
+        # Watch each directory before listing it, so that no change is missed. Duplicates are harmless.
         self._ingests_top = self._watch_if_there(self._root.ingests, _DIRECTORY)
         for ingest_id in self._ingests.scan(self._root):
             self._watch_ingest(ingest_id)
@@ -248,8 +243,8 @@ class _Watches:
         elif event.watch == self._top and event.name not in _DIRECTORIES:
             self._news.on_file(event.name)
         elif not is_gone:
-            # blobs/, ingest/ or an algorithm's directory was made: the first pull into a fresh
-            # store. What lies in it already had no watch when it came.
+            # The first pull into a new store created blobs/, ingest/ or an algorithm's directory. Files may
+            # have appeared in it before it was watched.
             self._watch_all()
             for digest in sorted(self._root.digests()):
                 if event.name in ("blobs", digest.algorithm):

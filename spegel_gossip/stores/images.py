@@ -1,8 +1,7 @@
-"""Which tags may be promised: those whose whole image is here.
+"""Tracks which tagged images are complete on this node.
 
-Every image is judged again when a blob that decided about it comes or goes, so a tag
-appears with the last layer and disappears with the first that is collected. The manifests
-that say so are read once, and kept while they are few.
+An image is checked again whenever one of its blobs is added or removed. Its tag therefore appears with the
+last layer, and disappears when the first one is garbage-collected.
 """
 
 from __future__ import annotations
@@ -30,15 +29,14 @@ MAX_MANIFESTS_CACHED = 8_192
 """Parsed manifests kept, about 5 kB each. A node with 200 images needs 400, a build host some thousands."""
 
 JUDGE_BURST = 64
-"""Images judged before the other tasks get a turn: some 3 ms."""
+"""Images checked before yielding to the event loop, about 3 ms of work."""
 
 
 class Images:
-    """The namespace's tagged images and the verdict on each.
+    """The store's image records, and whether each image is complete.
 
-    Judging is synchronous and uses manifests that were read before. An image whose
-    manifests are not at hand counts as not whole until somebody has read them: a
-    promise too few for a moment is better than one that cannot be kept.
+    Checks are synchronous and use only cached manifests. An image counts as incomplete until its manifests
+    are loaded, because advertising it late is better than advertising it wrongly.
     """
 
     def __init__(self, inventory: Inventory, manifests: ManifestCache) -> None:
@@ -53,7 +51,7 @@ class Images:
         self._unread: dict[str, None] = {}
 
     def put(self, record: ImageRecord) -> bool:
-        """Take an image in, or its new target; return whether it must be judged."""
+        """Add or update an image record, and return whether it needs a completeness check."""
         if record.reference is None or self._records.get(record.name) == record:
             return False
         self._records[record.name] = record
@@ -62,7 +60,6 @@ class Images:
         return record.tag is not None
 
     def remove(self, name: str) -> None:
-        """Forget an image that was deleted."""
         record = self._records.pop(name, None)
         if record is not None and record.reference is not None:
             del self._aliases[record.reference][name]
@@ -73,18 +70,18 @@ class Images:
             self._publish(record, is_whole=False)
 
     def compare(self, records: Iterable[ImageRecord]) -> list[str]:
-        """Make these all the images there are; return the names of those to be judged."""
+        """Replace all image records, and return the names that need a completeness check."""
         present = {record.name: record for record in records}
         for name in [name for name in self._records if name not in present]:
             self.remove(name)
         return [name for name, record in present.items() if self.put(record)]
 
     def unread(self) -> list[str]:
-        """Return the names of the images that wait for somebody to read their manifests."""
+        """Return the names of the images whose manifests still have to be loaded."""
         return list(self._unread)
 
     def affected_by(self, digests: Iterable[Digest]) -> list[str]:
-        """Return the names of the images whose verdict may change with these blobs, which came or went."""
+        """Return the names of the images that depend on these added or removed blobs."""
         names: dict[str, None] = {}
         for digest in digests:
             self._manifests.forget(digest)
@@ -92,7 +89,7 @@ class Images:
         return list(names)
 
     def judge(self, name: str) -> bool:
-        """Judge one image by what is known; return False if its manifests must be read first."""
+        """Check and publish an image's completeness. Return False if its manifests are not loaded yet."""
         self._unread.pop(name, None)
         record = self._records.get(name)
         if record is None or record.tag is None:
@@ -114,7 +111,7 @@ class Images:
     async def judge_all(
         self, names: Iterable[str], load: Callable[[list[ImageRecord]], Awaitable[None]]
     ) -> None:
-        """Judge many images, a few at a time; `load` reads the manifests of those that need it."""
+        """Check images in batches, calling `load` for those whose manifests are not cached."""
         remaining = iter(dict.fromkeys(names))
         while batch := list(islice(remaining, JUDGE_BURST)):
             unread = [name for name in batch if not self.judge(name)]
@@ -129,7 +126,9 @@ class Images:
         if self._odd.get(record.name) != record.target.digest:
             self._odd[record.name] = record.target.digest
             metrics.IMAGES_SKIPPED.inc()
-            log.warning("image skipped: it is not shared", image=record.name[:200], reason=reason)
+            log.warning(
+                "not sharing an image with an invalid manifest", image=record.name[:200], reason=reason
+            )
         return Wholeness(is_whole=False, looked_at=(record.target.digest,))
 
     def _rest(self, name: str, digests: tuple[Digest, ...]) -> None:
@@ -182,7 +181,7 @@ def _newest(aliases: Iterable[ImageRecord]) -> ImageRecord:
 
 
 class ManifestCache:
-    """Parsed manifests by digest, least recently used first to go. Safe to use from any thread."""
+    """A thread-safe LRU cache of parsed manifests."""
 
     def __init__(self) -> None:
         self._parsed: BoundedTable[Digest, Manifest | InvalidManifestError] = BoundedTable(
@@ -191,11 +190,11 @@ class ManifestCache:
         self._lock = Lock()
 
     def peek(self, digest: Digest) -> Manifest:
-        """Return a manifest that was read before.
+        """Return a cached manifest.
 
         Raises:
-            NotCachedError: it was not, or has been dropped since.
-            InvalidManifestError: it was, and is not a manifest.
+            NotCachedError: the digest is not in the cache.
+            InvalidManifestError: the blob is not a valid manifest.
         """
         with self._lock:
             try:
@@ -208,7 +207,7 @@ class ManifestCache:
         return found
 
     def get(self, digest: Digest, read: Callable[[Digest], bytes]) -> Manifest:
-        """Return a manifest, reading it where needed: for worker threads."""
+        """Return a manifest, reading it on a cache miss. Call from a worker thread."""
         try:
             return self.peek(digest)
         except NotCachedError:
@@ -225,26 +224,25 @@ class ManifestCache:
         return found
 
     def forget(self, digest: Digest) -> None:
-        """Have a manifest read anew: one that was damaged is sound after its next pull."""
+        """Drop a cache entry, since a new pull may have repaired a corrupt manifest."""
         with self._lock:
             self._parsed.pop(digest, None)
 
     def load(
         self, roots: Iterable[Digest], *, is_held: Callable[[Digest], bool], read: Callable[[Digest], bytes]
     ) -> None:
-        """Read the manifests of these images, as far as they are held and readable: for worker threads."""
+        """Cache all readable manifests of these images. Call from a worker thread."""
         for root in roots:
             try:
                 wholeness(root, is_held=is_held, manifest=lambda digest: self.get(digest, read))
             except (InvalidManifestError, ContentNotFoundError):
-                # The verdict on the loop, from the cache, comes to the same and says so.
+                # The later check on the event loop hits the same error and reports it.
                 continue
 
 
 class NotCachedError(Exception):
-    """The manifest must be read first; never leaves this package."""
+    """A manifest is not in the cache. Handled within this package."""
 
     def __init__(self, digest: Digest) -> None:
-        """Keep which it is."""
         super().__init__(digest)
         self.digest = digest

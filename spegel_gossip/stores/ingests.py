@@ -1,4 +1,4 @@
-"""Blobs that are still arriving: open ingests, as they lie on disk."""
+"""Tracks ingests: the on-disk files of blobs that are being downloaded."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ class IngestDirectory:
     total: int = 0
     offset: int = 0
     has_data: bool = False
-    """Its data file was seen; once it is gone the ingest has ended, one way or the other."""
+    """Whether the data file has been seen. If it then disappears, the ingest was committed or aborted."""
 
 
 class IngestObserver(Protocol):
-    """Somebody who wants to hold on to what an ingest was."""
+    """Is notified when an ingest's data file appears and disappears."""
 
     def data_came(self, root: ContentRoot, ingest: IngestDirectory) -> None:
-        """Take note that there is a data file, perhaps still empty."""
+        """The data file appeared. It may still be empty."""
 
     def data_went(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
-        """Take note that there is none any more; said of every file that came."""
+        """The data file disappeared. Called once for every `data_came`."""
 
 
 class Ingests:
-    """The open ingests of a store, by id, and by what they will become.
+    """A store's open ingests, indexed by id and by digest.
 
     A committed ingest stays a partial, at its full size, until the blob is known to
     be held: containerd renames the file first and lists it some milliseconds later,
@@ -55,13 +55,13 @@ class Ingests:
         on_commit: Callable[[Digest], None],
         observer: IngestObserver | None = None,
     ) -> None:
-        """Start empty.
+        """Create an empty table.
 
         Args:
-            prefix: what the refs that count begin with: `<namespace>/` in containerd's store
-            inventory: learns of every change
+            prefix: only refs with this prefix are tracked (`<namespace>/` for containerd)
+            inventory: receives every change
             on_commit: called when an ingest has become a file in `blobs/`
-            observer: sees each ingest's data come and go
+            observer: notified when data files appear and disappear
         """
         self._prefix = prefix
         self._inventory = inventory
@@ -69,30 +69,30 @@ class Ingests:
         self._observer = observer
         self._ingests: dict[str, IngestDirectory] = {}
         self._of: dict[Digest, dict[str, IngestDirectory]] = {}
-        """The same by what they will become: a miss costs no look at a thousand left behind."""
+        """The index by digest, so that a miss does not scan every abandoned ingest."""
 
         self._foreign: dict[str, None] = {}
-        """Ids on disk that are known to be no business of this store's."""
+        """Ids of ingests to ignore, because of their namespace or because their ref has no digest."""
 
         self._committing: dict[Digest, int] = {}
 
     def find(self, digest: Digest) -> IngestDirectory | None:
-        """Return the ingest that is furthest with a blob, of those that can be read."""
+        """Return the readable ingest of a blob that has the most data."""
         candidates = [ingest for ingest in self._of.get(digest, {}).values() if ingest.has_data]
         return max(candidates, key=lambda ingest: (ingest.offset, ingest.id), default=None)
 
     def open(self, root: ContentRoot, digest: Digest) -> GrowingFile:
-        """Open the growing file of a blob; while it is being committed, the file it has become.
+        """Open a blob's growing file, or its final file if the commit is in progress.
 
         Raises:
-            ContentNotFoundError: nothing of it arrives.
+            ContentNotFoundError: the blob is not being downloaded.
             ContentStoreUnavailableError: the disk failed.
         """
         try:
             known = self._inventory.partials.get(digest)
             if known is None or known.total == 0:
-                # Opened within the last hundredths of a second, or looked at before its total was written:
-                # who is sent here to read it as it grows would be told that there is no such blob.
+                # The ingest may be too new for the watcher, or its total may not have been written yet. Check
+                # the disk, so that a peer directed here does not get a false miss.
                 self._look_for(root, digest)
             try:
                 return self._open_known(root, digest)
@@ -117,12 +117,12 @@ class Ingests:
         return GrowingFile(root, digest, path, total=total, change=self._inventory.partial_change)
 
     def refresh(self, root: ContentRoot, ingest_id: str) -> None:
-        """Look at one ingest again, or for the first time; what cannot be read is passed over."""
+        """Update one ingest from disk, ignoring read errors."""
         try:
             self._look_at(root, ingest_id)
         except OSError as exc:
-            # One file on a bad sector, or of another user, hides no other ingest.
-            log.debug("an ingest cannot be looked at", ingest=ingest_id, reason=str(exc))
+            # One unreadable ingest must not hide the others.
+            log.debug("cannot read an ingest", ingest=ingest_id, reason=str(exc))
 
     def _look_at(self, root: ContentRoot, ingest_id: str) -> None:
         ingest = self._ingests.get(ingest_id)
@@ -145,14 +145,14 @@ class Ingests:
         self._show(ingest.digest)
 
     def left(self, root: ContentRoot, ingest_id: str) -> None:
-        """Take note that an ingest's writer closed it: to commit it, or because the pull has ended."""
+        """Handle a writer closing an ingest, either to commit it or because its pull ended."""
         self.refresh(root, ingest_id)
         ingest = self._ingests.get(ingest_id)
         if ingest is not None and ingest.offset < ingest.total and ingest is self.find(ingest.digest):
             self._inventory.leave_partial(ingest.digest)
 
     def end(self, root: ContentRoot, ingest_id: str) -> None:
-        """Take note that an ingest's data or directory is gone: committed or aborted."""
+        """Handle the disappearance of an ingest, which was either committed or aborted."""
         self._foreign.pop(ingest_id, None)
         ingest = self._ingests.pop(ingest_id, None)
         if ingest is None:
@@ -169,12 +169,12 @@ class Ingests:
         self._show(ingest.digest)
 
     def settle(self, digest: Digest) -> None:
-        """Take note that the commit is known to have succeeded, or will never be."""
+        """Stop listing a blob as partial once the outcome of its commit is known."""
         if self._committing.pop(digest, None) is not None:
             self._show(digest)
 
     def scan(self, root: ContentRoot) -> list[str]:
-        """Look at all ingests; return the ids of those on disk."""
+        """Refresh all ingests and return the ids found on disk."""
         present = root.ingest_ids()
         on_disk = frozenset(present)
         for ingest_id in [known for known in (*self._ingests, *self._foreign) if known not in on_disk]:
@@ -184,7 +184,7 @@ class Ingests:
         return present
 
     def _look_for(self, root: ContentRoot, digest: Digest) -> None:
-        """Look at the ingests of one blob, and at those that were never seen."""
+        """Refresh one blob's ingests, and any ingests not seen before."""
         present = dict.fromkeys(root.ingest_ids())
         for ingest_id in list(self._of.get(digest, ())):
             if ingest_id not in present:
@@ -196,7 +196,7 @@ class Ingests:
                 self.refresh(root, ingest_id)
 
     def _meet(self, root: ContentRoot, ingest_id: str) -> IngestDirectory | None:
-        """Take in an ingest that was never seen; None if it is none of this store's, or not written yet."""
+        """Start tracking a new ingest. Return None if it is foreign or has no ref yet."""
         if ingest_id in self._foreign:
             return None
         ref = root.ingest_ref(ingest_id)
@@ -206,12 +206,12 @@ class Ingests:
             self._of.setdefault(digest, {})[ingest_id] = ingest
             return ingest
         if ref is not None and root.ingest_data(ingest_id).exists():
-            # The data file is made last: the ref is whole, and will be no other.
+            # The data file is created last, so the ref is final.
             self._foreign[ingest_id] = None
         return None
 
     def compare(self, records: list[IngestRecord]) -> None:
-        """Make these all the ingests there are, where the disk cannot be read."""
+        """Replace all ingests with the service's listing. Used when the disk is not accessible."""
         found = {
             record.ref: IngestDirectory(record.ref, digest, record.total, record.offset, has_data=True)
             for record in records
@@ -225,11 +225,11 @@ class Ingests:
             self._show(digest)
 
     def clear(self) -> None:
-        """Forget everything: the disk is out of sight."""
+        """Drop all ingests, because their content root is no longer watched."""
         changed = [*(ingest.digest for ingest in self._ingests.values()), *self._committing]
         for ingest in self._ingests.values():
             if ingest.has_data and self._observer is not None:
-                # Nobody can say what becomes of it, so it is not to be judged.
+                # The outcome is unknown. Report a commit, so that the data is not flagged as corrupt.
                 self._observer.data_went(ingest, is_committed=True)
         self._ingests.clear()
         self._of.clear()
@@ -250,10 +250,10 @@ class Ingests:
 
 
 class GrowingFile(OpenFile):
-    """An ingest's data file, before its commit and after it.
+    """An ingest's data file, readable before and after its commit.
 
-    A commit renames the file and an abort unlinks it; the descriptor sees the same
-    inode throughout, and the number of its names says which of the two it was.
+    A commit renames the file and an abort unlinks it. The descriptor keeps the same inode, whose link count
+    tells the two apart.
     """
 
     def __init__(
@@ -265,17 +265,12 @@ class GrowingFile(OpenFile):
         total: int,
         change: Callable[[Digest], Awaitable[None]],
     ) -> None:
-        """Open the file.
+        """Open `path`, which is the ingest's data file or the committed blob.
 
-        Args:
-            root: where the blob will be once it is committed
-            digest: of the whole blob
-            path: the ingest's data file, or the blob's own
-            total: the full size, 0 if unknown
-            change: waits for news of it
+        `total` is 0 if the size is unknown. `change` waits for the ingest's next update.
 
         Raises:
-            OSError: it is not there any more.
+            OSError: the file no longer exists.
         """
         super().__init__(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
         self._digest = digest
@@ -286,11 +281,9 @@ class GrowingFile(OpenFile):
 
     @property
     def total(self) -> int:
-        """The full size in bytes; 0 if unknown."""
         return self._total
 
     def poll(self) -> PartialStatus | None:
-        """Return how far it is now, or None once it was aborted."""
         status = os.fstat(self._descriptor)
         if not self._is_committed:
             if status.st_nlink == 0:
@@ -302,7 +295,6 @@ class GrowingFile(OpenFile):
         return PartialStatus(status.st_size, self._total)
 
     async def change(self) -> None:
-        """Return once the store hears that it has grown or ended."""
         await self._change(self._digest)
 
     def _is_blob(self, status: os.stat_result) -> bool:

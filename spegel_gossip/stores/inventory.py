@@ -1,4 +1,4 @@
-"""What is held, as far as is known, and the events that say how it came to be so."""
+"""The in-memory inventory of a store's content, which emits an event for each change."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from spegel_gossip.stores.content import (
 _DIGEST_AT_END = re.compile(r"(?:sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})$")
 
 EMIT_BURST = 64
-"""Events passed on before the other tasks get a turn: a first listing brings tens of thousands."""
+"""Events emitted before yielding to the event loop. The initial listing produces tens of thousands."""
 
 
 @dataclass(frozen=True, slots=True)
 class ImageRecord:
-    """An image of the store: a name, and what it names."""
+    """An image name and the manifest or index that it points to."""
 
     name: str
     target: Descriptor
@@ -104,11 +104,10 @@ def digest_of_ref(ref: str) -> Digest | None:
 
 
 class Inventory:
-    """Blobs, tags, partials and the store's availability.
+    """Blobs, tags, partial blobs and the store's availability.
 
-    Changed synchronously by whoever learns something; every change that is one is
-    queued as an event at the same moment, so the queue replays the inventory. The
-    queue holds no more than was changed since `run_emitter` last looked.
+    Each update is synchronous and queues its event in the same step, so replaying the events reproduces the
+    inventory. `run_emitter` drains the queue.
     """
 
     def __init__(self, availability: Availability) -> None:
@@ -122,7 +121,7 @@ class Inventory:
         self._woken = trio.Event()
 
     def add_blob(self, digest: Digest, size: int) -> bool:
-        """Record a held blob; return whether it was news."""
+        """Add a blob, and return whether the inventory changed."""
         if self.blobs.get(digest) == size:
             return False
         metrics.BLOB_BYTES.inc(size - self.blobs.get(digest, 0))
@@ -132,7 +131,7 @@ class Inventory:
         return True
 
     def remove_blob(self, digest: Digest) -> bool:
-        """Record that a blob is gone; return whether it was news."""
+        """Remove a blob, and return whether the inventory changed."""
         size = self.blobs.pop(digest, None)
         if size is None:
             return False
@@ -142,14 +141,13 @@ class Inventory:
         return True
 
     def set_tag(self, tag: TagChanged) -> None:
-        """Record that a tag names something, and that all of it is here."""
+        """Record a tag whose image is complete."""
         if self.tags.get(tag.name) != tag:
             self.tags[tag.name] = tag
             metrics.TAGS.set(len(self.tags))
             self._tell(tag)
 
     def remove_tag(self, name: TagName) -> None:
-        """Record that a tag does not resolve here."""
         if self.tags.pop(name, None) is not None:
             metrics.TAGS.set(len(self.tags))
             self._tell(TagRemoved(name))
@@ -164,7 +162,7 @@ class Inventory:
             self._tell(ImageRemoved(name))
 
     def set_partial(self, digest: Digest, status: PartialStatus | None) -> None:
-        """Record how far a blob has come; None: nothing of it arrives any more."""
+        """Record a blob's download progress. None means that its ingest has ended."""
         if self.partials.get(digest) == status:
             return
         if digest in self._awaited:
@@ -177,22 +175,21 @@ class Inventory:
         metrics.PARTIALS.set(len(self.partials))
 
     async def partial_change(self, digest: Digest) -> None:
-        """Return at the next news of how far a blob has come."""
+        """Wait for the next change in a blob's download progress."""
         await self._awaited.setdefault(digest, trio.Event()).wait()
 
     def leave_partial(self, digest: Digest) -> None:
-        """Tell that nobody writes to an ingest any more; what of it is here stays."""
+        """Report that an incomplete ingest no longer has a writer."""
         self._tell(PartialLeft(digest))
 
     def set_availability(self, availability: Availability) -> None:
-        """Record whether the store can be used."""
         metrics.CONNECTED.set(availability.is_connected)
         if self.availability != availability:
             self.availability = availability
             self._tell(AvailabilityChanged(availability))
 
     async def run_emitter(self, emit: Emit) -> None:
-        """Pass every event on, in order, until cancelled."""
+        """Emit queued events in order, until cancelled."""
         passed = 0
         while True:
             while self._news:
@@ -209,36 +206,31 @@ class Inventory:
 
 
 class InventoriedStore(ABC):
-    """What all stores answer alike: from what they know, and only then by a look."""
+    """Base class for stores that answer from an `Inventory` before checking their backend."""
 
     def __init__(self, reason: str) -> None:
-        """Know of nothing; `reason` says why the store cannot be used yet."""
+        """`reason` is reported until the store becomes available."""
         self._inventory = Inventory(Availability(is_connected=False, is_readable=False, reason=reason))
 
     def availability(self) -> Availability:
-        """Return whether the store can be used now."""
         return self._inventory.availability
 
     def blobs(self) -> Mapping[Digest, int]:
-        """Return the held blobs with their sizes; a live view."""
         return self._inventory.blobs
 
     def tags(self) -> Mapping[TagName, TagChanged]:
-        """Return the tags whose images are whole here; a live view."""
         return self._inventory.tags
 
     def partials(self) -> Mapping[Digest, PartialStatus]:
-        """Return the open ingests; a live view."""
         return self._inventory.partials
 
     async def size(self, digest: Digest) -> int:
-        """Return the size of a held blob in bytes."""
         known = self._inventory.blobs.get(digest)
         return await self._look_further(digest) if known is None else known
 
     @abstractmethod
     async def _look_further(self, digest: Digest) -> int:
-        """Return the size of a blob of which no event has told yet.
+        """Ask the backend for the size of a blob that is not in the inventory yet.
 
         Raises:
             ContentNotFoundError: it is not held.

@@ -1,37 +1,37 @@
-"""What operators see of the content store, and of the connection to containerd."""
+"""Metrics of the content store and the containerd connection."""
 
 from prometheus_client import Counter, Gauge, Histogram
 
-CONNECTED = Gauge(
-    "spegel_gossip_store_connected", "1 while the store can be asked: containerd's socket answers."
-)
-BLOBS = Gauge("spegel_gossip_store_blobs", "Blobs held.")
-BLOB_BYTES = Gauge("spegel_gossip_store_blob_bytes", "Bytes of the blobs held.")
-TAGS = Gauge("spegel_gossip_store_tags", "Tags whose whole image is held.")
-PARTIALS = Gauge("spegel_gossip_store_partials", "Blobs that are still arriving.")
+CONNECTED = Gauge("spegel_gossip_store_connected", "1 if the content store is connected, otherwise 0.")
+BLOBS = Gauge("spegel_gossip_store_blobs", "Blobs in the content store.")
+BLOB_BYTES = Gauge("spegel_gossip_store_blob_bytes", "Total size of the blobs in the content store.")
+TAGS = Gauge("spegel_gossip_store_tags", "Tags whose image is complete on this node.")
+PARTIALS = Gauge("spegel_gossip_store_partials", "Blobs being downloaded.")
 
-IMAGES_SKIPPED = Counter("spegel_gossip_store_images_skipped_total", "Odd images that are not shared.")
+IMAGES_SKIPPED = Counter(
+    "spegel_gossip_store_images_skipped_total", "Images not shared because of an invalid manifest."
+)
 BLOBS_VANISHED = Counter(
     "spegel_gossip_store_blobs_vanished_total",
-    "Blobs that the store lists and the disk lacks, or has in another size.",
+    "Blobs listed by the store whose file was missing or had the wrong size.",
 )
 INOTIFY_OVERFLOWS = Counter(
-    "spegel_gossip_store_inotify_overflows_total", "Times that file news was lost to a full queue."
+    "spegel_gossip_store_inotify_overflows_total", "Overflows of the inotify event queue."
 )
 
-LOSSES = Counter("spegel_gossip_containerd_losses_total", "Times that a connected containerd was lost.")
+LOSSES = Counter("spegel_gossip_containerd_losses_total", "Times the connection to containerd was lost.")
 RPC_ERRORS = Counter("spegel_gossip_containerd_rpc_errors_total", "Failed gRPC calls.", ["code"])
-RECONCILES = Counter("spegel_gossip_containerd_reconciles_total", "Full comparisons with containerd.")
+RECONCILES = Counter("spegel_gossip_containerd_reconciles_total", "Full reconciliations with containerd.")
 RECONCILE_SECONDS = Histogram(
     "spegel_gossip_containerd_reconcile_seconds",
-    "Time of a full comparison.",
+    "Duration of a full reconciliation.",
     buckets=(0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30),
 )
 RECONCILE_CORRECTIONS = Counter(
     "spegel_gossip_containerd_reconcile_corrections_total",
-    "Blobs that a full comparison added or removed, after the first: news that was missed.",
+    "Blobs added or removed by a reconciliation because their event was missed.",
 )
 WRONG_BLOBS = Counter(
     "spegel_gossip_containerd_wrong_blobs_total",
-    "Blobs that arrived whole and with wrong bytes; their ingests were thrown away.",
+    "Downloads discarded because their content did not match the digest.",
 )

@@ -1,4 +1,4 @@
-"""When to try again: pauses that grow with failures in a row, and one deadline for each of many names."""
+"""Exponential backoff and named timers."""
 
 from __future__ import annotations
 
@@ -6,25 +6,18 @@ import heapq
 from typing import Final
 
 _MAX_DOUBLINGS: Final = 16
-"""Far beyond every longest wait; who is away for days fails more often than a float can be doubled."""
+"""Caps the exponent, which would overflow a float after days of failures."""
 
 
 def backoff(failures: int, *, first: float, longest: float) -> float:
-    """Return `first`, doubled for each failure, and `longest` at most; all in seconds.
-
-    Args:
-        failures: in a row, from 0 to as many as there may be
-        first: the wait after none
-        longest: what it never exceeds
-    """
+    """Return the delay min(longest, first * 2 ** failures)."""
     return min(longest, first * 2.0 ** min(failures, _MAX_DOUBLINGS))
 
 
 class Timers:
-    """Deadlines by name. Setting one again moves it.
+    """One deadline per name.
 
-    A heap whose outdated entries are skipped when they surface: a thousand owners
-    may be due within two seconds.
+    Uses a heap with lazy deletion, because a thousand timers may be due within two seconds.
     """
 
     def __init__(self) -> None:
@@ -32,7 +25,7 @@ class Timers:
         self._heap: list[tuple[float, str]] = []
 
     def set(self, name: str, at: float) -> None:
-        """Make `at` the deadline of `name`."""
+        """Set or replace the deadline of `name`."""
         self._at[name] = at
         heapq.heappush(self._heap, (at, name))
 
@@ -42,11 +35,9 @@ class Timers:
             self.set(name, at)
 
     def clear(self, name: str) -> None:
-        """Forget the deadline of `name`, if it has one."""
         self._at.pop(name, None)
 
     def has(self, name: str) -> bool:
-        """Return whether `name` has a deadline."""
         return name in self._at
 
     def next_at(self) -> float | None:
@@ -56,7 +47,7 @@ class Timers:
         return self._heap[0][0] if self._heap else None
 
     def due(self, now: float) -> list[str]:
-        """Return those whose deadline is not after `now`, earliest first, and forget it."""
+        """Remove and return the names whose deadline has passed, earliest first."""
         names: list[str] = []
         while True:
             at = self.next_at()

@@ -1,4 +1,4 @@
-"""A table that cannot outgrow its limit: who puts one more entry in loses the oldest."""
+"""A dictionary with a size limit."""
 
 from __future__ import annotations
 
@@ -10,18 +10,16 @@ _Value = TypeVar("_Value")
 
 
 class BoundedTable(OrderedDict[_Key, _Value]):
-    """A dictionary in order of age. Setting a key makes it the newest, also if it was there.
+    """A dictionary that evicts the least recently set key when it exceeds its limit.
 
-    Where reading shall keep an entry too, `move_to_end` says so.
+    Reading does not refresh a key. Call `move_to_end` for that.
     """
 
     def __init__(self, limit: int) -> None:
-        """Begin empty; it never has more than `limit` entries."""
         super().__init__()
         self._limit = limit
 
     def __setitem__(self, key: _Key, value: _Value) -> None:
-        """Set an entry, and forget the oldest if that is one too many."""
         super().__setitem__(key, value)
         self.move_to_end(key)
         if len(self) > self._limit:

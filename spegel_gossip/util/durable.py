@@ -1,4 +1,4 @@
-"""Small files that survive a restart and a power cut: replaced whole or not at all."""
+"""Atomic, crash-safe writes of small files. All functions block on disk I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _Content = TypeVar("_Content")
 
 
 def _write_whole(path: Path, content: bytes, *, flags: int = os.O_TRUNC, mode: int = 0o666) -> None:
-    """Write a file whole, or leave nothing of it."""
+    """Write and fsync a file, and remove it on failure."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | flags, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -27,18 +27,12 @@ def _write_whole(path: Path, content: bytes, *, flags: int = os.O_TRUNC, mode: i
 
 
 def replace_file(path: Path, content: bytes, *, is_due: Callable[[], bool] = lambda: True) -> bool:
-    """Write a file whole or not at all, also when the power fails. Blocks for the disk.
+    """Replace a file atomically, and return whether it was replaced.
 
-    Args:
-        path: the file
-        content: all that it has from now on
-        is_due: asked at the last moment, when the content is on disk; returns whether to replace the file
-
-    Returns:
-        What `is_due` said.
+    `is_due` is called just before the rename, and can return False to cancel it.
 
     Raises:
-        OSError: it was not written; what was there before is still there.
+        OSError: the write failed. The old file is unchanged.
     """
     temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
     _write_whole(temporary, content)
@@ -53,26 +47,22 @@ def replace_file(path: Path, content: bytes, *, is_due: Callable[[], bool] = lam
 
 
 def write_new_file(path: Path, content: bytes) -> None:
-    """Write a file that was not there, for its owner only, whole or not at all. Blocks for the disk.
+    """Create a file that only its owner can read.
 
     Raises:
-        FileExistsError: there is something of that name.
-        OSError: it was not written, and nothing of it is left.
+        FileExistsError: the path exists.
+        OSError: the write failed. No partial file is left.
     """
     _write_whole(path, content, flags=os.O_EXCL, mode=0o600)
 
 
 def sync_directory(path: str | Path) -> None:
-    """Make the names in a directory survive a power cut, where the disk can do that.
-
-    Raises:
-        OSError: the disk failed.
-    """
+    """Make a directory's entries durable, if the file system supports that."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     except OSError as exc:
-        # Some shares do not know it.
+        # Some network file systems do not support fsync on directories.
         if exc.errno != errno.EINVAL:
             raise
     finally:
@@ -80,39 +70,39 @@ def sync_directory(path: str | Path) -> None:
 
 
 class Memory:
-    """A file of what a node likes to know after a restart. It can do without: trouble is only logged."""
+    """A best-effort state file that survives restarts. Errors are logged, not raised."""
 
     def __init__(self, path: Path, *, max_bytes: int, loss: str) -> None:
-        """Name the file; `loss` says what a restart costs without it."""
+        """`loss` describes, for the log, the consequence of losing the file."""
         self._path = path
         self._max_bytes = max_bytes
         self._loss = loss
         self._is_writable = True
 
     def read(self, parse: Callable[[bytes], _Content]) -> _Content | None:
-        """Return what the file says; None if there is none, or `parse` raises ValueError on it."""
+        """Return the parsed file, or None if it is missing, unreadable or invalid."""
         try:
             with self._path.open("rb") as file:
                 return parse(file.read(self._max_bytes))
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as exc:
-            self._warn("cannot read what was remembered", exc)
+            self._warn("cannot read state file", exc)
             return None
 
     def write(self, content: bytes) -> None:
-        """Replace the file; blocks for the disk. Of many failures in a row only the first is logged."""
+        """Replace the file. Only the first of consecutive failures is logged."""
         try:
             replace_file(self._path, content)
         except OSError as exc:
             if self._is_writable:
-                self._warn("cannot write what a restart should find", exc)
+                self._warn("cannot write state file", exc)
             self._is_writable = False
         else:
             self._is_writable = True
 
     def _warn(self, event: str, exc: Exception) -> None:
-        # Only here: a command that writes a file needs no logger.
+        # Imported lazily, so that commands that only write a file start faster.
         import structlog
 
         reason = getattr(exc, "strerror", None) or str(exc)

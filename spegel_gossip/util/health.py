@@ -1,8 +1,4 @@
-"""Kubernetes' readiness and liveness of this process, as a value.
-
-`node` makes it from every part's state; the registry and the status endpoint show
-it. (A *probe* without more words is SWIM's, not Kubernetes'.)
-"""
+"""The node's readiness, as served by `/readyz` on the registry and status ports."""
 
 from __future__ import annotations
 
@@ -12,11 +8,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """Whether containerd should be sent here, and what is not as it should be."""
+    """Whether the node is ready to serve containerd, and any problems."""
 
     is_ready: bool
     reasons: tuple[str, ...] = ()
-    """What is wrong, worst first, each saying what to do; a ready node may have some."""
+    """Problems with their remedies, most severe first. A ready node can have some."""
 
 
 HealthCheck = Callable[[], Health]

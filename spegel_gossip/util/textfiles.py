@@ -1,8 +1,7 @@
-"""Text files that people write for us: their encoding, and TOML within bounds.
+"""Decodes user-written text files, and parses TOML with resource limits.
 
-Editors and shells save the same text in several ways, PowerShell's `>` in UTF-16. What
-a file marks itself is taken; what it does not mark is named and never guessed. Every
-message is the rest of a sentence that begins with the file's name.
+Editors and shells use various encodings. PowerShell's `>`, for example, writes UTF-16. A byte-order mark is
+honoured. Anything else must be UTF-8, and is never guessed.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ from typing import Any, Final
 from spegel_gossip.errors import SpegelGossipError
 
 MAX_DEPTH: Final = 16
-"""Parts of a dotted key, and brackets within brackets. containerd's own configuration has six."""
+"""Maximum nesting of dotted keys and brackets. containerd's own configuration reaches six."""
 
 MAX_WORD: Final = 1000
-"""Characters of a key or a number without quotes."""
+"""Maximum length of an unquoted key or number."""
 
 _MARKS: Final = (
-    # UTF-32's begins as UTF-16's does.
+    # Check UTF-32 first, because its mark starts with UTF-16's.
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF8, "utf-8"),
@@ -40,21 +39,21 @@ QUOTED: Final = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
-"""TOML's strings and comments. Possessive, and never without a match: one pass, whatever is in the file."""
+"""Matches TOML strings and comments, even unterminated ones, in linear time."""
 
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]")
-"""Outside of strings and comments only typography: the quotes and spaces of web pages and word processors."""
+"""Outside strings and comments, these are usually typographic quotes or spaces from pasted text."""
 
 _WORD: Final = re.compile(r"([^\[\]{}=,\n]*+)([\[\]{}=,\n]|\Z)")
-"""A key or a value, and the mark after it."""
+"""A key or value, and the delimiter after it."""
 
 
 class TextFileError(SpegelGossipError, ValueError):
-    """A file is not the text that it should be; the message begins with a verb and ends with the remedy."""
+    """A text file is invalid. The message starts with a verb, so prefix it with the file's name."""
 
 
 def byte_order_mark(raw: bytes) -> tuple[bytes, str]:
-    """Return the mark at the start of a file and the encoding that it stands for; without one, UTF-8."""
+    """Return a file's byte-order mark and its encoding, which defaults to UTF-8."""
     return next((one for one in _MARKS if raw.startswith(one[0])), (b"", "utf-8"))
 
 
@@ -78,10 +77,10 @@ def decode_text(raw: bytes) -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Return what a TOML document says. Numbers with a point stay text: `1.10` may be a name.
+    """Parse TOML. Floats are kept as strings, because `1.10` may be a name.
 
     Raises:
-        TextFileError: it is none, or so nested that reading it would take a gigabyte or end in a traceback.
+        TextFileError: the document is invalid, or nested deeply enough to exhaust memory or the stack.
     """
     _check_shape(text)
     try:
@@ -91,18 +90,18 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def _check_shape(text: str) -> None:
-    """Refuse what tomllib has no bound for: it recurses into brackets, and keeps each beginning of a key."""
+    """Enforce the limits that tomllib lacks: it recurses into brackets and stores every key prefix."""
     bare = QUOTED.sub(lambda found: '""' + "\n" * found[0].count("\n"), text)
     if (stray := _NOT_ASCII.search(bare)) is not None:
         name = unicodedata.name(stray[0], ascii(stray[0])).lower()
         line = bare.count("\n", 0, stray.start()) + 1
-        raise TextFileError(f"has a {name} outside of quotes in line {line}: type it anew")
+        raise TextFileError(f"has a {name} outside of quotes in line {line}: retype it in ASCII")
     depth, line = 0, 1
     for found in _WORD.finditer(bare):
         word, mark = found[1].strip(), found[2]
         depth += (mark in {"[", "{"}) - (mark in {"]", "}"})
         if depth > MAX_DEPTH or word.count(".") >= MAX_DEPTH:
-            raise TextFileError(f"is nested more than {MAX_DEPTH} deep in line {line}: write it flatter")
+            raise TextFileError(f"is nested more than {MAX_DEPTH} deep in line {line}: reduce the nesting")
         if len(word) > MAX_WORD:
             raise TextFileError(
                 f"has a word of {len(word)} characters without quotes in line {line}: shorten or quote it"

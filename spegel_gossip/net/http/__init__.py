@@ -1,4 +1,8 @@
-"""The one HTTP/1.1 server: for containerd, for peers, for the CLI, and in front of Quart.
+"""The HTTP/1.1 server behind the registry, peer, admin and status listeners.
 
-`server` accepts, `places` says who may stay, `connection` reads heads and writes answers, `head` parses.
+server      accepts connections
+limits      the connection limit, idle timeouts and disconnect detection
+connection  reads requests and writes responses
+head        parses and renders headers
+quart       forwards requests to a Quart application
 """

@@ -1,7 +1,7 @@
-"""One connection: reads heads and bodies, and writes the answers that handlers give.
+"""Reads requests from one connection and writes the responses.
 
-A request costs no task, no cancel scope and no timer of its own. What its answer has in memory leaves
-by one system call; for anything larger the handler gets the socket.
+For speed, a request gets no task, cancel scope or timer of its own. A buffered response is sent with one
+system call. To stream a larger body, the handler takes over the socket.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ GONE: Final = frozenset(
         errno.ETIMEDOUT,
     }
 )
-"""What a socket answers when the other end is no longer there."""
+"""Socket errors that mean the peer has disconnected."""
 
 BODY_TIMEOUT: Final = 30.0
-"""Seconds for a request's body."""
+"""Seconds allowed to receive a request body."""
 
 SEND_TIMEOUT: Final = 20.0
-"""Seconds for which a client may take nothing of its answer."""
+"""Seconds that a send may stay blocked because the client is not reading."""
 
 FAREWELL_TIMEOUT: Final = 1.0
-"""Seconds to wait for the other side's FIN after ours; a client that is done sends it at once."""
+"""Seconds to wait for the client's FIN after sending ours."""
 
 FAREWELL_BYTES: Final = 32 << 20
-"""Unread input thrown away meanwhile: twice the largest body that may be under way."""
+"""Maximum input discarded while closing: twice the largest request body."""
 
 _LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
 _READ_BYTES: Final = 16 << 10
@@ -61,7 +61,7 @@ _BODY_READ_BYTES: Final = 256 << 10
 
 
 class Connection:
-    """A client's connection, for the task that serves it."""
+    """One client connection, owned by the task that serves it."""
 
     def __init__(
         self,
@@ -71,15 +71,7 @@ class Connection:
         presence: Presence,
         is_stopping: Callable[[], bool],
     ) -> None:
-        """Take an open socket.
-
-        Args:
-            sock: the client's
-            peer: its address, as the kernel says it
-            place: where it is noted that the client is waited for
-            presence: ends searches for a client that left
-            is_stopping: whether the answer under way is the last one here
-        """
+        """`is_stopping` returns whether the server is draining."""
         self.socket = sock
         self.peer = peer
         self.place = place
@@ -89,11 +81,11 @@ class Connection:
         self._unread = b""
 
     async def serve(self, handler: Handler) -> None:
-        """Have request after request answered, until one side has enough.
+        """Serve requests until either side ends the connection.
 
         Raises:
-            BadRequestError: something came that is no request; it was told so.
-            OSError, BrokenResourceError: the client went away.
+            BadRequestError: a request was malformed. The error response has been sent.
+            OSError, BrokenResourceError: the client disconnected.
         """
         while True:
             self.place.begin_silence()
@@ -111,15 +103,15 @@ class Connection:
             await handler(exchange)
             if exchange.is_chunked and exchange.is_complete:
                 await self.send(_LAST_CHUNK)
-            # Where the server began to stop during the answer, its head could not say that it is the last.
+            # Draining may have begun after the headers went out without `Connection: close`.
             if not exchange.is_complete or exchange.is_last or self.is_stopping():
                 return
 
     async def send(self, data: bytes) -> None:
-        """Send all of it.
+        """Send all of `data`.
 
         Raises:
-            OSError, BrokenResourceError: the client went away, or takes nothing for too long.
+            OSError, BrokenResourceError: the client disconnected or stopped reading.
         """
         rest = memoryview(data)
         while True:
@@ -131,13 +123,13 @@ class Connection:
                 with self.place.stalling(), trio.fail_after(SEND_TIMEOUT):
                     await trio.lowlevel.wait_writable(self.fd)
             except trio.TooSlowError as exc:
-                raise trio.BrokenResourceError(f"the client took nothing for {SEND_TIMEOUT:g} s") from exc
+                raise trio.BrokenResourceError(f"the client read nothing for {SEND_TIMEOUT:g} s") from exc
 
     async def read_body(self, length: int) -> bytes:
-        """Return so many bytes of what follows the head.
+        """Read a body of `length` bytes.
 
         Raises:
-            BadRequestError: they do not come.
+            BadRequestError: the body is truncated or timed out.
         """
         pieces, missing = [self._unread[:length]], length - len(self._unread)
         self._unread = self._unread[length:]
@@ -146,38 +138,38 @@ class Connection:
                 with self.place.stalling():
                     data = await self._receive(min(missing, _BODY_READ_BYTES))
                 if not data:
-                    raise BadRequestError(400, "the body ends early")
+                    raise BadRequestError(400, "truncated request body")
                 pieces.append(data)
                 missing -= len(data)
         if missing > 0:
-            raise BadRequestError(400, f"the body did not come within {BODY_TIMEOUT:g} s")
+            raise BadRequestError(400, f"request body not received within {BODY_TIMEOUT:g} s")
         return b"".join(pieces)
 
     async def _read_head(self) -> bytes | None:
-        """Return the next request's head, or None where the client has no more."""
+        """Read the next request line and headers, or return None at end of input."""
         if self._unread:
-            await trio.lowlevel.checkpoint()  # who sends requests ahead must not have the loop for itself
+            await trio.lowlevel.checkpoint()  # a pipelining client must not starve other tasks
         while True:
             self._unread = self._unread.lstrip(b"\r\n")  # some clients end a body with an empty line
             if (head := self._cut_head()) is not None:
                 return head
             if len(self._unread) > MAX_HEAD_BYTES:
-                raise BadRequestError(431, f"a head of more than {MAX_HEAD_BYTES} bytes")
+                raise BadRequestError(431, f"request headers exceed {MAX_HEAD_BYTES} bytes")
             if self._unread and not self._unread[:1].isalpha():
-                # TLS, say, whose client waits for a word.
-                raise BadRequestError(400, "this is no HTTP request")
+                # Fail early: a TLS client, for example, would otherwise wait for a reply.
+                raise BadRequestError(400, "not an HTTP request")
             data = await self._receive(_READ_BYTES)
             if not data:
                 if self._unread:
-                    raise BadRequestError(400, "the head ends early")
+                    raise BadRequestError(400, "truncated request headers")
                 return None
             self._unread += data
 
     def _cut_head(self) -> bytes | None:
-        """Take a whole head off what was read, if there is one."""
+        """Remove and return a complete header block from the buffer, if there is one."""
         head, end, rest = self._unread.partition(b"\r\n\r\n")
         if not end:
-            # Typed by a person, with `printf` and `nc`.
+            # Accept bare newlines, as typed with `printf` and `nc`.
             head, end, rest = self._unread.partition(b"\n\n")
             head = head.replace(b"\n", b"\r\n")
         if not end:
@@ -195,22 +187,21 @@ class Connection:
 
 
 async def send_all(sock: trio.socket.SocketType, data: bytes) -> None:
-    """Send every byte."""
     rest = memoryview(data)
     while rest:
         rest = rest[await sock.send(rest) :]
 
 
 def without_delay(sock: trio.socket.SocketType) -> None:
-    """Send small messages at once: there is nothing they could be joined with."""
+    """Disable Nagle's algorithm. Messages are written whole, so there is nothing to coalesce."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 async def close_gently(sock: trio.socket.SocketType) -> None:
-    """Close with FIN, never RST; also when cancelled, within `FAREWELL_TIMEOUT`.
+    """Close with FIN rather than RST. Takes at most `FAREWELL_TIMEOUT`, even if cancelled.
 
-    Linux answers RST, and the receiver loses what it had not read yet, when a socket is closed with unread
-    input. containerd fails a pull on RST, but resumes it on FIN.
+    Linux sends RST when a socket is closed with unread input, and the receiver then loses its own unread
+    data. containerd fails a pull on RST, but resumes it on FIN.
     """
     left = FAREWELL_BYTES
     try:
@@ -219,13 +210,13 @@ async def close_gently(sock: trio.socket.SocketType) -> None:
             while left > 0 and (data := await sock.recv(_BODY_READ_BYTES)):
                 left -= len(data)
     except OSError:
-        pass  # the other side closed first, or harder
+        pass  # the client already closed or reset the connection
     finally:
         sock.close()
 
 
 class Exchange:
-    """One request and its answer: either `answer`, or `start`, the bytes, and `finish`."""
+    """One request and its response. Call `answer`, or stream a body between `start` and `finish`."""
 
     __slots__ = (
         "_connection",
@@ -241,13 +232,13 @@ class Exchange:
     def __init__(self, connection: Connection, request: Request) -> None:
         self.request = request
         self.is_answered = False
-        """Whether the head of an answer has gone out."""
+        """Whether the response headers have been sent."""
 
         self.is_complete = False
-        """Whether its last byte has."""
+        """Whether the whole response has been sent."""
 
         self.is_last = not request.keeps_alive
-        """Whether the connection is to end with this answer; set it before."""
+        """Whether to close the connection afterwards. Set it before responding."""
 
         self.is_chunked = False
         """Set before `start` to send a non-empty body as a single chunk, without Content-Length."""
@@ -258,31 +249,31 @@ class Exchange:
 
     @property
     def peer(self) -> object:
-        """The client's address, as the kernel says it."""
+        """The client's address, as returned by accept()."""
         return self._connection.peer
 
     @property
     def place(self) -> Place:
-        """The connection's place: whoever sends a body says there when the client takes nothing."""
+        """The connection's permit. Code that streams a body marks stalls on it."""
         return self._connection.place
 
     def while_client_waits(self) -> AbstractContextManager[trio.CancelScope]:
-        """Cancel the work inside when the client leaves. Then nobody is owed an answer."""
+        """Return a scope that is cancelled if the client disconnects."""
         return self._connection.presence.needed(self._connection.fd)
 
     async def read_body(self, limit: int) -> bytes:
-        """Return the request's body.
+        """Return the request body.
 
         Raises:
-            BadRequestError: it is larger than `limit`, in chunks, or does not come.
+            BadRequestError: the body exceeds `limit`, is chunked, is truncated or timed out.
         """
         length = self.request.content_length
         if length is None:
-            raise BadRequestError(411, "a body wants its length in the head")
+            raise BadRequestError(411, "Content-Length is required")
         if length == 0:
             return b""
         if length > limit:
-            raise BadRequestError(413, f"a body of more than {limit} bytes")
+            raise BadRequestError(413, f"request body exceeds {limit} bytes")
         if "100-continue" in self.request.headers.get("expect", "").lower():
             await self._connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
         body = await self._connection.read_body(length)
@@ -292,12 +283,12 @@ class Exchange:
     async def answer(
         self, status: int, headers: Mapping[str, str] = NO_HEADERS, body: bytes = b"", *, reason: str = ""
     ) -> None:
-        """Send a whole answer.
+        """Send a buffered response.
 
         Args:
             status: the HTTP status
-            headers: with Content-Length only where a HEAD is answered, and the body is not at hand
-            body: not sent for HEAD, but its length is
+            headers: include Content-Length only to answer HEAD without having the body
+            body: for HEAD, only its length is sent
             reason: replaces the standard reason phrase
         """
         head = self._head(status, headers, len(body), reason)
@@ -307,15 +298,9 @@ class Exchange:
     async def start(
         self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes = b""
     ) -> trio.socket.SocketType:
-        """Send the head of an answer, and return the socket for the body.
+        """Send the response headers and the `first` body bytes, and return the socket.
 
-        The caller writes the rest of the body itself and then calls `finish`. For HEAD it writes nothing.
-
-        Args:
-            status: the HTTP status
-            headers: without Content-Length
-            content_length: bytes of the body
-            first: bytes of the body, to leave together with the head
+        The caller writes the rest of the body, or nothing for HEAD, and then calls `finish`.
         """
         head = self._head(status, headers, content_length)
         if self.is_chunked:
@@ -325,7 +310,7 @@ class Exchange:
         return self._connection.socket
 
     async def pass_on(self, piece: bytes, *, is_end: bool) -> None:
-        """Send a piece of an answer that another server put together, head and all."""
+        """Forward a chunk of another server's raw response, including its headers."""
         if not self.is_answered:
             self._decide_whether_last()
             self.is_answered = True
@@ -335,12 +320,12 @@ class Exchange:
         self.is_complete = is_end
 
     def finish(self, *, sent: int) -> None:
-        """Say how many bytes of the body went out; after fewer than promised the connection ends with FIN."""
+        """Report the body bytes sent. If the body is short, the connection is closed with a FIN."""
         self.is_complete = sent == self._promised
 
     def _head(self, status: int, headers: Mapping[str, str], content_length: int, reason: str = "") -> bytes:
         if self.is_answered:
-            raise RuntimeError("a request is answered once")
+            raise RuntimeError("the response has already been started")
         fields = {"Date": _date(int(time.time())), "Content-Length": str(content_length), **headers}
         if self.is_chunked:
             del fields["Content-Length"]
@@ -353,7 +338,7 @@ class Exchange:
         return head
 
     def _decide_whether_last(self) -> None:
-        # Also where nobody read the request's body: what follows it cannot be told from it.
+        # An unread request body would be mistaken for the next request.
         self.is_last = self.is_last or self._has_unread_body or self._connection.is_stopping()
 
 

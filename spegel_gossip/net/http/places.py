@@ -1,7 +1,7 @@
-"""Who may stay connected: a bounded number of places, and whom to hang up on when a newcomer needs one.
+"""Limits the number of connections, evicts idle ones and detects client disconnects.
 
-Clients keep connections, and strangers who say nothing cost nobody anything but the place. If either
-could fill all places, the next client would find none.
+Without eviction, keep-alive connections or clients that never send a request could fill the limit and lock
+out new clients.
 """
 
 from __future__ import annotations
@@ -15,54 +15,52 @@ from typing import Final
 import trio
 
 STALL_GRACE: Final = 1.0
-"""Seconds for which a client may take nothing of its answer before its place is given to another."""
+"""Seconds that a connection may be stalled before it can be evicted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """How many connections there may be, and for how long each may be silent."""
+    """A server's connection limit and idle timeouts."""
 
     max_connections: int = 512
-    """Connections at a time; one more takes the place of one that only waits, if there is any."""
+    """At this limit, a new connection evicts an idle or stalled one, or is refused."""
 
     first_timeout: float = 5.0
-    """Seconds for the first request's head, twice as many at the most: then the place is free again."""
+    """Seconds allowed for the first request's headers. Also the interval at which timeouts are checked."""
 
     idle_timeout: float = 75.0
-    """Seconds between two requests, up to the end of the second one's head."""
+    """Seconds allowed between a response and the end of the next request's headers."""
 
 
 class Place:
-    """One connection's. While it waits for its client, `scope` may be cancelled and the place taken away."""
+    """One connection's share of the limit. Evicting the connection cancels `scope`."""
 
     __slots__ = ("_places", "_waiting", "is_silent", "scope", "was_served")
 
     def __init__(self, places: Places) -> None:
         self.scope = trio.CancelScope()
         self.is_silent = True
-        """Whether nothing was asked that is not answered."""
+        """Whether no request is in progress."""
 
         self.was_served = False
-        """Whether anything was asked on this connection."""
+        """Whether the connection has ever sent a request."""
 
         self._places = places
         self._waiting = places.strangers
 
     def begin_silence(self) -> None:
-        """Take in that a request is waited for."""
         self.is_silent = True
         self._waiting = self._places.known if self.was_served else self._places.strangers
         self._waiting[self] = trio.current_time()
 
     def end_silence(self) -> None:
-        """Take in that there is one."""
         self.is_silent = False
         self.was_served = True
         self._waiting.pop(self, None)
 
     @contextmanager
     def stalling(self) -> Iterator[None]:
-        """Say that the client takes nothing of its answer, or sends nothing of its request, meanwhile."""
+        """Mark the connection as blocked on its client in the middle of a request."""
         self._waiting = self._places.stalled
         self._waiting[self] = trio.current_time()
         try:
@@ -72,10 +70,9 @@ class Place:
 
 
 class Places:
-    """All places of one server. Each table has the one that waits for longest in front."""
+    """Tracks one server's connections. Each table lists the longest-waiting connection first."""
 
     def __init__(self, limits: Limits) -> None:
-        """Start with all of them free."""
         self._limits = limits
         self._taken = 0
         self.strangers: dict[Place, float] = {}
@@ -83,26 +80,24 @@ class Places:
         self.stalled: dict[Place, float] = {}
 
     def take(self) -> Place:
-        """Return a place; whoever has it gives it back."""
         self._taken += 1
         return Place(self)
 
     def give_back(self, place: Place) -> None:
-        """Free a place."""
         self._taken -= 1
         for waiting in (self.strangers, self.known, self.stalled):
             waiting.pop(place, None)
 
     @property
     def is_full(self) -> bool:
-        """Whether a newcomer needs somebody's place."""
+        """Whether the connection limit is reached."""
         return self._taken >= self._limits.max_connections
 
     def displace(self) -> bool:
-        """Hang up on the one that waits for longest; return False if all are being served.
+        """Evict one connection, or return False if all are active.
 
-        Those who never asked go first, and of them the one that came first: the last to come may
-        only not have had the time. Then those who asked before, then those who do not read.
+        Connections that never sent a request go first, then idle keep-alive ones, then stalled ones. Within
+        each group the oldest goes first, since a new client may just be about to send.
         """
         now = trio.current_time()
         for waiting, grace in ((self.strangers, 0.0), (self.known, 0.0), (self.stalled, STALL_GRACE)):
@@ -114,13 +109,13 @@ class Places:
         return False
 
     def displace_silent(self) -> None:
-        """Hang up on all who ask nothing."""
+        """Close all connections that have no request in progress."""
         for waiting in (self.strangers, self.known):
             for place in list(waiting):
                 _hang_up(place, waiting)
 
     async def run(self) -> None:
-        """Hang up on whoever is silent for too long, until cancelled."""
+        """Close connections that exceed their idle timeout, until cancelled."""
         while True:
             await trio.sleep(self._limits.first_timeout)
             now = trio.current_time()
@@ -133,26 +128,25 @@ class Places:
 
 
 def _hang_up(place: Place, waiting: dict[Place, float]) -> None:
-    # At once out of the table: until it has ended another place may be needed.
+    # Remove it now, so that the next eviction does not pick it again while it closes.
     del waiting[place]
     place.scope.cancel()
 
 
 LOOK_INTERVAL: Final = 0.25
-"""Seconds between two looks; a search for nobody costs other nodes answers, but not many in this time."""
+"""Seconds between checks for disconnected clients. Little work is wasted in that time."""
 
 
 class Presence:
-    """Cancels what is done for clients that closed."""
+    """Cancels work whose client has disconnected."""
 
     def __init__(self) -> None:
-        """Watch nobody yet."""
         self._waiting: dict[int, trio.CancelScope] = {}
         self._has_any = trio.Event()
 
     @contextmanager
     def needed(self, fd: int) -> Iterator[trio.CancelScope]:
-        """Cancel the work inside when the client whose socket this is closes."""
+        """Return a scope that is cancelled when the client closes socket `fd`."""
         with trio.CancelScope() as scope:
             self._waiting[fd] = scope
             self._has_any.set()
@@ -162,7 +156,7 @@ class Presence:
                 del self._waiting[fd]
 
     async def run(self) -> None:
-        """Look, as long as anybody waits, until cancelled."""
+        """Poll the watched sockets until cancelled."""
         while True:
             await self._has_any.wait()
             await trio.sleep(LOOK_INTERVAL)

@@ -1,7 +1,7 @@
-"""Quart on Hypercorn behind the server: for people, and for machines that are not in a hurry.
+"""Forwards requests that are not performance-critical to a Quart application.
 
-Hypercorn runs as it comes, on a socket that only this process asks. What reaches it are whole
-requests of connections that have a place, so nobody can keep others from it by saying nothing.
+An unmodified Hypercorn listens on an internal Unix socket. It receives only complete requests that passed our
+connection limit, so idle clients cannot exhaust it.
 """
 
 from __future__ import annotations
@@ -24,10 +24,9 @@ from spegel_gossip.util.health import HealthCheck
 
 
 class QuartHandler:
-    """Has requests answered by an application."""
+    """A request handler that proxies to an ASGI application."""
 
     def __init__(self, app: ASGIFramework) -> None:
-        """Take the application."""
         self._app = app
         self._address = b""
 
@@ -53,9 +52,10 @@ class QuartHandler:
                 task_status.started()
 
     async def __call__(self, exchange: Exchange) -> None:
-        """Ask the application, and pass its answer on as it comes: some have no end.
+        """Forward the request and stream the response, which may be endless.
 
-        It hears no more of a request than it goes by. Nothing can be changed from here, so no body is read.
+        Only the method, target and Accept header are forwarded. The application is read-only and needs no
+        body.
         """
         request = exchange.request
         fields = {"Host": "", "Accept": request.headers.get("accept", "")}
@@ -68,15 +68,15 @@ class QuartHandler:
                 while not answer.is_whole:
                     piece = await stream.receive_some()
                     if not piece:
-                        return  # it failed, and its log says why
+                        return  # the application failed and has logged the error
                     parser.feed_data(piece)
                     await exchange.pass_on(piece, is_end=answer.is_whole)
         if waiting.cancelled_caught:
-            raise trio.BrokenResourceError("the client left")
+            raise trio.BrokenResourceError("the client disconnected")
 
 
 class _Answer:
-    """Finds the end of an answer; httptools calls back."""
+    """httptools callbacks that detect the end of a response."""
 
     def __init__(self, *, has_body: bool) -> None:
         self.is_whole = False
@@ -90,7 +90,7 @@ class _Answer:
 
 
 def add_probes(app: QuartTrio, health: HealthCheck) -> None:
-    """Have an application answer Kubernetes' probes; `health` is asked anew for each `/readyz`."""
+    """Add the `/readyz` and `/livez` routes. `health` is called for each `/readyz` request."""
 
     @app.get("/readyz")
     async def readyz() -> tuple[Response, int]:

@@ -1,4 +1,4 @@
-"""The listener: accepts, keeps to its limits, and has every request answered by one handler."""
+"""Accepts connections within the limits and passes each request to a handler."""
 
 from __future__ import annotations
 
@@ -28,32 +28,32 @@ ACCEPT_BACKOFF: Final = 0.2
 """Seconds without accepting when file descriptors have run out."""
 
 MAX_REFUSALS: Final = 64
-"""Connections being refused at once; beyond that they are just closed."""
+"""Maximum number of concurrent 503 refusals. Further connections are closed without a response."""
 
-_FULL = render_refusal(503, "all connections are in use: ask again, or another node")
-"""To containerd this means the next host, where silence would hold it."""
+_FULL = render_refusal(503, "connection limit reached: retry, or use another node")
+"""A 503 makes containerd try the next host, whereas no response would block it."""
 
 AnswerFailure = Callable[[Exchange, int, str], Awaitable[None]]
-"""Tells a client why there is no answer: the status, and the reason in words."""
+"""Sends an error response, given its status and message."""
 
 Secure = Callable[[trio.socket.SocketType], Awaitable[trio.socket.SocketType]]
-"""Takes an accepted connection, and returns the one on which HTTP is spoken."""
+"""Wraps an accepted socket in TLS and returns the plaintext side."""
 
 
 class Observer:
-    """Hears what becomes of connections; by itself it does nothing with that."""
+    """Hooks for connection metrics. The defaults do nothing."""
 
     def opened(self) -> None:
-        """Take in that a connection was accepted."""
+        """A connection was accepted."""
 
     def closed(self) -> None:
-        """Take in that one ended."""
+        """A connection was closed."""
 
     def displaced(self) -> None:
-        """Take in that one that was silent made room for a newcomer."""
+        """An idle connection was evicted to make room for a new one."""
 
     def refused(self, reason: str, facts: str) -> None:
-        """Take in that something was not served; `reason` is one of a fixed few."""
+        """A connection or request was rejected. `reason` comes from a fixed set."""
 
 
 class HttpServer:
@@ -69,15 +69,10 @@ class HttpServer:
         secure: Secure | None = None,
         answer_failure: AnswerFailure | None = None,
     ) -> None:
-        """Take a listening socket, which is closed when the server ends.
+        """Create a server, which closes `listener` when it stops.
 
-        Args:
-            listener: listening
-            handler: answers each request; what it raises ends no more than its connection
-            limits: of connections, and of patience with them
-            observer: counts
-            secure: encrypts each connection; None for none
-            answer_failure: tells of what the handler raised; None: in JSON
+        An exception in `handler` affects only its connection. It is reported to the client by
+        `answer_failure`, by default as JSON.
         """
         self._listener = trio.socket.from_stdlib_socket(listener)
         self._handler = handler
@@ -107,9 +102,9 @@ class HttpServer:
             self._ended.set()
 
     async def drain(self) -> None:
-        """Take no new request, and return when those under way are answered.
+        """Stop accepting requests and wait for active ones to finish.
 
-        The caller bounds the wait; what is cut off then ends with FIN.
+        The caller applies a timeout. Connections that are cut off end with a FIN.
         """
         self._accepting.cancel()
         self._places.displace_silent()
@@ -120,7 +115,7 @@ class HttpServer:
             try:
                 sock, peer = await self._listener.accept()
             except OSError as exc:
-                # Out of descriptors, or the client was gone before we looked. Never the end of the listener.
+                # Out of file descriptors, or the client has already gone. Keep listening.
                 self._observer.refused("accept", str(exc))
                 if exc.errno in {errno.EMFILE, errno.ENFILE}:
                     self._places.displace()
@@ -171,13 +166,13 @@ class HttpServer:
             self._places.give_back(place)
             self._observer.closed()
             if place.is_silent:
-                sock.close()  # nothing was asked, so nothing can be lost
+                sock.close()  # no response is in flight, so an RST is harmless
             else:
                 await close_gently(sock)
 
     async def _answer(self, exchange: Exchange) -> None:
-        """Have a request answered; one bug in a handler must not end the node."""
-        failure = 500, "a bug in the node: its log says more"
+        """Run the handler, and turn an unhandled exception into a 500 so that the node survives."""
+        failure = 500, "internal error: see the node's log"
         try:
             await self._handler(exchange)
         except BadRequestError as exc:
@@ -187,7 +182,9 @@ class HttpServer:
             if _says_that_client_left(exc):
                 raise
             request = exchange.request
-            log.exception("a request failed by a bug", method=request.method, target=request.target)
+            log.exception(
+                "unhandled exception in request handler", method=request.method, target=request.target
+            )
         if not exchange.is_answered:
             await self._answer_failure(exchange, *failure)
 

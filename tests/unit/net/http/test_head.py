@@ -110,7 +110,7 @@ def test_what_is_no_request_is_refused(data: bytes, status: int) -> None:
 
 
 def test_no_header_ends_its_line() -> None:
-    with pytest.raises(ValueError, match="more than one line"):
+    with pytest.raises(ValueError, match="newline"):
         render_head(200, {"Content-Type": "a\r\nSet-Cookie: b"})
 
 
@@ -142,5 +142,5 @@ def test_a_request_is_read_as_it_was_written() -> None:
     request = parse_head_untrusted(render_request("PUT", "/a%20b?c=d", {"Host": "a", "X": "y"}))
 
     assert (request.method, request.path, request.query()) == ("PUT", "/a b", {"c": "d"})
-    with pytest.raises(ValueError, match="more than one line"):
+    with pytest.raises(ValueError, match="newline"):
         render_request("GET", "/ HTTP/1.1\r\nX: y", {})
