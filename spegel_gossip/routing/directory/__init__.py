@@ -1,19 +1,18 @@
-"""The directory: which member has which key, kept by three owners of each key.
+"""The directory: a distributed table of which members hold each key (a digest or tag).
 
-Soft state all of it: only a holder says what it has, owners never invent, and
-whatever is lost is told again. Every member is a holder, an owner and an asker;
-`engine` is the three in one, for the shell and for the simulation:
+The ring assigns each key to three *owners*. A *holder* has the content and advertises it to those owners.
+This is soft state: only a holder creates records about itself, and it resends any that are lost. Every member
+is holder, owner and requester at once.
 
-    advertisement  a holder numbers what it has, and tells the owners until they have acknowledged it
-    shard          an owner keeps what it was told
-    answering      it answers from that, and says whether its "nobody" counts
-    inquiry        an asker chooses whom to ask, and concludes from the answers
-    purges         all forget what a tag named until an operator said so
-
-They share:
-
-    keys           digests and tags as bytes, and their place on the ring
-    messages       what members tell each other: records, summaries, questions
-    codec          those messages as bytes
-    membership     who lives, the ring made of them, and the rings before it
+    engine         combines the three roles, without I/O
+    advertisement  holder: sends records to their owners until they are acknowledged
+    shard          owner: stores the records
+    answering      owner: answers lookups, and says whether a miss is authoritative
+    hedged_lookup  requester: chooses the owners to ask and interprets their answers
+    purges         invalidates a tag on every member
+    facts          versioned values for name resolution, stored as tag records
+    keys           binary keys and their ring tokens
+    messages       records, summaries and message types
+    codec          their wire format
+    membership     live members, and the current and recent rings
 """

@@ -1,9 +1,8 @@
-"""What this member advertises, and what each owner has yet to hear of it.
+"""The holder's side of the directory, which delivers this member's records to their owners.
 
-Each owner has an account: the keys that it has not acknowledged, and a summary of all
-that it should hold. Only changes are sent. After a change of the ring only new owners
-are told. Everything is sent again only if the two summaries differ, so a cluster in
-which nothing changes sends nothing.
+Each owner has an account with its unacknowledged keys and a summary (checksum) of all the records that it
+should have. Only changes are sent, and a ring change sends records only to their new owners. A full resync
+happens only if the summaries differ, so an idle cluster sends nothing.
 """
 
 from __future__ import annotations
@@ -34,49 +33,49 @@ from spegel_gossip.routing.directory.messages import (
 from spegel_gossip.util.backoff import Timers, backoff
 
 RESYNC_INTERVAL: Final = 5.0
-"""Seconds between two resyncs with one owner, at least. Doubles while they do not help."""
+"""Minimum seconds between resyncs with one owner. Doubles while the summaries keep differing."""
 
 MAX_RESYNC_INTERVAL: Final = 300.0
 
 COALESCE_INTERVAL: Final = 0.01
-"""Seconds a change waits for others: a pull commits manifest, config and layers in a row."""
+"""Seconds to batch changes. A pull commits manifest, config and layers in quick succession."""
 
 SPREAD_INTERVAL: Final = 2.0
-"""Seconds over which members tell a new owner, so that a thousand do not at once."""
+"""Maximum random delay in seconds before sending records to a new owner, to avoid a burst."""
 
 CLOSE_AGAIN_INTERVAL: Final = 10.0
-"""Seconds after a member joined in which it and others may still see rings that differ."""
+"""Seconds after a join during which each ring change repeats the `Closing`, as rings may still differ."""
 
 ACK_TIMEOUT: Final = 0.5
 """Seconds to wait for an acknowledgement of a datagram."""
 
 BATCH_TIMEOUT: Final = 20.0
-"""Seconds to wait for the answer to a batch; the shell gives up earlier and says so."""
+"""Seconds to wait for the response to a TCP batch. The driver normally reports a timeout earlier."""
 
 RETRY_INTERVAL: Final = 0.5
-"""First pause after a failure; doubles with each, up to the largest."""
+"""Initial retry delay in seconds, doubled after each failure."""
 
 MAX_RETRY_INTERVAL: Final = 30.0
 
 STREAM_AFTER_FAILURES: Final = 2
-"""Datagrams lost in a row from which on an owner is told over TCP: UDP may be blocked."""
+"""Consecutive lost datagrams before falling back to TCP, in case UDP is blocked."""
 
 MAX_OWN_RECORDS: Final = 100_000
-"""Keys advertised at once: what an owner takes of one holder."""
+"""Maximum number of advertised keys. Matches an owner's limit per holder."""
 
 
 @dataclass(frozen=True, slots=True)
-class Telling:
-    """A message for an owner."""
+class OutgoingAdvertise:
+    """An advertisement ready to be sent to an owner."""
 
     owner: str
     message: Advertise
     by_stream: bool
-    """Too long for a datagram, or datagrams do not arrive."""
+    """Whether to use TCP, because the message is too large or UDP is failing."""
 
 
 class Advertisement:
-    """The records of one holder, and what each owner has of them."""
+    """This member's records and their delivery state for each owner."""
 
     def __init__(
         self,
@@ -100,24 +99,24 @@ class Advertisement:
         self._next_id = rng.getrandbits(32)
         self._stale_notes: dict[str, None] = {}
         self.refused = 0
-        """Keys not advertised, as too many are already."""
+        """Number of keys not advertised because the limit was reached."""
         self.moved = 0
-        """Records sent because the ring has new owners, not because something changed here."""
+        """Number of records sent to new owners after ring changes."""
         self.held = 0
-        """Keys advertised, without those being withdrawn."""
+        """Number of advertised keys, excluding pending withdrawals."""
 
     @property
     def records(self) -> Mapping[PackedKey, Record]:
-        """What is advertised, withdrawals under way included; a live view."""
+        """A live view of all records, including pending withdrawals."""
         return self._own
 
     def held_record(self, key: PackedKey) -> Record | None:
-        """Return what is advertised of a key that is not under withdrawal."""
+        """Return a key's record, unless it is missing or being withdrawn."""
         record = self._own.get(key)
         return None if record is None or record.is_withdrawn else record
 
     def tells(self, owner: str, key: PackedKey) -> bool:
-        """Return whether an owner knows that this holder has a key, or will in a moment."""
+        """Return whether an owner has this member's record for a key, or is about to receive it."""
         is_told = self.held_record(key) is not None and owner in self._ring.preference_list(token_of(key))
         return is_told and self._accounts[owner].tells(key)
 
@@ -125,28 +124,28 @@ class Advertisement:
         self, key: PackedKey, now: float, *, size: int = 0, digest: PackedKey | None = None,
         observed_at_ms: int = 0,
     ) -> None:  # fmt: skip
-        """Advertise a key that is whole here. An unchanged record is not sent again."""
+        """Advertise a key whose content is complete on this node. An unchanged record is not resent."""
         old = self._own.get(key)
         record = Record(key, RecordKind.COMPLETE, self._sequence + 1, size, digest, observed_at_ms)
         if old is None and len(self._own) >= MAX_OWN_RECORDS:
             self.refused += 1
         elif old is None or old != replace(record, sequence=old.sequence):
-            self._say(record, now)
+            self._publish(record, now)
 
     def withdraw(self, key: PackedKey, now: float) -> None:
-        """Stop advertising a key; an unknown one is no error."""
+        """Stop advertising a key. Unknown keys are ignored."""
         old = self._own.get(key)
         if old is not None and not old.is_withdrawn:
-            self._say(Record(key, RecordKind.WITHDRAWN, self._sequence + 1), now)
+            self._publish(Record(key, RecordKind.WITHDRAWN, self._sequence + 1), now)
 
     def repeat(self, key: PackedKey, now: float) -> None:
-        """Advertise a record again under a new number, so that owners no longer hide it."""
+        """Advertise a record again with a new sequence number, so that owners stop hiding it."""
         old = self._own.get(key)
         if old is not None and not old.is_withdrawn:
-            self._say(replace(old, sequence=self._sequence + 1), now)
+            self._publish(replace(old, sequence=self._sequence + 1), now)
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Use another boot for all records. Every owner is then told everything anew."""
+        """Switch to a new boot number and resend all records."""
         self._boot = boot
         for name in self._accounts:
             self._timers.clear(name)
@@ -154,14 +153,14 @@ class Advertisement:
         self.ring_changed(RingChange(Ring(), self._ring), now)
 
     def ring_changed(self, change: RingChange, now: float) -> None:
-        """Tell those who became owners, spread from `now` on, and forget those who are owners no more."""
+        """Schedule records for their new owners, and stop tracking them for their former owners."""
         self._ring, zones = change.after, change.after.zones
         for name in [name for name in self._accounts if name not in zones]:
             del self._accounts[name]
             self._timers.clear(name)
         until = now + CLOSE_AGAIN_INTERVAL
         new = {name: OwnerAccount(closes_again_until=until) for name in zones if name not in self._accounts}
-        # Always ourselves too: notes ride on pings, and nobody pings itself.
+        # Always include this member: summaries are compared through pings, and it never pings itself.
         touched = dict.fromkeys([*new, self._name])
         touched.update(
             (name, None) for name, account in self._accounts.items() if account.closes_again_until > now
@@ -169,16 +168,16 @@ class Advertisement:
         self._accounts.update(new)
         for key, handover in change.among(self._own):
             touched.update(dict.fromkeys(handover.gained))
-            # A new account has nothing to give back.
+            # A new account has no records to remove.
             lost = [name for name in handover.lost if name not in new]
             self._hand_over(key, gained=handover.gained, lost=lost)
         for name in touched:
             self._spread(name, now)
-        self._drop_told_withdrawals(self._own)
+        self._drop_acknowledged_withdrawals(self._own)
         self._stale_notes = dict.fromkeys(self._accounts)
 
     def renewed(self, owners: Collection[str], now: float) -> None:
-        """Tell everything again, spread from `now` on, to owners who live a new life and so know nothing."""
+        """Schedule a resend of all records to owners that restarted and lost their state."""
         owners = [name for name in owners if name in self._accounts]
         for name in owners:
             self._timers.clear(name)
@@ -193,31 +192,31 @@ class Advertisement:
             self._stale_notes[name] = None
 
     def acknowledged(self, owner: str, id_: int, status: int, now: float) -> None:
-        """Take in that an owner has what it was told."""
+        """Handle an owner's receipt for message `id_`."""
         account = self._accounts.get(owner)
         if account is None or account.in_flight is None or account.in_flight.id != id_:
             return
         flight, account.in_flight, account.failures = account.in_flight, None, 0
         if status == ReceiptStatus.DIFFERS:
             self.resync(owner, now)
-            # Where that came too soon after the last one, the closing is repeated until it may be.
+            # If the resync was rate-limited, repeat the closing until it is allowed.
             account.must_close = True
         elif flight.has_closing and account.is_clean:
             account.resync_interval = RESYNC_INTERVAL
-        self._drop_told_withdrawals(flight.keys)
+        self._drop_acknowledged_withdrawals(flight.keys)
         self._reschedule(owner, account, now)
 
     def failed(self, owner: str, id_: int, now: float) -> None:
-        """Take in that a message did not reach an owner; it is told later."""
+        """Handle a failed delivery by scheduling a retry."""
         account = self._accounts.get(owner)
         if account is None or account.in_flight is None or account.in_flight.id != id_:
             return
-        account.take_back(self._own)
+        account.requeue(self._own)
         pause = backoff(account.failures - 1, first=RETRY_INTERVAL, longest=MAX_RETRY_INTERVAL)
         self._due(owner, now + pause * self._rng.uniform(0.8, 1.2))
 
     def resync(self, owner: str, now: float) -> None:
-        """Send an owner everything again, unless that was done a moment ago."""
+        """Resend all of an owner's records, subject to a rate limit."""
         account = self._accounts.get(owner)
         if account is None or now < account.resync_at:
             return
@@ -230,26 +229,26 @@ class Advertisement:
         self._mark(owner, now)
 
     def next_timer_at(self) -> float | None:
-        """Return when something is to be told or is late."""
+        """Return the time of the next send or acknowledgement timeout."""
         return self._timers.next_at()
 
-    def handle_timer(self, now: float) -> list[Telling]:
-        """Return what is due to be told by now."""
-        tellings = []
+    def handle_timer(self, now: float) -> list[OutgoingAdvertise]:
+        """Process timeouts and return the advertisements that are due."""
+        outgoing = []
         for owner in self._timers.due(now):
             account = self._accounts[owner]
             if account.in_flight is not None:
                 self.failed(owner, account.in_flight.id, now)
                 continue
             if not account.is_clean:
-                tellings.append(self._tell(owner, account, now))
-        return tellings
+                outgoing.append(self._tell(owner, account, now))
+        return outgoing
 
     def notes(self) -> list[tuple[str, bytes]]:
-        """Return the notes that changed since the last call; empty ones say nothing.
+        """Return the (owner, ping note) pairs that changed since the last call.
 
-        A note is held back while something is on its way to the owner, who would
-        find a difference that is about to vanish.
+        A note is empty while records are pending, because the owner would see a difference that is only
+        transient.
         """
         stale, self._stale_notes = self._stale_notes, {}
         epoch = self._ring.epoch
@@ -260,7 +259,7 @@ class Advertisement:
                 notes.append((owner, encode_note(epoch, account.summary) if account.is_clean else b""))
         return notes
 
-    def _say(self, record: Record, now: float) -> None:
+    def _publish(self, record: Record, now: float) -> None:
         self._sequence = record.sequence
         old = self._own.get(record.key)
         self._own[record.key] = record
@@ -272,7 +271,7 @@ class Advertisement:
             account.pending[record.key] = None
             self._mark(owner, now)
         if not self._accounts:
-            self._drop_told_withdrawals([record.key])
+            self._drop_acknowledged_withdrawals([record.key])
 
     def _hand_over(self, key: PackedKey, *, gained: Iterable[str], lost: Iterable[str]) -> None:
         record = self._own[key]
@@ -290,9 +289,9 @@ class Advertisement:
                 if name in owners:
                     self._accounts[name].pending[key] = None
 
-    def _tell(self, owner: str, account: OwnerAccount, now: float) -> Telling:
+    def _tell(self, owner: str, account: OwnerAccount, now: float) -> OutgoingAdvertise:
         self._next_id += 1
-        keys = account.take_off(self._next_id, self._own)
+        keys = account.next_batch(self._next_id, self._own)
         records = tuple(self._own[key] for key in keys)
         closing = None
         if account.in_flight is not None and account.in_flight.has_closing:
@@ -302,11 +301,11 @@ class Advertisement:
         if account.in_flight is not None:
             account.in_flight.by_stream = by_stream
         self._due(owner, now + (BATCH_TIMEOUT if by_stream else ACK_TIMEOUT))
-        return Telling(
+        return OutgoingAdvertise(
             owner, Advertise(self._next_id, self._boot, account.round, records, closing), by_stream
         )
 
-    def _drop_told_withdrawals(self, keys: Iterable[PackedKey]) -> None:
+    def _drop_acknowledged_withdrawals(self, keys: Iterable[PackedKey]) -> None:
         for key in list(keys):
             record = self._own.get(key)
             if record is None or not record.is_withdrawn:
@@ -316,7 +315,7 @@ class Advertisement:
                 del self._own[key]
 
     def _spread(self, owner: str, now: float) -> None:
-        """Have a new owner told, and told that this was all, at some moment of the spread."""
+        """Schedule an owner's records and a `Closing` after a random delay."""
         account = self._accounts[owner]
         account.must_close = True
         if account.in_flight is None:
@@ -324,13 +323,13 @@ class Advertisement:
             self._timers.set_earlier(owner, now + pause)
 
     def _mark(self, owner: str, now: float) -> None:
-        """Have an owner told soon; what waits for an answer or for a retry stays where it is.
+        """Schedule a prompt send to an owner, unless an acknowledgement or retry is pending.
 
-        A spread does not hold news back: whoever pulled a moment ago may be the only
-        holder, and an owner that has had our closing already says "nobody" until told.
+        This overrides the random delay after a ring change. A node that has just pulled may be the only
+        holder, and an owner that already has its `Closing` would report an authoritative miss.
         """
         account = self._accounts[owner]
-        # A retry may have found nothing left to tell: then none waits, whatever failed before.
+        # A retry that found nothing to send leaves failures above 0 but no timer.
         is_waiting = account.in_flight is not None or (account.failures > 0 and self._timers.has(owner))
         if not is_waiting:
             self._timers.set_earlier(owner, now + COALESCE_INTERVAL)
@@ -357,60 +356,57 @@ class Flight:
     keys: dict[PackedKey, None]
     has_closing: bool
     by_stream: bool = False
-    """Sent by TCP: it may be long under way."""
+    """Whether it was sent over TCP, which can take much longer."""
 
 
 @dataclass(slots=True)
 class OwnerAccount:
-    """What one owner was told, what is under way to it, and what is left to tell."""
+    """The pending and in-flight records for one owner."""
 
     pending: dict[PackedKey, None] = field(default_factory=dict)
     must_close: bool = False
-    """Whether the owner waits to hear that this was all."""
+    """Whether a `Closing` still has to be sent."""
     closes_again_until: float = 0.0
-    """Until when each change of the ring is closed anew: an owner believes closings by its own ring only."""
+    """Until this time, each ring change repeats the `Closing`. An owner accepts one only for its own ring."""
     in_flight: Flight | None = None
     failures: int = 0
     round: int = 0
     round_sequence: int = 0
-    """The holder's sequence as the round began."""
+    """The holder's sequence number at the start of the current resync round."""
     resync_at: float = 0.0
     """When the next resync may begin."""
     resync_interval: float = RESYNC_INTERVAL
     summary: Summary = field(default_factory=Summary)
-    """Of all that the owner should hold, told or not."""
+    """The summary of all records that the owner should have, including undelivered ones."""
 
     @property
     def is_clean(self) -> bool:
-        """Whether the owner has acknowledged all."""
+        """Whether the owner has acknowledged everything."""
         return not self.pending and not self.must_close and self.in_flight is None
 
     def owes(self, key: PackedKey) -> bool:
-        """Return whether the owner has not acknowledged the latest word about a key."""
+        """Return whether a key's latest record is unacknowledged."""
         return key in self.pending or (self.in_flight is not None and key in self.in_flight.keys)
 
     def tells(self, key: PackedKey) -> bool:
-        """Return whether the owner knows the latest word about a key, or will in a moment if nothing is lost.
-
-        What waits for an acknowledgement goes out with it, a round trip later.
-        """
+        """Return whether the owner has a key's latest record, or should get it within a round trip."""
         is_prompt = self.failures == 0 and (self.in_flight is None or not self.in_flight.by_stream)
         return is_prompt or not self.owes(key)
 
     def learn(self, record: Record, boot: int) -> None:
-        """Owe the owner a record that it did not own before."""
+        """Queue a record whose key the owner has just gained."""
         self.summary = self.summary.with_change(old=None, new=record, boot=boot)
         self.pending[record.key] = None
 
     def forget(self, record: Record, boot: int) -> None:
-        """Owe the owner nothing of a record that it owns no more."""
+        """Stop tracking a record whose key the owner has lost."""
         self.summary = self.summary.with_change(old=record, new=None, boot=boot)
         self.pending.pop(record.key, None)
         if self.in_flight is not None:
             self.in_flight.keys.pop(record.key, None)
 
-    def take_off(self, id_: int, own: Mapping[PackedKey, Record]) -> list[PackedKey]:
-        """Put as much as one message takes in flight, with the closing if it is the last; return its keys."""
+    def next_batch(self, id_: int, own: Mapping[PackedKey, Record]) -> list[PackedKey]:
+        """Mark one message's worth of keys as in flight and return them. The last batch has the closing."""
         keys: dict[PackedKey, None] = {}
         size = 0
         for key in self.pending:
@@ -425,8 +421,8 @@ class OwnerAccount:
         self.must_close = self.must_close and not is_last
         return list(keys)
 
-    def take_back(self, own: Mapping[PackedKey, Record]) -> None:
-        """Owe again what was in flight and did not arrive."""
+    def requeue(self, own: Mapping[PackedKey, Record]) -> None:
+        """Requeue the keys of a message that was not delivered."""
         flight = self.in_flight
         if flight is not None:
             self.in_flight = None

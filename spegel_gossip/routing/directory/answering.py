@@ -1,9 +1,8 @@
-"""One member as an owner: what it answers of a key, and whether its "nobody" counts.
+"""The owner's side of the directory, which answers lookups.
 
-An owner is young for a key while holders may exist who have not told it: those who
-joined and have not closed their telling, and all of them where the ring gave it the
-key a moment ago. Only a few seconds matter, and being young costs an asker one more
-question, so what cannot be known exactly is called young.
+An owner is *young* for a key while it may be missing records: a new member has not finished advertising, or
+the owner has only just gained the key. A young owner's miss is not authoritative. That lasts seconds and
+costs the requester one more request, so an owner in doubt reports itself as young.
 """
 
 from __future__ import annotations
@@ -36,20 +35,20 @@ from spegel_gossip.routing.directory.shard import Holder, Shard
 from spegel_gossip.swim.names import name_hash
 
 YOUNG_INTERVAL: Final = 30.0
-"""Seconds after which an owner counts as told, whoever is still silent."""
+"""Seconds after which an owner stops waiting for advertisements and is no longer young."""
 
 Found = Sequence[tuple[Holder, Record]]
 Named = Sequence[tuple[Holder, Record, PackedKey]]
 
 DescribeSpread = Callable[[PackedKey, str, float, int], Spreading | None]
-"""Says how a blob spreads, and what a member would be told about it; takes both, the time and unix_ms."""
+"""Returns a blob's swarm state for `explain`. Arguments: key, requester, now, unix_ms."""
 
 NoteHolder = Callable[[PackedKey, str, float], None]
-"""Takes in that the record of a member that has all of a key is here, perhaps not for the first time."""
+"""Called with (key, holder, now) when a complete record is received, possibly repeatedly."""
 
 
 class KeyOwner:
-    """The records of one member's part of the ring, and what may be concluded from them."""
+    """Stores the records of the keys that this member owns, and answers lookups from them."""
 
     def __init__(self, roster: Roster, rings: RingHistory, purges: Purges, *, rng: random.Random) -> None:
         self._roster = roster
@@ -58,28 +57,27 @@ class KeyOwner:
         self._rng = rng
         self._awaited = AwaitedHolders(roster.name, rings)
         self.describe_spread: DescribeSpread = lambda *_: None
-        """Asked for whoever wants a key explained: leases are not the directory's own affair."""
+        """Supplied by the swarm, because the directory knows nothing about leases."""
         self.note_holder: NoteHolder = lambda _key, _name, _now: None
-        """Told of records that are taken in: who has a blob needs no source for it any more."""
+        """Lets the swarm know that a member has a blob and no longer needs a source."""
 
-    def member_alive(self, name: str, boot: int, zone: str, now: float, *, is_new_life: bool) -> None:
-        """Name a member in answers, and wait for what it has to tell if this life of it is news."""
+    def member_alive(self, name: str, boot: int, zone: str, now: float, *, is_new_boot: bool) -> None:
+        """Include a member in answers and, after a new boot, wait for its advertisements."""
         self.shard.member_alive(name, boot, zone, now)
-        if is_new_life and not self.shard.has_closed(name, boot):
+        if is_new_boot and not self.shard.has_closed(name, boot):
             self._awaited.member_joined(name, now)
 
     def member_gone(self, name: str, now: float) -> None:
-        """Name a member in no answer from now on."""
+        """Exclude a member from all answers."""
         self.shard.member_gone(name, now)
         self._awaited.member_gone(name)
 
     def ring_changed(self, change: RingChange, now: float) -> None:
-        """Own by another ring from now on."""
         self._awaited.ring_changed(change.after.epoch)
         self.shard.ring_changed(change, now)
 
     def advertised(self, sender: str, message: Advertise, now: float) -> ReceiptStatus:
-        """Take in what a holder says of itself."""
+        """Store a holder's records and return the status for the receipt."""
         status = self.shard.advertised(sender, message, now)
         for record in message.records:
             if record.kind == RecordKind.COMPLETE and self.shard.has_record(sender, record.key):
@@ -98,10 +96,10 @@ class KeyOwner:
         now: float,
         unix_ms: int,
     ) -> KeyAnswer:
-        """Return what is known of a key whose owners, by the ring here, are these.
+        """Answer a lookup of one key. `owners` is its preference list on the local ring.
 
-        One that is asked although it is no owner (by a ring that differs, or as the owners
-        are silent) names itself if it holds the key: `own` is its record of that.
+        A non-owner may be asked when rings differ or the owners do not respond. It then includes itself if it
+        holds the key, using its record `own`.
         """
         key, is_explained = asked.key, purpose == AskedFor.EXPLAIN
         purged_at_ms = self._purges.purged_at_ms(key, now)
@@ -145,8 +143,8 @@ class KeyOwner:
         return tuple(name_hash(holder.name) for holder in holders[:MAX_HOLDERS_ANSWERED])
 
     def _some(self, found: Found, zone: str) -> tuple[int, ...]:
-        """Return some of the holders, those of the asker's zone in front."""
-        # Random within a zone, so that a thousand askers do not all go to the same 64.
+        """Return the name hashes of a sample of holders, those in the requester's zone first."""
+        # Sample at random, so that a thousand requesters do not all get the same 64 holders.
         holders = [holder for holder, record in found if record.kind == RecordKind.COMPLETE]
         names = self._sample([one.name for one in holders if one.zone == zone], MAX_HOLDERS_ANSWERED)
         far = [one.name for one in holders if one.zone != zone]
@@ -159,15 +157,15 @@ class KeyOwner:
 
 @dataclass(slots=True)
 class _Awaited:
-    """A member that may have more to tell."""
+    """A member whose advertisements may be incomplete."""
 
     until: float
     closed_epoch: int | None = None
-    """The ring by which it told all, if it has."""
+    """The ring epoch in the member's latest `Closing`, if any."""
 
 
 class AwaitedHolders:
-    """The members from which one owner may have more to hear."""
+    """Tracks the members that have not finished advertising to this owner."""
 
     def __init__(self, name: str, rings: RingHistory) -> None:
         self._name = name
@@ -176,14 +174,14 @@ class AwaitedHolders:
         self._epoch = 0
 
     def member_joined(self, name: str, now: float) -> None:
-        """Wait for what a member has to tell."""
+        """Start waiting for a new member's advertisements."""
         self._unclosed.pop(name, None)
         self._unclosed[name] = _Awaited(now + YOUNG_INTERVAL)
 
     def member_closed(self, name: str, epoch: int) -> None:
-        """Wait no longer for a member that has told all, once we see the ring it told it by.
+        """Record a member's `Closing`, and stop waiting once its epoch matches the local ring.
 
-        By another ring, it told what we own there: less, perhaps, than we own here.
+        With a different ring, the member may have skipped keys that this node owns.
         """
         awaited = self._unclosed.get(name)
         if awaited is not None:
@@ -191,18 +189,18 @@ class AwaitedHolders:
             self._drop_closed()
 
     def member_gone(self, name: str) -> None:
-        """Wait no longer for a member that is dead or left."""
+        """Stop waiting for a member that died or left."""
         self._unclosed.pop(name, None)
 
     def ring_changed(self, epoch: int) -> None:
-        """Wait no longer for those who told all by the ring that is worked by from now on."""
+        """Stop waiting for members whose `Closing` matches the new ring."""
         self._epoch = epoch
         self._drop_closed()
 
     def is_young(self, token: int, now: float) -> bool:
-        """Return whether a holder of the key at `token` may be unknown here."""
+        """Return whether this owner may be missing records for the key at `token`."""
         while self._unclosed:
-            # In the order of joining, so the first runs out first.
+            # Entries are in join order, so the first one expires first.
             name, awaited = next(iter(self._unclosed.items()))
             if awaited.until > now:
                 return True
@@ -215,7 +213,7 @@ class AwaitedHolders:
 
 
 def _credible(found: Found, unix_ms: int, purged_at_ms: int) -> Named:
-    """Return the records of a tag that may be believed: not from the future, and not purged."""
+    """Return a tag's valid records: those that are neither dated in the future nor purged."""
     return [
         (holder, record, record.digest)
         for holder, record in found
@@ -227,7 +225,7 @@ def _credible(found: Found, unix_ms: int, purged_at_ms: int) -> Named:
 
 
 def _namings(named: Named) -> tuple[Naming, ...]:
-    """Return all that a tag is said to name, newest first."""
+    """Return every digest that holders report for a tag, newest first."""
     by_digest: dict[PackedKey, list[tuple[int, str]]] = {}
     for holder, record, digest in named:
         by_digest.setdefault(digest, []).append((record.observed_at_ms, holder.name))
@@ -244,10 +242,10 @@ def _namings(named: Named) -> tuple[Naming, ...]:
 
 
 def _newest(named: Named) -> tuple[PackedKey | None, int, Found]:
-    """Return what the newest observation says the tag names, when it was made, and who agrees.
+    """Return a tag's most recently observed digest, the observation time and the digest's holders.
 
-    Where nobody knows when (0), the digest with most holders is the tag's; the
-    smaller digest where they are as many, so that all owners say the same.
+    Ties, including unknown times, go to the digest with the most holders and then to the smaller digest, so
+    that all owners agree.
     """
     if not named:
         return None, 0, []

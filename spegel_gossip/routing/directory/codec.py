@@ -1,10 +1,8 @@
-"""Directory messages as bytes: one msgpack array each, kind and id in front.
+"""Encodes and decodes directory messages. Each is a msgpack array that starts with kind and id.
 
-The same bytes travel in a datagram and as the body of `POST /directory/batch`.
-Numbers are only ever appended; unknown trailing fields and unknown kinds are
-skipped, because a DaemonSet rolls node by node and two releases always talk.
-
-`routing/swarm/codec` writes and checks its fields by the same functions.
+The same encoding is used in datagrams and in `POST /directory/batch`. Kinds and fields are append-only, and
+unknown ones are skipped, because two releases share a cluster during a rolling update. The swarm's codec
+reuses the helpers here.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ from spegel_gossip.routing.directory.messages import (
     MAX_NAMINGS,
     MAX_PURGES_TOLD,
     MAX_QUESTION_KEYS,
-    MAX_U64,
     MAX_WHY,
     Advertise,
     Advice,
@@ -49,79 +46,57 @@ from spegel_gossip.routing.directory.messages import (
     Spreading,
     Summary,
 )
+from spegel_gossip.swim.fields import U8, U32, U64, integer
 
 MAX_ARRAY: Final = 1 << 16
-"""Items of an array for which nothing tighter is said."""
+"""Default limit on an array's length."""
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
-"""Longest message looked at."""
 
 MAX_BATCH_RECORDS: Final = 4_096
-"""Records in one advertisement: some 200 kB of digests."""
+"""Maximum number of records per advertisement, about 200 kB of digests."""
 
 MAX_BATCH_BYTES: Final = 512 << 10
-"""Bytes of records in one advertisement, where tags with long names fill it first."""
+"""Maximum size of the records in one advertisement. Long tag names reach this limit first."""
 
 RECORD_OVERHEAD: Final = 32
-"""Bytes that a record needs besides its key and digest, at most: numbers and msgpack's marks."""
+"""Upper bound on a record's encoded size, excluding its key and digest."""
 
 ADVERTISE_OVERHEAD: Final = 80
-"""Bytes that an advertisement needs besides its records, at most: numbers, a closing, msgpack's marks."""
+"""Upper bound on an advertisement's encoded size, excluding its records."""
 
-_MAX_KIND = 0xFF
-_MAX_U32 = 0xFFFFFFFF
 _FLAG_YOUNG = 1
 _FLAG_SAME_VIEW = 2
 _HASH_BYTES = 8
 
 _EXPLAINED_FIELDS = 8
-"""Fields of an answer that explains, but one."""
+"""Index of the last field that every `EXPLAIN` answer has."""
 
 _DECODE_FAILURES = (ValueError, TypeError, OverflowError, msgpack.exceptions.UnpackException)
 
 
 def pack(kind: IntEnum, id_: int, fields: Sequence[object]) -> bytes:
-    """Return a message: kind and id in front of its fields."""
+    """Encode a message as the array [kind, id, *fields]."""
     return cast("bytes", msgpack.packb([kind.value, id_, *fields]))
 
 
 def array(value: object, *, at_least: int = 0, at_most: int = MAX_ARRAY) -> Sequence[object]:
-    """Return an array of so many items.
-
-    Raises:
-        DecodeError: it is something else.
-    """
+    """Validate an array and its length, or raise `DecodeError`."""
     if not isinstance(value, list):
         raise DecodeError(f"expected an array, got {type(value).__name__}")
     if not at_least <= len(value) <= at_most:
-        raise DecodeError(f"an array of {len(value)}, expected {at_least} to {at_most}")
-    return value
-
-
-def uint(value: object, limit: int) -> int:
-    """Return an integer from 0 to `limit`.
-
-    Raises:
-        DecodeError: it is something else.
-    """
-    if type(value) is not int or not 0 <= value <= limit:
-        raise DecodeError(f"expected an integer of 0 to {limit}")
+        raise DecodeError(f"expected {at_least} to {at_most} array items, got {len(value)}")
     return value
 
 
 def packed_key(value: object) -> PackedKey:
-    """Return a packed key, by its length.
-
-    Raises:
-        DecodeError: it is something else.
-    """
+    """Validate the type and length of a packed key, or raise `DecodeError`."""
     if not isinstance(value, bytes) or not MIN_PACKED_KEY <= len(value) <= MAX_PACKED_KEY:
         raise DecodeError("expected a packed key")
     return PackedKey(value)
 
 
 def encode(message: Message) -> bytes:
-    """Return a message as it stands in a datagram or a request body."""
     match message:
         case Advertise(id_, boot, round_, records, closing):
             last = None if closing is None else _closing_fields(closing)
@@ -144,11 +119,10 @@ def encode(message: Message) -> bytes:
 
 
 def encode_answer_within(answer: OwnerAnswer, max_bytes: int) -> bytes:
-    """Return an answer in at most `max_bytes`, naming fewer holders of each key if it must.
+    """Encode an answer in at most `max_bytes`, truncating its holder lists if necessary.
 
-    Holders come best first, so those that are left out are the least wanted. If
-    that is not enough, the last keys go unanswered: a question may be made to have an
-    answer of any length.
+    The best holders come first and are kept. If that is not enough, trailing keys are dropped, because a
+    crafted request could make the answer arbitrarily large.
     """
     limit = MAX_HOLDERS_ANSWERED
     encoded = encode(answer)
@@ -180,26 +154,26 @@ def record_bytes(record: Record) -> int:
 
 
 def unpack_untrusted(data: bytes, max_bytes: int) -> tuple[int, int, Sequence[object]]:
-    """Return kind, id and fields of a message.
+    """Split a message into kind, id and fields.
 
     Raises:
-        DecodeError: it is none, or longer than `max_bytes`.
+        DecodeError: the message is malformed or exceeds `max_bytes`.
     """
     if not data or len(data) > max_bytes:
-        raise DecodeError(f"a message of {len(data)} bytes")
+        raise DecodeError(f"invalid message size: {len(data)} bytes")
     try:
         unpacked = msgpack.unpackb(data, max_ext_len=0)
     except _DECODE_FAILURES as exc:
-        raise DecodeError(f"not a message: {exc}") from exc
+        raise DecodeError(f"malformed message: {exc}") from exc
     fields = array(unpacked, at_least=2)
-    return uint(fields[0], _MAX_KIND), uint(fields[1], MAX_U64), fields[2:]
+    return integer(fields[0], U8), integer(fields[1], U64), fields[2:]
 
 
 def decode_untrusted(data: bytes) -> Message | None:
-    """Parse a message that came from the network; None for a kind of a later release.
+    """Decode a message, or return None if its kind is unknown to this release.
 
     Raises:
-        DecodeError: for every malformed input, and nothing else.
+        DecodeError: the message is malformed.
     """
     kind, id_, fields = unpack_untrusted(data, MAX_MESSAGE_BYTES)
     decoder = _DECODERS.get(kind)
@@ -211,19 +185,19 @@ def _decode_advertise(id_: int, fields: Sequence[object]) -> Message:
     packed = array(records, at_most=MAX_BATCH_RECORDS)
     return Advertise(
         id_,
-        uint(boot, MAX_U64),
-        uint(round_, _MAX_U32),
+        integer(boot, U64),
+        integer(round_, U32),
         tuple(_record(one) for one in packed),
         None if closing is None else _closing(closing),
     )
 
 
 def _decode_ack(id_: int, fields: Sequence[object]) -> Message:
-    return Receipt(id_, uint(array(fields, at_least=1)[0], _MAX_KIND))
+    return Receipt(id_, integer(array(fields, at_least=1)[0], U8))
 
 
 def _decode_resync(id_: int, fields: Sequence[object]) -> Message:
-    return Resync(id_, uint(array(fields, at_least=1)[0], MAX_U64))
+    return Resync(id_, integer(array(fields, at_least=1)[0], U64))
 
 
 def _decode_question(id_: int, fields: Sequence[object]) -> Message:
@@ -231,19 +205,19 @@ def _decode_question(id_: int, fields: Sequence[object]) -> Message:
     asked = []
     for one in array(keys, at_most=MAX_QUESTION_KEYS):
         key, view, *_ = array(one, at_least=2)
-        asked.append(QuestionKey(packed_key(key), uint(view, MAX_U64)))
-    return OwnerQuestion(id_, uint(purpose, _MAX_KIND), tuple(asked))
+        asked.append(QuestionKey(packed_key(key), integer(view, U64)))
+    return OwnerQuestion(id_, integer(purpose, U8), tuple(asked))
 
 
 def _decode_answer(id_: int, fields: Sequence[object]) -> Message:
     epoch, answers, *_ = array(fields, at_least=2)
     decoded = tuple(_key_answer(one) for one in array(answers, at_most=MAX_QUESTION_KEYS))
-    return OwnerAnswer(id_, uint(epoch, MAX_U64), decoded)
+    return OwnerAnswer(id_, integer(epoch, U64), decoded)
 
 
 def _decode_miss(id_: int, fields: Sequence[object]) -> Message:
     key, holder, *_ = array(fields, at_least=2)
-    return Miss(id_, packed_key(key), uint(holder, MAX_U64))
+    return Miss(id_, packed_key(key), integer(holder, U64))
 
 
 def _decode_recheck(id_: int, fields: Sequence[object]) -> Message:
@@ -254,7 +228,7 @@ def _decode_purge(id_: int, fields: Sequence[object]) -> Message:
     items = []
     for one in array(array(fields, at_least=1)[0], at_most=MAX_PURGES_TOLD):
         key, at_ms, *_ = array(one, at_least=2)
-        items.append(PurgeItem(packed_key(key), uint(at_ms, MAX_U64)))
+        items.append(PurgeItem(packed_key(key), integer(at_ms, U64)))
     return Purge(id_, tuple(items))
 
 
@@ -282,11 +256,11 @@ def _record(value: object) -> Record:
     digest = packed_key(fields[4]) if len(fields) > 5 and fields[4] is not None else None
     return Record(
         packed_key(fields[0]),
-        uint(fields[1], _MAX_KIND),
-        uint(fields[2], MAX_U64),
-        uint(fields[3], MAX_U64),
+        integer(fields[1], U8),
+        integer(fields[2], U64),
+        integer(fields[3], U64),
         digest,
-        0 if digest is None else uint(fields[5], MAX_U64),
+        0 if digest is None else integer(fields[5], U64),
     )
 
 
@@ -296,13 +270,13 @@ def _closing_fields(closing: Closing) -> list[object]:
 
 def _closing(value: object) -> Closing:
     epoch, count, xor, last, *_ = array(value, at_least=4)
-    summary = Summary(uint(count, _MAX_U32), uint(xor, MAX_U64))
-    return Closing(uint(epoch, MAX_U64), summary, uint(last, MAX_U64))
+    summary = Summary(integer(count, U32), integer(xor, U64))
+    return Closing(integer(epoch, U64), summary, integer(last, U64))
 
 
 def _answer_fields(answer: KeyAnswer) -> list[object]:
     flags = (_FLAG_YOUNG if answer.is_young else 0) | (_FLAG_SAME_VIEW if answer.has_same_view else 0)
-    # The third was for holders of a part, whom no release names.
+    # The third field, partial holders, is unused in every release.
     fields: list[object] = [flags, _pack_hashes(answer.holders), b"", answer.size]
     is_explained = bool(answer.namings or answer.hidden or answer.purged_at_ms or answer.spreading)
     if answer.digest is not None or is_explained:
@@ -317,18 +291,18 @@ def _answer_fields(answer: KeyAnswer) -> list[object]:
 
 def _key_answer(value: object) -> KeyAnswer:
     fields = array(value, at_least=4)
-    flags = uint(fields[0], MAX_U64)
+    flags = integer(fields[0], U64)
     digest = packed_key(fields[4]) if len(fields) > 5 and fields[4] is not None else None
     return KeyAnswer(
         is_young=bool(flags & _FLAG_YOUNG),
         has_same_view=bool(flags & _FLAG_SAME_VIEW),
         holders=_unpack_hashes(fields[1]),
-        size=uint(fields[3], MAX_U64),
+        size=integer(fields[3], U64),
         digest=digest,
-        observed_at_ms=0 if digest is None else uint(fields[5], MAX_U64),
+        observed_at_ms=0 if digest is None else integer(fields[5], U64),
         namings=_namings(fields[6]) if len(fields) > _EXPLAINED_FIELDS else (),
         hidden=_unpack_hashes(fields[7]) if len(fields) > _EXPLAINED_FIELDS else (),
-        purged_at_ms=uint(fields[8], MAX_U64) if len(fields) > _EXPLAINED_FIELDS else 0,
+        purged_at_ms=integer(fields[8], U64) if len(fields) > _EXPLAINED_FIELDS else 0,
         spreading=_spreading(fields[9]) if len(fields) > _EXPLAINED_FIELDS + 1 else None,
     )
 
@@ -338,7 +312,7 @@ def _namings(value: object) -> tuple[Naming, ...]:
     for one in array(value, at_most=MAX_NAMINGS):
         digest, observed_at_ms, holders, *_ = array(one, at_least=3)
         hashes = _unpack_hashes(holders)[:MAX_NAMING_HOLDERS]
-        namings.append(Naming(packed_key(digest), uint(observed_at_ms, MAX_U64), hashes))
+        namings.append(Naming(packed_key(digest), integer(observed_at_ms, U64), hashes))
     return tuple(namings)
 
 
@@ -346,7 +320,7 @@ def _spreading_fields(spreading: Spreading) -> list[object]:
     arrivals = [
         [one.holder, one.offset, one.total, one.lease_age_ms, one.parent] for one in spreading.arrivals
     ]
-    # The zero is for what older releases want to know, and this one does not say.
+    # The zero fills a retired field that older releases still expect.
     fields: list[object] = [arrivals, spreading.receivers, spreading.waiting, 0]
     if (advice := spreading.advice) is not None:
         fields += [_pack_hashes(advice.sources), int(advice.must_wait), advice.why]
@@ -360,17 +334,17 @@ def _spreading(value: object) -> Spreading:
         holder, offset, total, age_ms, parent, *_ = array(one, at_least=5)
         arrivals.append(
             Arrival(
-                uint(holder, MAX_U64),
-                uint(offset, MAX_U64),
-                uint(total, MAX_U64),
-                None if age_ms is None else uint(age_ms, MAX_U64),
-                uint(parent, MAX_U64),
+                integer(holder, U64),
+                integer(offset, U64),
+                integer(total, U64),
+                None if age_ms is None else integer(age_ms, U64),
+                integer(parent, U64),
             )
         )
     return Spreading(
         tuple(arrivals),
-        uint(receivers, MAX_U64),
-        uint(waiting, MAX_U64),
+        integer(receivers, U64),
+        integer(waiting, U64),
         _advice(*advice[:3]) if len(advice) > 2 else None,
     )
 
@@ -378,18 +352,18 @@ def _spreading(value: object) -> Spreading:
 def _advice(sources: object, must_wait: object, why: object) -> Advice:
     if not isinstance(why, str) or len(why) > MAX_WHY:
         raise DecodeError("expected a short text")
-    return Advice(_unpack_hashes(sources), bool(uint(must_wait, 1)), why)
+    return Advice(_unpack_hashes(sources), bool(integer(must_wait, 2)), why)
 
 
 def _pack_hashes(hashes: Sequence[int]) -> bytes:
-    # One binary of 8 bytes each: msgpack's own integers take 9.
+    # A byte string takes 8 bytes per hash, where msgpack integers would take 9.
     return struct.pack(f">{len(hashes)}Q", *hashes)
 
 
 def _unpack_hashes(value: object) -> tuple[int, ...]:
     if not isinstance(value, bytes) or len(value) % _HASH_BYTES:
-        raise DecodeError("name hashes are not a row of 8 bytes each")
+        raise DecodeError("expected a byte string of 8-byte name hashes")
     count = len(value) // _HASH_BYTES
     if count > MAX_HOLDERS_ANSWERED:
-        raise DecodeError(f"{count} holders in an answer")
+        raise DecodeError(f"too many holders in an answer: {count}")
     return struct.unpack(f">{count}Q", value)

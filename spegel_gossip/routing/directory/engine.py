@@ -1,8 +1,7 @@
-"""One member's directory: what it owns, holds and asks for, behind one engine.
+"""The directory engine: one member's holder, owner and requester roles, without I/O.
 
-Bytes and instants go in, messages and notes come out; who drives it (the shell, or
-the simulation) moves them. The ring it works by changes only by `change_ring`, so
-that the driver chooses when, and in which thread the ring is built.
+The driver (the node or the simulator) feeds in messages and the time, and sends the resulting messages and
+ping notes. The driver also applies ring changes, so it chooses when, and in which thread, a ring is built.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from spegel_gossip.routing.directory.purges import OWNER_DELAY, Purges
 from spegel_gossip.swim.names import name_hash
 
 MAX_RECHECKS: Final = 1_024
-"""Missed keys that wait to be looked up in the store. More are dropped; their records stay hidden."""
+"""Capacity of the recheck queue. Overflow is dropped, and those records stay hidden."""
 
 
 class Directory:
@@ -64,7 +63,7 @@ class Directory:
             name, boot, max_datagram=max_datagram, rng=rng, spread_interval=spread_interval
         )
         self.purges = Purges(max_datagram=max_datagram, rng=rng)
-        """What was purged: to be read, its news to be drained; `purge` changes it."""
+        """Known purges. Callers may read it and drain `news`, but must add purges through `purge`."""
         self._rings = RingHistory()
         self._answering = KeyOwner(self._roster, self._rings, self.purges, rng=rng)
         self._shard = self._answering.shard
@@ -81,31 +80,31 @@ class Directory:
         """Begin as the only member, which owns every key."""
         self._shard.member_alive(self.name, self._roster.own_boot, self.members[self.name], now)
         self.change_ring(Ring.of(self.members), now)
-        # The first others are let in at once: until then all their keys look like nobody's.
+        # Let the first ring change apply at once. Until then every remote key looks like a miss.
         self._ring_changed_at = now - RING_CHANGE_INTERVAL
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Go on under a higher boot. To the others this is a new member, which knows and has told nothing."""
+        """Switch to a higher boot number. Peers treat this as a restart, so all records are resent."""
         self._roster.raise_boot(boot)
         self._shard.member_alive(self.name, boot, self.members[self.name], now)
         self._advertisement.boot_raised(boot, now)
 
-    # -- membership ---------------------------------------------------------------------------
+    # Membership.
 
     def member_alive(self, name: str, boot: int, zone: str, now: float) -> None:
-        """Add a live member, or its new boot or zone. Repetition is harmless."""
+        """Add a live member, or update its boot or zone. Idempotent."""
         if name == self.name:
             return
-        is_new_life, changes_ring = self._roster.put(name, boot, zone)
-        self._answering.member_alive(name, boot, zone, now, is_new_life=is_new_life)
+        is_new_boot, changes_ring = self._roster.put(name, boot, zone)
+        self._answering.member_alive(name, boot, zone, now, is_new_boot=is_new_boot)
         if changes_ring:
             self._want_ring_change(now)
-        if is_new_life:
+        if is_new_boot:
             owned = [key for key in self.purges.known(now) if self.name in self.owners(key)]
             self.purges.owe((name,), owned, now, delay=0.0)
 
     def member_gone(self, name: str, now: float) -> None:
-        """Remove a member that is dead or left. No answer names it from now on."""
+        """Remove a member that died or left, and exclude it from answers."""
         if not self._roster.remove(name):
             return
         self._answering.member_gone(name, now)
@@ -114,25 +113,25 @@ class Directory:
 
     @property
     def members(self) -> Mapping[str, str]:
-        """The live members, name to zone, this one with them; a live view."""
+        """A live mapping from the names of live members, including this one, to their zones."""
         return self._roster.zones
 
     @property
     def ring(self) -> Ring:
-        """The ring that this directory works by; not to be changed."""
+        """The ring in use. Callers must not modify it."""
         return self._ring
 
     def ring_change_at(self) -> float | None:
-        """Return when the ring is to be changed to `members`, if it is."""
+        """Return when the driver should rebuild the ring from `members`, or None if it is current."""
         return self._ring_change_at
 
     def change_to(self, ring: Ring) -> RingChange:
-        """Return the change to another ring, to be looked through and then given to `apply`."""
+        """Prepare a ring change. Precompute it with `look_at_some`, then pass it to `apply`."""
         keys = [*self._advertisement.records, *self._shard.keys]
         return RingChange(self._ring, ring, keys)
 
     def apply(self, change: RingChange, now: float) -> None:
-        """Use another ring from now on. It was built from `members`, which may have changed since."""
+        """Switch to the new ring, and schedule another change if the members have changed since."""
         before = change.before.zones
         self._rings.replaced(change.before, now)
         self._ring = change.after
@@ -145,10 +144,10 @@ class Directory:
             self._want_ring_change(now)
 
     def change_ring(self, ring: Ring, now: float) -> None:
-        """Use another ring from now on, without looking through the keys beforehand."""
+        """Prepare and apply a ring change in one step."""
         self.apply(self.change_to(ring), now)
 
-    # -- what this member has -----------------------------------------------------------------
+    # Holder.
 
     def put(
         self,
@@ -159,26 +158,26 @@ class Directory:
         digest: PackedKey | None = None,
         observed_at_ms: int = 0,
     ) -> None:
-        """Advertise a key that is whole here; for a tag, what it names and when upstream said so."""
+        """Advertise a key. For a tag, pass its digest and when the registry last confirmed it."""
         if is_tag(key) and self.purges.covers(key, observed_at_ms, now):
-            # Said before the purge, so it is not to be said again.
+            # The observation predates a purge and must not be advertised.
             self._advertisement.withdraw(key, now)
             return
         self._advertisement.put(key, now, size=size, digest=digest, observed_at_ms=observed_at_ms)
 
     def withdraw(self, key: PackedKey, now: float) -> None:
-        """Advertise a key no more."""
+        """Stop advertising a key."""
         self._advertisement.withdraw(key, now)
 
     def rechecked(self, key: PackedKey, *, is_here: bool, now: float) -> None:
-        """Take in what a look into the store found after a miss was reported."""
+        """Readvertise or withdraw a key after checking the store because of a reported miss."""
         if is_here:
             self._advertisement.repeat(key, now)
         else:
             self._advertisement.withdraw(key, now)
 
     def purge(self, key: PackedKey, at_ms: int, now: float) -> None:
-        """Void all observations of a tag up to `at_ms`, on every member: now, by the cluster's clock."""
+        """Invalidate a tag's observations on all members, up to `at_ms`: the current cluster time."""
         if self._take_purge(PurgeItem(key, at_ms), now, self.purges.by_own_clock(at_ms)):
             self._tell_all(key, now, delay=0.0)
 
@@ -187,16 +186,15 @@ class Directory:
         self._take_purge(PurgeItem(key, at_ms), now, unix_ms)
 
     def has_advertised(self, key: PackedKey, *, to: str = "") -> bool:
-        """Return whether this member is a holder of a key; with `to`, whether that owner is told so now."""
+        """Return whether a key is advertised. With `to`, whether that owner has the record or soon will."""
         return self._advertisement.tells(to, key) if to else self._advertisement.held_record(key) is not None
 
     def counts(self) -> EngineCounts:
-        """Return what this member keeps and has told, as an owner and as a holder."""
         told = self._advertisement
         refused = self._shard.refused + told.refused
         return EngineCounts(self._shard.counts(), told.held, told.moved, refused, self._resyncs_requested)
 
-    # -- asking -------------------------------------------------------------------------------
+    # Requester.
 
     def owners(self, key: PackedKey) -> tuple[str, ...]:
         """Return the preference list of a key."""
@@ -221,12 +219,12 @@ class Directory:
     def ask_self(
         self, key: PackedKey, now: float, unix_ms: int, purpose: AskedFor = AskedFor.READ
     ) -> KeyAnswer:
-        """Return what this member knows as an owner."""
+        """Answer a lookup from this member's own shard."""
         asked = QuestionKey(key, view_of(self.owners(key)))
         return self._answer_key(asked, purpose, self.name, now, unix_ms)
 
     def look_after_spreads_by(self, describe: DescribeSpread, note_holder: NoteHolder) -> None:
-        """Add how blobs spread to explanations, and report each new holder to whoever knows that."""
+        """Register the swarm's callbacks for describing a blob's transfers and learning of new holders."""
         self._answering.describe_spread, self._answering.note_holder = describe, note_holder
 
     def name_of(self, hashed: int) -> str | None:
@@ -243,13 +241,13 @@ class Directory:
             else:
                 self._send(owner, miss)
 
-    # -- the engine contract ------------------------------------------------------------------
+    # Input, timers and output.
 
     def receive(self, data: bytes, sender: str, now: float, unix_ms: int) -> bytes | None:
-        """Take in a message of a member; return the answer for it, if it wants one.
+        """Process a member's message and return the reply, if any.
 
         Raises:
-            DecodeError: for every malformed input, and nothing else.
+            DecodeError: the message is malformed.
         """
         message = decode_untrusted(data)
         match message:
@@ -277,10 +275,9 @@ class Directory:
         return None
 
     def receive_note(self, sender: str, data: bytes) -> bool:
-        """Compare a member's summary of what it told us with what we hold. Ask for everything if they differ.
+        """Compare the summary in a member's ping note with the records stored here.
 
-        Returns:
-            Whether it differs, and there is something to send.
+        If they differ, queue a resync request and return True.
         """
         note = Note.decode_untrusted(data)
         boot = self._roster.boot_of(sender)
@@ -294,12 +291,12 @@ class Directory:
         return True
 
     def failed(self, to: str, id_: int, now: float) -> None:
-        """Take in that a message did not reach its member."""
+        """Handle a failed delivery of message `id_`."""
         if not self.purges.failed(to, id_, now):
             self._advertisement.failed(to, id_, now)
 
     def next_timer_at(self) -> float | None:
-        """Return when `handle_timer` is due; the change of the ring is not counted in."""
+        """Return when `handle_timer` is due. Ring changes are scheduled by `ring_change_at`."""
         timers = (
             self._advertisement.next_timer_at(),
             self._shard.next_timer_at(),
@@ -308,22 +305,22 @@ class Directory:
         return min((at for at in timers if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Do all that was due by `now`."""
+        """Run every timer that is due at `now`."""
         self._shard.handle_timer(now)
         for told in self.purges.handle_timer(now, self._next_id + 1):
             self._next_id = told.message.id
             self._outbox.append(Outgoing(told.to, told.message.id, encode(told.message), told.by_stream))
-        for telling in self._advertisement.handle_timer(now):
-            if telling.owner == self.name:
-                status = self._answering.advertised(self.name, telling.message, now)
-                self._advertisement.acknowledged(self.name, telling.message.id, status, now)
+        for advert in self._advertisement.handle_timer(now):
+            if advert.owner == self.name:
+                status = self._answering.advertised(self.name, advert.message, now)
+                self._advertisement.acknowledged(self.name, advert.message.id, status, now)
             else:
-                body = encode(telling.message)
-                by_stream = telling.by_stream or len(body) > self._max_datagram
-                self._outbox.append(Outgoing(telling.owner, telling.message.id, body, by_stream))
+                body = encode(advert.message)
+                by_stream = advert.by_stream or len(body) > self._max_datagram
+                self._outbox.append(Outgoing(advert.owner, advert.message.id, body, by_stream))
 
     def messages_to_send(self) -> list[Outgoing]:
-        """Drain what is to be sent, in order."""
+        """Drain the queue of outgoing messages."""
         outbox, self._outbox = self._outbox, []
         return outbox
 
@@ -333,7 +330,7 @@ class Directory:
         return answered
 
     def keys_to_recheck(self) -> list[PackedKey]:
-        """Drain the keys that somebody missed here. The caller looks for them and calls `rechecked`."""
+        """Drain the keys that peers reported missing here. Check the store, then call `rechecked`."""
         rechecks, self._rechecks = self._rechecks, []
         return rechecks
 
@@ -354,7 +351,7 @@ class Directory:
         return self._answering.answer(asked, purpose, asker, self.owners(asked.key), own, now, unix_ms)
 
     def _hear_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
-        """Take a purge in and pass it on; return whether it is in force here."""
+        """Apply a received purge, forward it if this member owns the tag, and return whether it is active."""
         is_news = self._take_purge(item, now, unix_ms)
         if is_news and self.name in self.owners(item.key):
             self._tell_all(item.key, now, delay=OWNER_DELAY)

@@ -1,8 +1,7 @@
-"""Which owners are asked about a key, when the next one is, and what their answers mean.
+"""Looks up a key at its owners, with hedged requests.
 
-One owner is asked; another when the first is slow, or when it says "nobody" but may
-not know. A lookup ends with holders, or with a "nobody" that counts: from an owner
-that is not young and sees the same owners, or from all of them.
+One owner is asked first. The next is asked if the first is slow or reports a miss that is not authoritative.
+The lookup ends when an owner returns holders or an authoritative miss, or when all owners report a miss.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ HEDGE_AFTER: Final = (0.025, 0.1)
 """Seconds from the start after which the second and the third owner are asked too."""
 
 REPEAT_AFTER: Final = 0.4
-"""Seconds from the start after which owners that are silent are asked again, over TCP."""
+"""Seconds from the start after which unresponsive owners are asked again over TCP."""
 
 LOOKUP_TIMEOUT: Final = 1.0
-"""Seconds from the start after which the lookup ends with what it has."""
+"""Total seconds allowed for a lookup."""
 
 
 class LookupOutcome(Enum):
@@ -34,7 +33,7 @@ class LookupOutcome(Enum):
 
 
 def view_of(owners: Sequence[str]) -> int:
-    """Return the hash of a preference list, by which asker and owner compare theirs."""
+    """Hash a preference list, so that requester and owner can check that they agree on it."""
     hasher = hashlib.blake2b(digest_size=8)
     for owner in owners:
         hasher.update(name_hash(owner).to_bytes(8, "big"))
@@ -42,11 +41,10 @@ def view_of(owners: Sequence[str]) -> int:
 
 
 def reading_order(owners: Sequence[str], asker: str) -> tuple[str, ...]:
-    """Return whom to ask in turn when any owner will do.
+    """Return the order in which to ask a key's owners.
 
-    The asker itself goes first where it is an owner: that costs no packet. Others
-    begin at one of the three by the asker's hash, so that the owners of a key that
-    everybody wants share the questions.
+    The requester comes first if it is an owner, which saves a packet. Otherwise its name hash picks the
+    starting owner, which spreads the load of a popular key.
     """
     if not owners:
         return ()
@@ -55,15 +53,10 @@ def reading_order(owners: Sequence[str], asker: str) -> tuple[str, ...]:
 
 
 class HedgedLookup:
-    """One asker's questions about a key."""
+    """The state of one lookup of one key."""
 
     def __init__(self, order: Sequence[str], now: float) -> None:
-        """Begin.
-
-        Args:
-            order: the live owners, in the order in which they are to be asked
-            now: the start, from which everything is counted
-        """
+        """`order` lists the live owners in the order in which to ask them."""
         self._order = tuple(order)
         self._started_at = now
         self._asked: dict[str, None] = {}
@@ -72,7 +65,7 @@ class HedgedLookup:
         self._repeated = False
         self._wants_next = True
         self.outcome: tuple[KeyAnswer, LookupOutcome] | None = None
-        """What came of it, with the answer that it rests on; None while it goes on."""
+        """The deciding answer and the outcome, or None while the lookup is running."""
 
     @property
     def hedges(self) -> int:
@@ -80,7 +73,7 @@ class HedgedLookup:
         return max(0, len(self._asked) - 1)
 
     def owners_to_ask(self, now: float) -> list[str]:
-        """Return the owners to ask now; each is named once."""
+        """Return the owners that are now due to be asked for the first time."""
         owners = []
         due = 1 + sum(self._is_after(delay, now) for delay in HEDGE_AFTER)
         for owner in self._order:
@@ -94,14 +87,14 @@ class HedgedLookup:
         return owners
 
     def owners_to_repeat(self, now: float) -> list[str]:
-        """Return, once, the silent owners to ask again over TCP."""
+        """Return the unresponsive owners to retry over TCP. This happens once per lookup."""
         if self._repeated or not self._is_after(REPEAT_AFTER, now) or self.outcome is not None:
             return []
         self._repeated = True
         return [owner for owner in self._asked if owner not in self._answered]
 
     def next_timer_at(self) -> float:
-        """Return when to look again if no answer comes."""
+        """Return the time of the next hedge, retry or timeout."""
         asked = len(self._asked)
         after = [delay for count, delay in enumerate(HEDGE_AFTER, 1) if asked <= count < len(self._order)]
         if not self._repeated:
@@ -110,13 +103,13 @@ class HedgedLookup:
         return self._started_at + min(after)
 
     def handle_timer(self, now: float) -> None:
-        """End what has waited long enough."""
+        """End the lookup if it has timed out or has no owners."""
         if self._is_after(LOOKUP_TIMEOUT, now) or not self._order:
-            # Who may not know said "nobody", if anybody did, and who may know was silent.
+            # No authoritative answer arrived, so this does not count as a miss.
             self._give_up()
 
     def failed(self, owner: str) -> None:
-        """Take in that an owner cannot be reached at all; the next is asked at once."""
+        """Handle an unreachable owner. The next one becomes due immediately."""
         if owner in self._asked and owner not in self._answered:
             self._wants_next = True
             self._failed[owner] = None
@@ -124,7 +117,7 @@ class HedgedLookup:
                 self._give_up()
 
     def answered(self, owner: str, answer: KeyAnswer) -> None:
-        """Take in an answer. Holders count from every owner, "nobody" only from one that must know."""
+        """Handle an answer. A hit ends the lookup, and so does an authoritative or unanimous miss."""
         if owner not in self._order or self.outcome is not None:
             return
         self._answered[owner] = None
@@ -141,5 +134,5 @@ class HedgedLookup:
             self.outcome = (nothing, LookupOutcome.UNREACHABLE)
 
     def _is_after(self, delay: float, now: float) -> bool:
-        # The sum as in next_timer_at: a difference may round to just below the delay, and spin.
+        # Use the same sum as next_timer_at. A subtraction could round down and cause a busy loop.
         return now >= self._started_at + delay

@@ -1,7 +1,7 @@
-"""Keys as bytes, as they travel and as the tables hold them, and their place on the ring.
+"""The binary form of directory keys, and their tokens on the ring.
 
-A packed key is one byte of kind and the key itself. Owners handle packed keys
-without looking inside, so that an old owner serves a kind that it does not know.
+A packed key is a kind byte followed by the key. Owners treat it as opaque, so an older release can own keys
+of a kind that it does not know.
 """
 
 from __future__ import annotations
@@ -15,10 +15,9 @@ from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 
 Key = Digest | TagName
-"""What the directory is about: a digest, or a tag by its full name."""
+"""A directory key: a digest or a fully qualified tag."""
 
 PackedKey = NewType("PackedKey", bytes)
-"""A key as bytes."""
 
 # The kinds are on the wire: only append.
 _SHA256: Final = 1
@@ -31,11 +30,10 @@ _TOKEN_BYTES = 8
 
 MIN_PACKED_KEY = 2
 MAX_PACKED_KEY = 700
-"""A kind, a registry (253 and a port), a repository (255), a tag (128), and two marks."""
+"""Fits a kind byte, a registry (253 plus port), a repository (255), a tag (128) and two separators."""
 
 
 def pack_key(key: Key) -> PackedKey:
-    """Return a key as bytes."""
     if isinstance(key, Digest):
         return PackedKey(bytes((_DIGEST_KINDS[key.algorithm],)) + bytes.fromhex(key.hex))
     return PackedKey(bytes((_TAG,)) + str(key).encode())
@@ -47,14 +45,13 @@ def pack_private_tag(name: bytes) -> PackedKey:
 
 
 def unpack_key_untrusted(packed: bytes) -> Key:
-    """Parse a packed key that came from the network.
+    """Parse a packed key from the network.
 
     Raises:
-        DecodeError: for every malformed input, and nothing else; also for a kind
-            that this release does not know.
+        DecodeError: the key is malformed or of an unknown kind.
     """
     if not MIN_PACKED_KEY <= len(packed) <= MAX_PACKED_KEY:
-        raise DecodeError(f"a key of {len(packed)} bytes")
+        raise DecodeError(f"invalid key length: {len(packed)} bytes")
     kind, rest = packed[0], packed[1:]
     try:
         if kind == _TAG:
@@ -67,15 +64,14 @@ def unpack_key_untrusted(packed: bytes) -> Key:
 
 
 def is_tag(packed: PackedKey) -> bool:
-    """Return whether a packed key is a tag."""
     return packed[0] == _TAG
 
 
 def token_of(packed: PackedKey) -> int:
-    """Return a key's place on the ring.
+    """Return a key's token on the ring.
 
-    A digest is its own hash; anything else, kinds of later releases too, is
-    hashed without its kind byte.
+    A digest supplies its own first bytes. Any other key, including unknown kinds, is hashed without its kind
+    byte.
     """
     if packed[0] in _DIGEST_BYTES:
         return int.from_bytes(packed[1 : 1 + _TOKEN_BYTES], "big")

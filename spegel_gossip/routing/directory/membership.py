@@ -1,9 +1,8 @@
-"""What the directory takes from membership: who lives, the ring made of them, and the rings before it.
+"""The directory's view of membership: live members, ring changes and recent rings.
 
-Which keys change hands between two rings costs some 4 microseconds a key, and a node
-has thousands that it holds or owns: all at once they would keep the event loop from
-its pings for tens of milliseconds. A ring never changes once it is made, so the driver
-has the keys looked through in slices, and the change itself acts on those that were found.
+Comparing a key's owners on two rings takes about 4 microseconds, and a node has thousands of keys. In one
+pass that would block the event loop, and delay pings, for tens of milliseconds. Rings are not modified once
+in use, so the driver can compare the keys in batches before it applies the change.
 """
 
 from __future__ import annotations
@@ -19,26 +18,23 @@ from spegel_gossip.routing.directory.keys import PackedKey, token_of
 from spegel_gossip.swim.names import name_hash
 
 RING_CHANGE_INTERVAL: Final = 1.0
-"""Shortest time between two changes of the ring; what happens in between is applied together."""
+"""Minimum seconds between ring changes. Membership changes in between are batched."""
 
-LOOK_BURST: Final = 256
-"""Keys looked at before the other tasks get a turn: a millisecond."""
+COMPARE_BATCH: Final = 256
+"""Keys compared before yielding to the event loop, about 1 ms of work."""
 
 REMEMBERED_INTERVAL: Final = 60.0
-"""Seconds for which a ring that was replaced is remembered.
-
-The ring of so long ago says who decides about a key while its new owners are young.
-"""
+"""Seconds for which a replaced ring is kept, so that a key's former owner can be found."""
 
 SETTLED_INTERVAL: Final = 5.0
-"""Seconds that a ring must last until all members count as having known it."""
+"""Seconds that a ring must have been in use to assume that all members saw it."""
 
 MAX_REMEMBERED_RINGS: Final = 10
-"""Rings remembered; at 1,000 members each takes 1.3 MB."""
+"""Maximum number of past rings kept. With 1,000 members each takes 1.3 MB."""
 
 
 class Roster:
-    """The live members of one node's view, itself among them."""
+    """The live members known to this node, including itself."""
 
     def __init__(self, name: str, boot: int, zone: str) -> None:
         self.name = name
@@ -49,12 +45,11 @@ class Roster:
 
     @property
     def zones(self) -> Mapping[str, str]:
-        """The live members, name to zone; a live view."""
+        """A live mapping of member names to zones."""
         return self._zones
 
     @property
     def own_boot(self) -> int:
-        """The boot of this node."""
         return self._boots[self.name]
 
     def boot_of(self, name: str) -> int | None:
@@ -66,18 +61,17 @@ class Roster:
         return self._names.get(hashed)
 
     def raise_boot(self, boot: int) -> None:
-        """Live on under a higher boot."""
         self._boots[self.name] = boot
 
     def put(self, name: str, boot: int, zone: str) -> tuple[bool, bool]:
-        """Add a live member; return whether this boot of it is new, and whether the ring must change."""
-        is_new_life = self._boots.get(name) != boot
-        if is_new_life:
+        """Add a live member. Return whether its boot is new and whether the ring must change."""
+        is_new_boot = self._boots.get(name) != boot
+        if is_new_boot:
             self._renewed[name] = None
-        changes_ring = is_new_life or self._zones[name] != zone
+        changes_ring = is_new_boot or self._zones[name] != zone
         self._zones[name], self._boots[name] = zone, boot
         self._names[name_hash(name)] = name
-        return is_new_life, changes_ring
+        return is_new_boot, changes_ring
 
     def remove(self, name: str) -> bool:
         """Remove a member; return whether it was known."""
@@ -88,22 +82,16 @@ class Roster:
         return True
 
     def take_renewed(self) -> dict[str, None]:
-        """Drain the members whose present life began since the last call: they know nothing yet."""
+        """Drain the members that joined or restarted since the last call, and so have no records."""
         renewed, self._renewed = self._renewed, {}
         return renewed
 
 
 class RingChange:
-    """The keys that change hands between two rings; those not looked at beforehand are when asked for."""
+    """Finds the keys whose owners differ between two rings."""
 
     def __init__(self, before: Ring, after: Ring, keys: Iterable[PackedKey] = ()) -> None:
-        """Begin.
-
-        Args:
-            before: the ring until now
-            after: the ring from then on
-            keys: what is to be looked at beforehand
-        """
+        """`keys` can be compared in advance, in batches. Other keys are compared on demand."""
         self.before = before
         self.after = after
         self._found: dict[PackedKey, Handover] = {}
@@ -111,14 +99,14 @@ class RingChange:
         self._waiting = list(dict.fromkeys(keys))
 
     def look_at_some(self) -> bool:
-        """Look at a few of the keys; return whether there are more."""
-        burst = self._waiting[-LOOK_BURST:]
-        del self._waiting[-LOOK_BURST:]
+        """Compare the next batch of keys, and return whether any remain."""
+        burst = self._waiting[-COMPARE_BATCH:]
+        del self._waiting[-COMPARE_BATCH:]
         self._look_at(burst)
         return bool(self._waiting)
 
     def among(self, keys: Collection[PackedKey]) -> Iterator[tuple[PackedKey, Handover]]:
-        """Yield the keys that change hands."""
+        """Yield those of `keys` whose owners change."""
         self._look_at([key for key in keys if key not in self._seen])
         for key in list(keys):
             handover = self._found.get(key)
@@ -147,18 +135,17 @@ class _PastRing:
 
 
 class RingHistory:
-    """The rings that one member worked by until a moment ago."""
+    """The rings that this member used recently."""
 
     def __init__(self) -> None:
-        """Know of none."""
         self._rings: deque[_PastRing] = deque()
         self._since = 0.0
 
     def replaced(self, ring: Ring, now: float) -> None:
-        """Remember a ring that is not worked by any more, unless it was empty.
+        """Remember a replaced ring, unless it was empty.
 
-        Of too many the oldest that never settled goes, else the second oldest: the
-        settled one of a minute ago and the latest are those that are asked for.
+        When the history is full, drop the oldest unsettled ring, or else the second oldest. Queries need the
+        latest rings and the settled one from a minute ago.
         """
         self._drop_old(now)
         if len(self._rings) == MAX_REMEMBERED_RINGS:
@@ -168,14 +155,13 @@ class RingHistory:
         self._since = now
 
     def has_gained(self, name: str, token: int, since: float) -> bool:
-        """Return whether a member did not own a token by some ring that was worked by after `since`."""
+        """Return whether a member did not own a token on some ring in use after `since`."""
         return any(name not in one.ring.preference_list(token) for one in self._rings if one.until > since)
 
     def owners_a_minute_ago(self, key: PackedKey, now: float) -> tuple[str, ...]:
-        """Return the preference list of a key by the ring of a minute ago.
+        """Return a key's preference list on the ring of a minute ago.
 
-        It is empty on a member that began less than a minute ago: by its own first ring,
-        when it knew nobody, it would decide about every key.
+        The list is empty during this member's first minute, since its initial ring has it owning every key.
         """
         self._drop_old(now)
         oldest = next((one for one in self._rings if one.has_settled), None)

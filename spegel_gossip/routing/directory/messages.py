@@ -1,10 +1,7 @@
-"""What members tell each other about keys: records, summaries of them, and the messages that carry both.
+"""Directory records, summaries and messages, and the engine's output types.
 
-Only the holder writes records about itself. Each is numbered by its boot and its own
-sequence. The highest number wins, so records may arrive in any order.
-
-Every message has an `id` of its sender's choosing, by which the answer is known.
-At the end stands what the engine hands to its driver.
+Only a holder writes records about itself. Records are versioned by (boot, sequence) and the highest version
+wins, so they may arrive in any order. A reply carries the `id` of its request.
 """
 
 from __future__ import annotations
@@ -22,36 +19,34 @@ MAX_U64: Final = (1 << 64) - 1
 
 
 class RecordKind(IntEnum):
-    """How much of the key its holder has.
+    """How much of a key's content the holder has.
 
-    The numbers are on the wire: only append. An owner keeps and counts kinds that
-    it does not know, and names them to nobody.
+    Values are append-only. An owner stores and counts unknown kinds, but leaves them out of answers.
     """
 
     WITHDRAWN = 0
     COMPLETE = 1
     PARTIAL = 2
-    """Said by no release."""
+    """Reserved. No release sends it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One holder's latest word about one key."""
+    """A holder's latest statement about one key."""
 
     key: PackedKey
     kind: int
-    """A RecordKind, or the number of a later release."""
+    """A `RecordKind`, or an unknown value from a newer release."""
     sequence: int
     size: int = 0
     """Bytes of the blob; for a tag, of the manifest; 0 if unknown."""
     digest: PackedKey | None = None
-    """For a tag: what it names."""
+    """For a tag, the digest that it points to."""
     observed_at_ms: int = 0
-    """For a tag: when upstream last said so, unix milliseconds; 0 if nobody knows."""
+    """For a tag, when the registry last confirmed the digest, in Unix milliseconds. 0 if unknown."""
 
     @property
     def is_withdrawn(self) -> bool:
-        """Whether the holder says that it has the key no more."""
         return self.kind == RecordKind.WITHDRAWN
 
 
@@ -59,21 +54,21 @@ _HASHED = struct.Struct(">QQQ")
 
 
 def record_hash(record: Record, boot: int) -> int:
-    """Return the 64-bit hash of (key, kind, boot, sequence): what a summary adds up."""
+    """Return the 64-bit hash of (key, kind, boot, sequence) that goes into a `Summary`."""
     numbers = _HASHED.pack(record.kind, boot, record.sequence)
     return int.from_bytes(hashlib.blake2b(numbers + record.key, digest_size=8).digest(), "big")
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """How many records, and the xor of their hashes: equal summaries mean equal records."""
+    """A checksum of a set of records: their count and the XOR of their hashes."""
 
     count: int = 0
     xor: int = 0
 
     @classmethod
     def of(cls, records: Iterable[Record], boot: int) -> Self:
-        """Add up the records of one holder that are not withdrawals."""
+        """Summarise a holder's records, ignoring withdrawals."""
         count, xor = 0, 0
         for record in records:
             if not record.is_withdrawn:
@@ -97,23 +92,22 @@ _LOW_EPOCH = 0xFFFFFFFF
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """What rides on pings: the summary of all that its sender advertises to the member it is sent to.
+    """The summary of all records that a holder advertises to one owner, piggybacked on SWIM pings.
 
-    A holder and an owner that disagree find out by it, without a packet of the
-    directory's own.
+    It reveals lost records without any extra packets.
     """
 
     epoch_low: int
-    """The low 32 bits of the sender's ring epoch; notes of another ring say nothing."""
+    """The low 32 bits of the sender's ring epoch. A note from a different ring is ignored."""
     summary: Summary
 
     def is_of(self, epoch: int) -> bool:
-        """Return whether it was made under the ring of this epoch."""
+        """Return whether the note was computed for the ring with this epoch."""
         return self.epoch_low == epoch & _LOW_EPOCH
 
     @classmethod
     def decode_untrusted(cls, data: bytes) -> Self | None:
-        """Parse a note; None for one too short, as the empty one: its sender has nothing to compare."""
+        """Parse a note. Return None if it is empty or too short, which means "do not compare"."""
         if len(data) < _NOTE.size:
             return None
         epoch_low, count, xor = _NOTE.unpack_from(data)
@@ -121,37 +115,37 @@ class Note:
 
 
 def encode_note(epoch: int, summary: Summary) -> bytes:
-    """Return the note for a summary under the ring of this epoch, as 16 bytes.
+    """Encode a 16-byte note.
 
-    Without a `Note` in between: after a change of the ring each of a thousand members gets a new one.
+    This skips building a `Note`, because every ring change encodes one for each member.
     """
     return _NOTE.pack(epoch & _LOW_EPOCH, min(summary.count, _LOW_EPOCH), summary.xor)
 
 
 MAX_HOLDERS_ANSWERED: Final = 64
-"""Holders named in one answer: 512 bytes, and more than any asker tries."""
+"""Maximum holders per answer. They take 512 bytes, and no requester tries that many."""
 
 MAX_NAMINGS: Final = 8
-"""Digests told of one tag to whoever wants it explained."""
+"""Maximum digests per tag in an `EXPLAIN` answer."""
 
 MAX_NAMING_HOLDERS: Final = 4
-"""Holders told of each of these."""
+"""Maximum holders per digest of a tag in an `EXPLAIN` answer."""
 
 MAX_ARRIVALS_TOLD: Final = 12
-"""Nodes told at which a blob is still arriving, those that fetch it from upstream among them."""
+"""Maximum downloading nodes per blob in an `EXPLAIN` answer, including lease holders."""
 
 MAX_WHY: Final = 200
-"""Characters of the reason that an owner gives."""
+"""Maximum length of `Advice.why`."""
 
 MAX_PURGES_TOLD: Final = 512
-"""Purges in one message."""
+"""Maximum purges per message."""
 
 MAX_QUESTION_KEYS: Final = 24
-"""Keys in one question, so that each still gets a few holders in one datagram of answer."""
+"""Maximum keys per request, so that a one-datagram answer still fits a few holders for each."""
 
 
 class DirectoryKind(IntEnum):
-    """The first field of a message. The numbers are on the wire: only append."""
+    """The first field of every message. Values are append-only."""
 
     ADVERTISE = 1
     ACK = 2
@@ -164,33 +158,33 @@ class DirectoryKind(IntEnum):
 
 
 class AskedFor(IntEnum):
-    """What an asker is going to do. The numbers are on the wire: only append."""
+    """The purpose of a lookup. Values are append-only."""
 
     READ = 0
     FETCH = 1
-    """The same to all releases; this one does not say it."""
+    """Every release treats this like `READ`. This one no longer sends it."""
 
     EXPLAIN = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Closing:
-    """The end of what a holder has to tell: what an owner should now hold of it."""
+    """Marks the end of a holder's advertisements, with a summary of what the owner should now have."""
 
     epoch: int
-    """The holder's ring; owners of another ring do not compare."""
+    """The holder's ring epoch. An owner with a different ring skips the comparison."""
     summary: Summary
     last_sequence: int
-    """The holder's sequence as the round began; older records not told again in a resync are gone."""
+    """The holder's sequence number when the resync began. Older records that were not resent are deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Advertise:
-    """Holder to owner: records of mine, whose owner you are."""
+    """Holder to owner: new or changed records for keys that the recipient owns."""
 
     id: int
     boot: int
-    """The holder's boot, with which `sequence` of the records forms their number."""
+    """The holder's boot number. A record's version is (boot, sequence)."""
     round: int
     """How many resyncs the holder has begun with this owner; 0 at first."""
     records: tuple[Record, ...]
@@ -198,17 +192,17 @@ class Advertise:
 
 
 class ReceiptStatus(IntEnum):
-    """What an owner made of an advertisement. The numbers are on the wire: only append."""
+    """The result reported in a `Receipt`. Values are append-only."""
 
     OK = 0
     DIFFERS = 1
     REFUSED = 2
-    """Of a purge: it is too old by the receiver's clock. Nodes of older builds say OK to all."""
+    """A purge has expired by the receiver's clock. Older builds always reply OK."""
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """Owner to holder: your records are in; `DIFFERS` if the closing summary is not mine."""
+    """Acknowledges an `Advertise` or `Purge`. `DIFFERS` means that the closing summary did not match."""
 
     id: int
     status: int
@@ -216,120 +210,120 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """Owner to holder: your note is not what I hold of you; tell me everything again."""
+    """Owner to holder: the summaries differ, so resend all records."""
 
     id: int
     boot: int
-    """The holder's boot that the owner speaks of; of an earlier one, it is no news."""
+    """The holder's boot as known to the owner. A request for another boot is ignored."""
 
 
 @dataclass(frozen=True, slots=True)
 class QuestionKey:
-    """A key somebody asks for."""
+    """One key in a lookup request."""
 
     key: PackedKey
     view: int
-    """Hash of the key's preference list as the asker sees it."""
+    """The hash of the key's preference list on the requester's ring."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerQuestion:
-    """Asker to owner: who has these?"""
+    """Requester to owner: look up the holders of these keys."""
 
     id: int
     purpose: int
-    """An AskedFor, or the number of a later release."""
+    """An `AskedFor`, or an unknown value from a newer release."""
     keys: tuple[QuestionKey, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Naming:
-    """That a tag names a digest, by somebody's observation."""
+    """One digest that holders report for a tag."""
 
     digest: PackedKey
     observed_at_ms: int
-    """The newest observation of it, unix milliseconds; 0 if nobody knows."""
+    """The latest observation of this digest, in Unix milliseconds. 0 if unknown."""
     holders: tuple[int, ...]
-    """Name hashes of some who say so."""
+    """Name hashes of some holders that report this digest."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """A node at which a blob is still arriving."""
+    """A node that is downloading a blob."""
 
     holder: int
-    """Hash of its name."""
+    """The node's name hash."""
     offset: int
     total: int
-    """Bytes in all; 0 if unknown."""
+    """The blob's size in bytes, or 0 if unknown."""
     lease_age_ms: int | None = None
-    """For how long it has had the lease to fetch it from upstream; None where it has none."""
+    """How long the node has held the fetch lease, or None if it has no lease."""
     parent: int = 0
-    """Name hash of whom it reads from; 0 where that is nobody."""
+    """The name hash of the peer that it reads from, or 0 if none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """What the asker would be told if its containerd wanted the blob now, and this owner decided."""
+    """The decision that this owner would make if the requester pulled the blob now."""
 
     sources: tuple[int, ...]
-    """Name hashes of whom it would read from."""
+    """Name hashes of the peers to read from."""
     must_wait: bool
-    """Whether it would wait for a source. Who has none and need not wait asks the registry."""
+    """Whether to wait for a source. With no sources and no wait, the pull goes to the registry."""
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class Spreading:
-    """How a blob spreads, as far as an owner knows."""
+    """An owner's view of a blob's downloads in progress."""
 
     arrivals: tuple[Arrival, ...] = ()
-    """Those that fetch from upstream in front, then those that are furthest."""
+    """Lease holders first, then the nodes with the most progress."""
     receivers: int = 0
-    """Nodes at which it arrives, those not named above too."""
+    """Total number of downloading nodes, including those omitted from `arrivals`."""
     waiting: int = 0
-    """Nodes that wait for the owner's word whom to read from."""
+    """Number of nodes waiting for the owner to assign a source."""
     advice: Advice | None = None
     """None from older releases."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyAnswer:
-    """What an owner says of one key; nobody if `holders` is empty and `digest` missing."""
+    """An owner's answer for one key. It is a miss if there are no holders and no digest."""
 
     is_young: bool
     """The owner may not have heard from all holders yet."""
     has_same_view: bool
-    """The owner sees the asker's preference list, and itself in it."""
+    """The responder has the same preference list as the requester, and is on it."""
     holders: tuple[int, ...] = ()
-    """Name hashes of live complete holders, the asker's zone in front; never the asker."""
+    """Name hashes of live holders other than the requester, those in its zone first."""
     size: int = 0
     digest: PackedKey | None = None
-    """For a tag: what the newest observation says it names."""
+    """For a tag, the most recently observed digest."""
     observed_at_ms: int = 0
     namings: tuple[Naming, ...] = ()
-    """To an `EXPLAIN` about a tag: all that it is said to name, newest first."""
+    """`EXPLAIN` only: all digests reported for the tag, newest first."""
     hidden: tuple[int, ...] = ()
-    """To an `EXPLAIN`: name hashes of holders that are named to nobody after a miss was reported."""
+    """`EXPLAIN` only: name hashes of holders that are hidden after a reported miss."""
     purged_at_ms: int = 0
-    """To an `EXPLAIN` about a tag: up to when observations of it count no more; 0 if it was not purged."""
+    """`EXPLAIN` only: when the tag was purged, or 0."""
     spreading: Spreading | None = None
-    """To an `EXPLAIN` about a blob that is fetched, or was a moment ago."""
+    """`EXPLAIN` only: the blob's current or recent downloads."""
 
     @property
     def is_nobody(self) -> bool:
-        """Whether the owner knows of no whole copy."""
+        """Whether the owner knows of no complete copy."""
         return not self.holders and self.digest is None
 
     @property
     def is_authoritative(self) -> bool:
-        """Whether its "nobody" may be believed without asking another owner."""
+        """Whether a miss can be trusted without asking another owner."""
         return self.has_same_view and not self.is_young
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerAnswer:
-    """Owner to asker: one answer for each key of the question, in its order; the last may be missing."""
+    """Owner to requester: one answer per requested key, in order. Trailing answers may be omitted."""
 
     id: int
     epoch: int
@@ -338,7 +332,7 @@ class OwnerAnswer:
 
 @dataclass(frozen=True, slots=True)
 class Miss:
-    """Asker to owner: this holder answered 404 for what its record promised."""
+    """Requester to owner: this holder returned 404 for a key that it advertises."""
 
     id: int
     key: PackedKey
@@ -347,7 +341,7 @@ class Miss:
 
 @dataclass(frozen=True, slots=True)
 class Recheck:
-    """Owner to holder: somebody missed this at you; look, and withdraw or advertise it again."""
+    """Owner to holder: a peer got a 404 for this key, so check the store and withdraw or readvertise it."""
 
     id: int
     key: PackedKey
@@ -355,7 +349,7 @@ class Recheck:
 
 @dataclass(frozen=True, slots=True)
 class PurgeItem:
-    """A tag, and up to when observations of it count no more."""
+    """A tag, and the time up to which its observations are invalid."""
 
     key: PackedKey
     at_ms: int
@@ -363,7 +357,7 @@ class PurgeItem:
 
 @dataclass(frozen=True, slots=True)
 class Purge:
-    """Anybody to everybody: withdraw and refuse what was observed of these tags until then."""
+    """Any member to all others: withdraw and ignore earlier observations of these tags."""
 
     id: int
     items: tuple[PurgeItem, ...]
@@ -380,12 +374,12 @@ class Outgoing:
     id: int
     body: bytes
     by_stream: bool
-    """As `POST /directory/batch`, whose answer is received like a datagram; else as a datagram."""
+    """Whether to use `POST /directory/batch` instead of UDP. Its response is handled like a datagram."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """An answer to a question of this member's."""
+    """An owner's response to one of this member's lookups."""
 
     owner: str
     id: int
@@ -394,8 +388,6 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class EngineCounts:
-    """What an engine counts."""
-
     records: dict[str, int]
     """Records kept as an owner, by kind."""
 
@@ -403,10 +395,10 @@ class EngineCounts:
     """Keys advertised as a holder."""
 
     moved: int
-    """Records that others were told, or are to be, as they became owners by a change of the ring."""
+    """Records queued for new owners after ring changes."""
 
     refused: int
-    """Records not kept, or not advertised, as a table was full."""
+    """Records not stored or not advertised because a table was full."""
 
     resyncs: int
-    """Resyncs that notes led to: how often a lost advertisement was found out."""
+    """Resyncs requested because a ping note revealed differing records."""

@@ -1,9 +1,9 @@
-"""Purges: an operator declares all earlier observations of a tag void.
+"""Purges, with which an operator invalidates all earlier observations of a tag.
 
-Every member keeps a purge for a day. Holders withdraw older observations, and owners do
-not answer with them. The member that was asked tells all others, and repeats it until
-each has acknowledged. The tag's three owners do the same two seconds later, in case that
-member dies half way, and tell whoever joins. Purges are rare, so the packets are cheap.
+Every member keeps a purge for a day. Holders withdraw older observations, and owners leave them out of
+answers. The initiating member sends the purge to all others until each acknowledges it. The tag's three
+owners do the same two seconds later, in case the initiator dies, and also send it to members that join.
+Purges are rare, so this redundancy is cheap.
 """
 
 from __future__ import annotations
@@ -21,39 +21,41 @@ PURGE_INTERVAL: Final = 86_400.0
 """Seconds a purge is kept. A node that was away for longer may bring old observations back."""
 
 MAX_PURGES: Final = 4_096
-"""Purges kept; the one that ends first is forgotten first."""
+"""Maximum number of purges kept. The one closest to expiry is evicted first."""
 
 MAX_CLOCK_LEAD_MS: Final = 300_000
-"""How far in the future an observation or a purge may lie before some clock is taken to be wrong. A purge
-that lies further counts from now: what the operator wants forgotten is what is there now."""
+"""How far in the future a timestamp may be before its clock is considered wrong.
+
+A purge beyond this limit is dated to the present, since the operator means the current observations.
+"""
 
 ACK_TIMEOUT: Final = 0.5
 MAX_RETRY_INTERVAL: Final = 60.0
 STREAM_AFTER_FAILURES: Final = 2
 SPREAD_PER_MEMBER: Final = 0.002
-"""Seconds of spread for each member told: a thousand are told within two."""
+"""Seconds of send jitter per recipient, so that 1,000 members are reached within 2 s."""
 
 OWNER_DELAY: Final = 2.0
-"""Seconds after which an owner tells everybody too: by then all have heard it from the first."""
+"""Seconds before an owner resends a purge to all members. The initiator is normally done by then."""
 
 _ITEM_OVERHEAD: Final = 16
 _MESSAGE_OVERHEAD: Final = 32
 
 
 @dataclass(slots=True)
-class _Debt:
-    """What a member has not acknowledged."""
+class _Delivery:
+    """The purges that one member has not acknowledged."""
 
     pending: dict[PackedKey, None] = field(default_factory=dict)
     in_flight: tuple[int, tuple[PackedKey, ...]] | None = None
     failures: int = 0
     refused: dict[PackedKey, None] = field(default_factory=dict)
-    """What it refused. It is not told again."""
+    """Purges that the member rejected. They are not resent."""
 
 
 @dataclass(frozen=True, slots=True)
-class PurgeTelling:
-    """A message for a member."""
+class OutgoingPurge:
+    """A purge message ready to be sent."""
 
     to: str
     message: Purge
@@ -61,28 +63,26 @@ class PurgeTelling:
 
 
 class Purges:
-    """The purges that one member knows, and whom it still has to tell."""
+    """The active purges and their delivery state for each member."""
 
     def __init__(self, *, max_datagram: int, rng: random.Random) -> None:
         self._max_bytes = max_datagram - _MESSAGE_OVERHEAD
         self._rng = rng
-        # The moment purged, and when to forget it.
+        # Key to (purge time in ms, monotonic expiry time).
         self._known: dict[PackedKey, tuple[int, float]] = {}
-        self._debts: dict[str, _Debt] = {}
+        self._deliveries: dict[str, _Delivery] = {}
         self._timers = Timers()
         self._news: list[PurgeItem] = []
         self.clock_lead_ms = 0
-        """By how much this member's clock is ahead of the cluster's, by which all tell purges. What is
-        observed here is by the clock here. The layer above compares the clocks."""
+        """How far the local clock is ahead of the cluster's, as measured by the driver.
+
+        Purges use cluster time, while local observations use the local clock.
+        """
 
     def add(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> bool:
-        """Take a purge in; return whether it was news.
+        """Add a purge and return whether it is new.
 
-        Args:
-            key: the tag's
-            at_ms: when, by the cluster's clock
-            now: monotonic seconds
-            unix_ms: the time by this member's clock
+        `at_ms` is in cluster time, and `unix_ms` is the current local time.
         """
         unix_ms -= self.clock_lead_ms
         if at_ms > unix_ms + MAX_CLOCK_LEAD_MS:
@@ -97,120 +97,120 @@ class Purges:
         return True
 
     def news(self) -> list[PurgeItem]:
-        """Drain the purges that were news here, this member's own among them."""
+        """Drain the newly added purges, including those started on this member."""
         news, self._news = self._news, []
         return news
 
     def purged_at_ms(self, key: PackedKey, now: float) -> int:
-        """Return up to when observations of a tag count no more; 0 if it was not purged."""
+        """Return when a tag was purged, or 0 if no purge is active."""
         at_ms, until = self._known.get(key, (0, now))
         return at_ms if until > now else 0
 
     def by_own_clock(self, at_ms: int) -> int:
-        """Return what this member's clock said, or would have, at a purge's time."""
+        """Convert cluster time to local time."""
         return at_ms + self.clock_lead_ms
 
     def covers(self, key: PackedKey, observed_at_ms: int, now: float) -> bool:
-        """Return whether what this member observed of a tag then was purged."""
+        """Return whether a purge invalidates an observation made at this local time."""
         at_ms = self.purged_at_ms(key, now)
         return at_ms > 0 and observed_at_ms <= self.by_own_clock(at_ms)
 
     def known(self, now: float) -> dict[PackedKey, int]:
-        """Return what is purged, and up to when."""
+        """Return the active purges and their times."""
         for key in [key for key, (_, until) in self._known.items() if until <= now]:
             del self._known[key]
         return {key: at_ms for key, (at_ms, _) in self._known.items()}
 
     def owe(self, members: Iterable[str], keys: Iterable[PackedKey], now: float, *, delay: float) -> None:
-        """Have members told, after a delay and spread over a moment if they are many."""
+        """Queue purges for members, to be sent after `delay` plus jitter."""
         names, owed = list(members), dict.fromkeys(keys)
         for name in names if owed else ():
-            debt = self._debts.setdefault(name, _Debt())
-            debt.pending.update(owed)
+            delivery = self._deliveries.setdefault(name, _Delivery())
+            delivery.pending.update(owed)
             for key in owed:
-                debt.refused.pop(key, None)
+                delivery.refused.pop(key, None)
             pause = self._rng.uniform(0.0, SPREAD_PER_MEMBER * len(names))
             self._timers.set_earlier(name, now + delay + pause)
 
     def owed(self, key: PackedKey) -> int:
         """Return how many members have not acknowledged a purge, or refused it."""
         return sum(
-            key in debt.pending
-            or key in debt.refused
-            or (debt.in_flight is not None and key in debt.in_flight[1])
-            for debt in self._debts.values()
+            key in delivery.pending
+            or key in delivery.refused
+            or (delivery.in_flight is not None and key in delivery.in_flight[1])
+            for delivery in self._deliveries.values()
         )
 
     def member_gone(self, name: str) -> None:
-        """Tell a member nothing more."""
-        self._debts.pop(name, None)
+        """Drop the deliveries queued for a member."""
+        self._deliveries.pop(name, None)
         self._timers.clear(name)
 
     def acknowledged(self, name: str, id_: int, status: int, now: float) -> bool:
-        """Take in what a member made of what it was told; return whether this was about a purge."""
-        debt = self._debts.get(name)
-        if debt is None or debt.in_flight is None or debt.in_flight[0] != id_:
+        """Handle a receipt. Return False if it does not belong to a purge message."""
+        delivery = self._deliveries.get(name)
+        if delivery is None or delivery.in_flight is None or delivery.in_flight[0] != id_:
             return False
         if status == ReceiptStatus.REFUSED:
-            debt.refused.update(dict.fromkeys(debt.in_flight[1]))
-        debt.in_flight, debt.failures = None, 0
+            delivery.refused.update(dict.fromkeys(delivery.in_flight[1]))
+        delivery.in_flight, delivery.failures = None, 0
         self._timers.clear(name)
-        if debt.pending:
+        if delivery.pending:
             self._timers.set(name, now)
         else:
-            self._settled(name, debt, now)
+            self._settled(name, delivery, now)
         return True
 
     def failed(self, name: str, id_: int, now: float) -> bool:
-        """Take in that a message did not arrive; return whether this was about a purge."""
-        debt = self._debts.get(name)
-        if debt is None or debt.in_flight is None or debt.in_flight[0] != id_:
+        """Schedule a retry of a failed delivery. Return False if it was not a purge message."""
+        delivery = self._deliveries.get(name)
+        if delivery is None or delivery.in_flight is None or delivery.in_flight[0] != id_:
             return False
-        debt.pending.update(dict.fromkeys(debt.in_flight[1]))
-        debt.in_flight = None
-        debt.failures += 1
-        pause = backoff(debt.failures, first=ACK_TIMEOUT, longest=MAX_RETRY_INTERVAL)
+        delivery.pending.update(dict.fromkeys(delivery.in_flight[1]))
+        delivery.in_flight = None
+        delivery.failures += 1
+        pause = backoff(delivery.failures, first=ACK_TIMEOUT, longest=MAX_RETRY_INTERVAL)
         self._timers.set(name, now + pause * self._rng.uniform(0.8, 1.2))
         return True
 
     def next_timer_at(self) -> float | None:
-        """Return when somebody is to be told, or has been silent for too long."""
+        """Return the time of the next send or acknowledgement timeout."""
         return self._timers.next_at()
 
-    def handle_timer(self, now: float, next_id: int) -> list[PurgeTelling]:
-        """Return what is to be told now; ids count on from `next_id`."""
-        tellings: list[PurgeTelling] = []
+    def handle_timer(self, now: float, next_id: int) -> list[OutgoingPurge]:
+        """Return the messages that are due, with ids starting at `next_id`."""
+        outgoing: list[OutgoingPurge] = []
         for name in self._timers.due(now):
-            debt = self._debts[name]
-            if debt.in_flight is not None:
-                self.failed(name, debt.in_flight[0], now)
+            delivery = self._deliveries[name]
+            if delivery.in_flight is not None:
+                self.failed(name, delivery.in_flight[0], now)
                 continue
-            items = self._take_off(debt, now)
+            items = self._next_batch(delivery, now)
             if not items:
-                self._settled(name, debt, now)
+                self._settled(name, delivery, now)
                 continue
-            id_ = next_id + len(tellings)
-            debt.in_flight = (id_, tuple(item.key for item in items))
-            by_stream = debt.failures >= STREAM_AFTER_FAILURES
+            id_ = next_id + len(outgoing)
+            delivery.in_flight = (id_, tuple(item.key for item in items))
+            by_stream = delivery.failures >= STREAM_AFTER_FAILURES
             self._timers.set(name, now + (ACK_TIMEOUT * 40 if by_stream else ACK_TIMEOUT))
-            tellings.append(PurgeTelling(name, Purge(id_, items), by_stream))
-        return tellings
+            outgoing.append(OutgoingPurge(name, Purge(id_, items), by_stream))
+        return outgoing
 
-    def _settled(self, name: str, debt: _Debt, now: float) -> None:
-        """Owe a member nothing more; what it refused is remembered for as long as the purge is in force."""
-        debt.refused = {key: None for key in debt.refused if self.purged_at_ms(key, now)}
-        if not debt.refused:
-            del self._debts[name]
+    def _settled(self, name: str, delivery: _Delivery, now: float) -> None:
+        """Drop a member's delivery state, keeping its rejections of purges that are still active."""
+        delivery.refused = {key: None for key in delivery.refused if self.purged_at_ms(key, now)}
+        if not delivery.refused:
+            del self._deliveries[name]
 
-    def _take_off(self, debt: _Debt, now: float) -> tuple[PurgeItem, ...]:
+    def _next_batch(self, delivery: _Delivery, now: float) -> tuple[PurgeItem, ...]:
         items: list[PurgeItem] = []
         size = 0
-        for key in list(debt.pending):
+        for key in list(delivery.pending):
             at_ms = self.purged_at_ms(key, now)
             size += len(key) + _ITEM_OVERHEAD
             if at_ms and items and size > self._max_bytes:
                 break
-            del debt.pending[key]
+            del delivery.pending[key]
             if at_ms:
                 items.append(PurgeItem(key, at_ms))
         return tuple(items)

@@ -1,9 +1,8 @@
-"""What an owner knows: the records of its part of the ring, and who may be named.
+"""An owner's table of records for its part of the ring.
 
-Records are kept by holder, so that a holder that dies is gone from every answer at
-once, by one flag, and back at once when it refutes; and by key, so that an answer
-costs as much as the key has holders. Nothing is copied from other owners: what is
-missing here is told by its holder.
+Records are indexed by holder, so that one flag hides a dead holder from all answers and restores it when it
+refutes. They are also indexed by key, for lookups. Owners never copy records from each other: holders resend
+whatever is missing.
 """
 
 from __future__ import annotations
@@ -28,40 +27,40 @@ from spegel_gossip.routing.directory.messages import (
 )
 
 MAX_RECORDS: Final = 500_000
-"""Records an owner keeps; 1,000 members with 2,000 keys each come to 6,000."""
+"""Maximum records per owner. With 2,000 keys on each member, an owner has about 6,000."""
 
 MAX_RECORDS_PER_HOLDER: Final = 100_000
-"""Records of one holder, so that one broken member cannot fill the table."""
+"""Limit per holder, so that one broken member cannot fill the table."""
 
 MAX_HOLDERS: Final = 10_000
-"""Holders kept, live or not."""
+"""Maximum number of holders tracked, live or not."""
 
 FORMER_OWNER_INTERVAL: Final = 60.0
-"""Seconds an owner answers for keys that the ring took from it, and keeps those it does not own yet."""
+"""Seconds to keep and serve records of keys that this member no longer owns, or does not own yet."""
 
 TOMBSTONE_INTERVAL: Final = 60.0
-"""Seconds a withdrawal is kept: longer than any packet with an older word is under way."""
+"""Seconds to keep a withdrawal. This outlasts any delayed packet with an older record."""
 
 HIDDEN_INTERVAL: Final = 30.0
 """Seconds for which a record is hidden after a miss was reported, unless its holder advertises it again."""
 
 GONE_HOLDER_INTERVAL: Final = 600.0
-"""Seconds the records of a dead or left holder are kept masked, for when it refutes."""
+"""Seconds to keep the hidden records of a dead or departed holder, in case it returns."""
 
 
 @dataclass(slots=True)
 class KeptRecord:
-    """A record as an owner keeps it."""
+    """A stored record with the owner's bookkeeping."""
 
     record: Record
     round: int
-    """The holder's resync round in which it was last told."""
+    """The resync round in which the record was last received."""
     hidden_until: float = 0.0
 
 
 @dataclass(slots=True)
 class Holder:
-    """What an owner knows of one holder."""
+    """One holder's records and liveness."""
 
     name: str
     boot: int
@@ -70,7 +69,7 @@ class Holder:
     has_closed: bool = False
     entries: dict[PackedKey, KeptRecord] = field(default_factory=dict)
     summary: Summary = field(default_factory=Summary)
-    """Of the records whose keys are owned here now: what the holder's notes are compared with."""
+    """Covers the keys currently owned here, and is compared with the holder's ping notes."""
 
 
 class Shard:
@@ -80,32 +79,32 @@ class Shard:
         self._name = name
         self._holders: dict[str, Holder] = {}
         self._by_key: dict[PackedKey, dict[str, KeptRecord]] = {}
-        # Both in the order in which they run out, as what runs out is always added last.
+        # Both are ordered by expiry, because new entries always expire last.
         self._foreign: dict[PackedKey, float] = {}
         self._gone: dict[str, float] = {}
         self._tombstones: list[tuple[float, str, PackedKey, int]] = []
         self._records = 0
         self._kinds: Counter[int] = Counter()
         self.refused = 0
-        """Records that found the tables full; their holders are told again and again that they differ."""
+        """Records rejected because the table was full. Their holders keep getting `DIFFERS`."""
         self._ring = Ring()
 
     def member_alive(self, name: str, boot: int, zone: str, now: float) -> None:
-        """Name a member in answers from now on, and drop the records of its earlier boots."""
+        """Include a member in answers, and drop the records of its earlier boots."""
         holder = self._holder(name, boot, now)
         if holder is not None and holder.boot == boot:
             holder.zone, holder.is_live = zone, True
             self._gone.pop(name, None)
 
     def member_gone(self, name: str, now: float) -> None:
-        """Stop naming a member. Its records are kept for a while in case it returns."""
+        """Exclude a member from answers. Its records are kept for a while in case it returns."""
         holder = self._holders.get(name)
         if holder is not None and holder.is_live:
             holder.is_live = False
             self._gone[name] = now + GONE_HOLDER_INTERVAL
 
     def ring_changed(self, change: RingChange, now: float) -> None:
-        """Own by another ring from `now` on; keys that are no longer owned here are answered for a while."""
+        """Switch to a new ring. Lost keys are still served for `FORMER_OWNER_INTERVAL`."""
         self._ring = change.after
         for key, handover in change.among(self._by_key):
             is_foreign = self._name in handover.lost
@@ -120,10 +119,10 @@ class Shard:
                 self._count(self._holders[name], old=old, new=new)
 
     def advertised(self, name: str, message: Advertise, now: float) -> ReceiptStatus:
-        """Take in what a holder says of itself; order and repetition make no difference."""
+        """Merge a holder's records. Reordered and duplicate messages are harmless."""
         holder = self._holder(name, message.boot, now)
         if holder is None or message.boot < holder.boot:
-            # An earlier life's packet, late; its sender is no more and needs no other answer.
+            # A delayed packet from an earlier boot, whose sender no longer exists.
             return ReceiptStatus.OK
         for record in message.records:
             self._put(holder, record, message.round, now)
@@ -132,7 +131,7 @@ class Shard:
         return self._close(holder, message.closing, message.round)
 
     def has_record(self, name: str, key: PackedKey) -> bool:
-        """Return whether a holder's latest word about a key is that it has it."""
+        """Return whether a holder currently advertises a key."""
         entry = self._by_key.get(key, {}).get(name)
         return entry is not None and not entry.record.is_withdrawn
 
@@ -142,7 +141,7 @@ class Shard:
         return Summary() if holder is None or boot not in {None, holder.boot} else holder.summary
 
     def has_closed(self, name: str, boot: int) -> bool:
-        """Return whether a holder has told all it had, in this boot."""
+        """Return whether a holder has finished its initial advertisements in this boot."""
         holder = self._holders.get(name)
         return holder is not None and holder.boot == boot and holder.has_closed
 
@@ -155,14 +154,14 @@ class Shard:
         return True
 
     def live_records(self, key: PackedKey, now: float) -> Iterator[tuple[Holder, Record]]:
-        """Yield what may be said of a key: records of live holders that are not withdrawn or hidden."""
+        """Yield a key's records from live holders, except withdrawn and hidden ones."""
         for name, entry in self._by_key.get(key, {}).items():
             holder = self._holders[name]
             if holder.is_live and not entry.record.is_withdrawn and entry.hidden_until <= now:
                 yield holder, entry.record
 
     def hidden_holders(self, key: PackedKey, now: float) -> list[Holder]:
-        """Return the live holders that are named to nobody, as a miss was reported of them."""
+        """Return a key's live holders that are hidden because of a reported miss."""
         return [
             self._holders[name]
             for name, entry in self._by_key.get(key, {}).items()
@@ -175,7 +174,7 @@ class Shard:
         return self._by_key.keys()
 
     def owns(self, key: PackedKey) -> bool:
-        """Return whether the key is owned here, by the ring of now."""
+        """Return whether this member owns the key on the current ring."""
         return key not in self._foreign if key in self._by_key else self._owns(key)
 
     def counts(self) -> dict[str, int]:
@@ -184,14 +183,14 @@ class Shard:
         return {**counts, "unknown": self._records - sum(counts.values())}
 
     def next_timer_at(self) -> float | None:
-        """Return when something kept for a while runs out."""
+        """Return when the next tombstone, foreign key or departed holder expires."""
         ends = [self._tombstones[0][0]] if self._tombstones else []
         for kept in (self._foreign, self._gone):
             ends += list(islice(kept.values(), 1))
         return min(ends, default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Forget what was kept long enough."""
+        """Remove expired tombstones, foreign keys and departed holders."""
         while self._tombstones and self._tombstones[0][0] <= now:
             _, name, key, sequence = heapq.heappop(self._tombstones)
             entry = self._by_key.get(key, {}).get(name)
@@ -211,7 +210,7 @@ class Shard:
             if len(self._holders) >= MAX_HOLDERS:
                 return None
             holder = self._holders[name] = Holder(name, boot)
-            # Heard of before membership says so, or after it said gone.
+            # The holder is not a live member yet, or not any more.
             self._gone[name] = now + GONE_HOLDER_INTERVAL
         elif boot > holder.boot:
             self._drop_all(holder, list(holder.entries))
@@ -233,7 +232,7 @@ class Shard:
                 self.refused += 1
                 return
             if record.key not in self._by_key and not self._owns(record.key):
-                # Its sender may see a ring that is still on its way to us.
+                # The sender may have a newer ring than we do.
                 self._foreign[record.key] = now + FORMER_OWNER_INTERVAL
             entry = KeptRecord(record, round_)
             self._by_key.setdefault(record.key, {})[holder.name] = entry
@@ -249,14 +248,14 @@ class Shard:
     def _close(self, holder: Holder, closing: Closing, round_: int) -> ReceiptStatus:
         holder.has_closed = True
         if round_ > 0:
-            self._drop_untold(holder, closing, round_)
+            self._drop_stale(holder, closing, round_)
         if closing.epoch == self._ring.epoch and closing.summary != holder.summary:
             return ReceiptStatus.DIFFERS
         return ReceiptStatus.OK
 
-    def _drop_untold(self, holder: Holder, closing: Closing, round_: int) -> None:
-        # Not the withdrawn: their holder tells them once, and a late copy of what they end must meet them.
-        untold = [
+    def _drop_stale(self, holder: Holder, closing: Closing, round_: int) -> None:
+        # Keep tombstones: they are never resent, and must still override a delayed older record.
+        stale = [
             key
             for key, entry in holder.entries.items()
             if entry.round < round_
@@ -264,7 +263,7 @@ class Shard:
             and entry.record.sequence <= closing.last_sequence
             and key not in self._foreign
         ]
-        self._drop_all(holder, untold)
+        self._drop_all(holder, stale)
 
     def _drop_all(self, holder: Holder, keys: Iterable[PackedKey]) -> None:
         for key in keys:

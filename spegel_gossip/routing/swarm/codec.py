@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.routing.directory.codec import array, pack, packed_key, uint, unpack_untrusted
-from spegel_gossip.routing.directory.messages import MAX_U64
+from spegel_gossip.routing.directory.codec import array, pack, packed_key, unpack_untrusted
 from spegel_gossip.routing.swarm.messages import (
     MAX_FAILED_SOURCES,
     MAX_PROGRESS_ITEMS,
@@ -20,11 +19,11 @@ from spegel_gossip.routing.swarm.messages import (
     Progress,
     ProgressItem,
 )
+from spegel_gossip.swim.fields import U16, U64, integer
 
 MAX_FETCH_BYTES: Final = 4_096
 """Longest message looked at; they are all made to fit into a datagram."""
 
-_MAX_SMALL = 0xFFFF
 _MAX_FIELDS = 64
 _FLAG_MUST_DECIDE = 1
 _FLAG_NO_PARTIAL = 8
@@ -84,29 +83,29 @@ def decode_fetch_untrusted(data: bytes) -> FetchMessage:
 
 def _decode_ask(id_: int, fields: Sequence[object]) -> FetchMessage:
     key, view, offset, total, flags, failed, stalled, *more = array(fields, at_least=7, at_most=_MAX_FIELDS)
-    said = uint(flags, _MAX_SMALL)
+    said = integer(flags, U16)
     need = FetchNeed(
-        uint(offset, MAX_U64),
-        uint(total, MAX_U64),
+        integer(offset, U64),
+        integer(total, U64),
         failed=_numbers(failed, MAX_FAILED_SOURCES),
         stalled=_numbers(stalled, MAX_FAILED_SOURCES),
         can_serve_partial=not said & _FLAG_NO_PARTIAL,
-        missing_bytes=uint(more[2], MAX_U64) if len(more) > 2 else 0,
+        missing_bytes=integer(more[2], U64) if len(more) > 2 else 0,
         is_lease_only=bool(said & _FLAG_LEASE_ONLY),
     )
-    return FetchRequest(id_, packed_key(key), uint(view, MAX_U64), need, bool(said & _FLAG_MUST_DECIDE))
+    return FetchRequest(id_, packed_key(key), integer(view, U64), need, bool(said & _FLAG_MUST_DECIDE))
 
 
 def _decode_told(id_: int, fields: Sequence[object]) -> FetchMessage:
     verdict, sources, size, token, stamp, depth, *_ = array(fields, at_least=6, at_most=_MAX_FIELDS)
     return FetchResponse(
         id_,
-        uint(verdict, _MAX_SMALL),
+        integer(verdict, U16),
         _numbers(sources, MAX_SOURCES),
-        size=uint(size, MAX_U64),
-        token=uint(token, MAX_U64),
-        stamp=uint(stamp, MAX_U64),
-        depth=uint(depth, MAX_U64),
+        size=integer(size, U64),
+        token=integer(token, U64),
+        stamp=integer(stamp, U64),
+        depth=integer(depth, U64),
     )
 
 
@@ -118,17 +117,17 @@ def _decode_progress(id_: int, fields: Sequence[object]) -> FetchMessage:
         told.append(
             ProgressItem(
                 packed_key(key),
-                token=uint(token, MAX_U64),
-                offset=uint(offset, MAX_U64),
-                total=uint(total, MAX_U64),
-                state=uint(state, _MAX_SMALL),
-                parent=uint(parent[0], MAX_U64) if parent else 0,
+                token=integer(token, U64),
+                offset=integer(offset, U64),
+                total=integer(total, U64),
+                state=integer(state, U16),
+                parent=integer(parent[0], U64) if parent else 0,
             )
         )
     return Progress(
         id_,
-        uint(sharing, _MAX_SMALL),
-        bool(uint(is_growing, _MAX_SMALL)),
+        integer(sharing, U16),
+        bool(integer(is_growing, U16)),
         tuple(told),
     )
 
@@ -141,4 +140,4 @@ _DECODERS: Final[dict[int, Callable[[int, Sequence[object]], FetchMessage]]] = {
 
 
 def _numbers(value: object, at_most: int) -> tuple[int, ...]:
-    return tuple(uint(one, MAX_U64) for one in array(value, at_most=at_most))
+    return tuple(integer(one, U64) for one in array(value, at_most=at_most))

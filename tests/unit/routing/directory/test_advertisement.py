@@ -14,7 +14,7 @@ from spegel_gossip.routing.directory.advertisement import (
     SPREAD_INTERVAL,
     STREAM_AFTER_FAILURES,
     Advertisement,
-    Telling,
+    OutgoingAdvertise,
 )
 from spegel_gossip.routing.directory.codec import MAX_BATCH_RECORDS
 from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of
@@ -26,7 +26,7 @@ ALONE = Ring.of({"me": ""})
 BOTH = Ring.of({"me": "", "owner": ""})
 
 
-def told(advertisement: Advertisement, now: float, *, to: str = "owner") -> Telling | None:
+def told(advertisement: Advertisement, now: float, *, to: str = "owner") -> OutgoingAdvertise | None:
     """Return what is due for one owner; whatever is for others is acknowledged."""
     mine = None
     for telling in advertisement.handle_timer(now):

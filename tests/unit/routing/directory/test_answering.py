@@ -34,7 +34,7 @@ def owner_with(*records: tuple[str, str, Record]) -> KeyOwner:
     owner = KeyOwner(Roster("owner", 1, ""), RingHistory(), Purges(max_datagram=1_000, rng=rng), rng=rng)
     owner.ring_changed(RingChange(Ring(), Ring.of({"owner": ""})), now=0.0)
     for name, zone, record in records:
-        owner.member_alive(name, 1, zone, now=0.0, is_new_life=False)
+        owner.member_alive(name, 1, zone, now=0.0, is_new_boot=False)
         owner.advertised(name, Advertise(0, 1, 0, (record,)), now=0.0)
     return owner
 

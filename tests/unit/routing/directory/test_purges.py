@@ -11,8 +11,8 @@ from spegel_gossip.routing.directory.purges import (
     MAX_CLOCK_LEAD_MS,
     MAX_PURGES,
     PURGE_INTERVAL,
+    OutgoingPurge,
     Purges,
-    PurgeTelling,
 )
 
 NOW_MS = 1_700_000_000_000
@@ -94,7 +94,7 @@ def test_a_member_is_told_until_it_has_acknowledged() -> None:
     known.add(TAG, NOW_MS, 0.0, NOW_MS)
     known.owe(["peer"], [TAG], 0.0, delay=0.0)
     now = 0.0
-    sent: list[PurgeTelling] = []
+    sent: list[OutgoingPurge] = []
     for _ in range(4):
         at = known.next_timer_at()
         assert at is not None

@@ -3,9 +3,9 @@ from __future__ import annotations
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of
-from spegel_gossip.routing.directory.membership import LOOK_BURST, RingChange
+from spegel_gossip.routing.directory.membership import COMPARE_BATCH, RingChange
 
-KEYS = [pack_key(Digest.of(str(number).encode())) for number in range(3 * LOOK_BURST)]
+KEYS = [pack_key(Digest.of(str(number).encode())) for number in range(3 * COMPARE_BATCH)]
 MEMBERS = {f"node-{number}": "" for number in range(12)}
 BEFORE = Ring.of(MEMBERS)
 AFTER = Ring.of({**MEMBERS, "joiner": ""})
