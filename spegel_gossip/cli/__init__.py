@@ -1,17 +1,19 @@
-"""The commands. Each is a function of its own name, in the module that `main.COMMANDS` names for it.
+"""The command line. Each command is a function of the same name, listed in `main.COMMANDS`.
 
-main       the list of commands, and what a failure looks like
-run        starts the node and its log; also runs the jobs of other commands, which Ctrl-C ends in order
-inspect    asks a running node: `status`, `members`, `ring`, `holders`, `leases`, `explain`, `purge`
-top        what a node does now
-doctor     what is wrong, and what to do
-prefetch   has nodes pull an image
+main       the command list, error reporting and exit codes
+run        starts the node; logging and signal handling for all commands
+inspect    queries a running node: `status`, `members`, `ring`, `holders`, `leases`, `explain`, `purge`
+top        live activity
+doctor     diagnoses problems
+prefetch   makes nodes pull an image
 keyring    cluster keys
-hosts      containerd's hosts.toml, also at the chart's uninstall
-pull_push  images between registries and layouts
-layouts    the layout that a person names, and `gc`
-serve      a registry over a layout
+hosts      containerd's hosts.toml
+cleanup    the chart's uninstall hook
+untaint    removes the startup taint
+pull_push  copies images between registries and layouts
+layouts    opens layouts and archives; `gc`
+serve      serves a layout as a registry
 demo       a cluster on this machine
-settings   flags, environment and TOML file, read
-output     what commands print, and show while things move
+settings   reads flags, environment variables and the TOML file
+output     tables, JSON and progress bars
 """

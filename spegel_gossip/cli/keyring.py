@@ -1,4 +1,4 @@
-"""`spegel-gossip keyring`: the secrets that make a cluster, made and replaced."""
+"""`spegel-gossip keyring`: generates and rotates cluster keys."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ _MAX_KEY_TEXT = 4096
 
 @click.group("keyring")
 def keyring() -> None:
-    """Make cluster keys, and replace them.
+    """Generate and rotate cluster keys.
 
-    A keyring is a file of keys, one a line, the same on every node: the first
-    encrypts, all decrypt. To replace a key, add the new one on every node, then use
-    it on every node, then remove the old one; never two of these at once.
+    A keyring is a file with one key per line, identical on every node. The first key encrypts, and all keys
+    decrypt. To rotate, `add` the new key, `use` it, then `remove` the old one. Finish each step on every node
+    before starting the next.
     """
 
 
 @keyring.command("new")
 @click.option(
-    "--output", metavar="FILE", help="Write it to a new file, for its owner only, not to the terminal."
+    "--output", metavar="FILE", help="Write the key to a new file with mode 0600 instead of printing it."
 )
 def new(output: str | None) -> None:
-    """Make a key and print it."""
+    """Generate a key and print it."""
     if output is None:
         say(new_key())
         return
@@ -42,15 +42,15 @@ def new(output: str | None) -> None:
         write_new_file(path, f"{new_key()}\n".encode())
     except FileExistsError as exc:
         # It may be the key of a running cluster.
-        raise ConfigError(f"--output: {path} exists: give the name of a new file") from exc
+        raise ConfigError(f"--output: {path} exists: choose a new file name") from exc
     except OSError as exc:
-        raise ConfigError(f"--output: cannot write {path} ({exc.strerror}): give another file") from exc
+        raise ConfigError(f"--output: cannot write {path} ({exc.strerror}): choose another path") from exc
 
 
 @keyring.command("list")
 @inspecting
 def show(as_json: bool, **flags: object) -> None:
-    """Show the keys of the running node by their fingerprints."""
+    """List the fingerprints of the running node's keys."""
     _print(ask(flags, "/keyring"), as_json=as_json)
 
 
@@ -58,8 +58,8 @@ def show(as_json: bool, **flags: object) -> None:
 @click.argument("file", type=click.File("rb"))
 @inspecting
 def add(file: BinaryIO, as_json: bool, **flags: object) -> None:
-    """Have the running node decrypt with the key in FILE; `-` reads it from standard input."""
-    # Never an argument: those are in the process list and in the shell's history.
+    """Add the key in FILE to the running node, for decryption. Use `-` for standard input."""
+    # The key is not an argument, because it would show in the process list and the shell history.
     try:
         key = decode_text(file.read(_MAX_KEY_TEXT))
     except TextFileError as exc:
@@ -71,7 +71,7 @@ def add(file: BinaryIO, as_json: bool, **flags: object) -> None:
 @click.argument("fingerprint")
 @inspecting
 def use(fingerprint: str, as_json: bool, **flags: object) -> None:
-    """Have the running node encrypt with a key that it has."""
+    """Make the running node encrypt with the key FINGERPRINT."""
     _print(tell(flags, "/keyring/use", {"fingerprint": fingerprint}), as_json=as_json)
 
 
@@ -79,7 +79,7 @@ def use(fingerprint: str, as_json: bool, **flags: object) -> None:
 @click.argument("fingerprint")
 @inspecting
 def remove(fingerprint: str, as_json: bool, **flags: object) -> None:
-    """Have the running node forget a key that encrypts no more."""
+    """Remove the key FINGERPRINT from the running node. It must not be the encryption key."""
     _print(tell(flags, "/keyring/remove", {"fingerprint": fingerprint}), as_json=as_json)
 
 

@@ -1,4 +1,4 @@
-"""Image layouts as a person names them: opened, searched for one image, and tidied up by `gc`."""
+"""Opens the layout or archive given on the command line, finds an image in it, and implements `gc`."""
 
 from __future__ import annotations
 
@@ -24,27 +24,25 @@ from spegel_gossip.stores.layout.index import NamedEntry, images_of
 STANDARD_INPUT = Path("/dev/stdin")
 
 HUB_PREFIX = "library/"
-"""What only Docker Hub puts before a repository of one part."""
+"""Docker Hub's implicit namespace for single-component repositories."""
 
 PATIENT_FOR = 5.0
-"""Seconds after which a person hears that an archive is still being unpacked."""
+"""Seconds after which unpacking an archive prints a notice."""
 
 MAX_LISTED = 10
-"""Images named in an error."""
+"""Maximum number of images listed in an error message."""
 
 
 @contextmanager
 def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
-    """Give the directory of a layout; one in an archive is unpacked for as long as it is used.
+    """Yield a layout's directory, unpacking an archive into a temporary one.
 
-    Args:
-        path: a directory, an archive, or `-` for an archive on standard input
-        is_silent: say nothing when that takes long
+    `path` is a directory, an archive, or `-` for an archive on standard input.
 
     Raises:
-        ConfigError: nothing is piped into standard input.
-        ContentStoreUnavailableError: it does not exist, or is a file and no archive of a layout.
-        click.exceptions.Exit: it was interrupted.
+        ConfigError: `path` is `-` and standard input is a terminal.
+        ContentStoreUnavailableError: the path is missing or is not a valid archive.
+        click.exceptions.Exit: the user interrupted the unpacking.
     """
     if path == Path("-"):
         if sys.stdin.isatty():
@@ -53,12 +51,12 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
     # An archive may come through a pipe: `docker save app | spegel-gossip push - …`.
     if not path.exists():
         raise ContentStoreUnavailableError(
-            f"{path} does not exist: give the directory of an OCI image layout, or an archive of one"
+            f"{path} does not exist: specify an OCI image layout directory or archive"
         )
     if path.is_dir():
         yield path
         return
-    # Only here: a wrong argument must be told of before an event loop is imported.
+    # Imported late, so that argument errors are reported quickly.
     import trio
 
     from spegel_gossip.cli.run import run_to_end
@@ -69,7 +67,7 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
 
         async def work() -> None:
             check = trio.from_thread.check_cancelled
-            # A pipe may stay silent for ever, and whoever reads it cannot be interrupted.
+            # A read from a pipe can block forever, so its thread must be abandoned on cancellation.
             is_pipe = not path.is_file()
             await wait_for(
                 lambda: trio.to_thread.run_sync(
@@ -80,21 +78,17 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
                 patient_for=PATIENT_FOR,
             )
 
-        run_to_end(work, last_words=lambda: "interrupted: what was unpacked is removed")
+        run_to_end(work, last_words=lambda: "interrupted: the unpacked files were removed")
         yield Path(directory)
 
 
 def find_image(layout: Path, reference: Reference, image: str | None, *, called: str = "") -> NamedEntry:
-    """Return the image to push: the one that `image` names, or `reference`, or the only one there is.
+    """Select the image to push: by `image` if given, else by `reference`, else the only one.
 
-    Args:
-        layout: the directory
-        reference: what it will be called
-        image: what it is called in the layout, or its digest, if the person said so
-        called: how the person names the layout
+    `image` is a name or digest in the layout. `called` names the layout in messages.
 
     Raises:
-        ConfigError: it is not clear which; the message names those that are there.
+        ConfigError: no image or several images match.
         ContentStoreUnavailableError: the layout cannot be read.
     """
     directory = LayoutDirectory(layout)
@@ -108,9 +102,9 @@ def find_image(layout: Path, reference: Reference, image: str | None, *, called:
         tag = reference.tag_name
         found = (
             [entry for entry in entries if tag in _tags_of(entry)]
-            # As a rule it goes to another registry than it came from.
+            # An image is usually pushed to a different registry than it came from.
             or [entry for entry in entries if _path_of(tag) in map(_path_of, _tags_of(entry))]
-            # A tag without a repository is that of any; beside a full name it says nothing more.
+            # A bare tag matches any repository, unless the entry also has a full name.
             or [entry for entry in entries if entry.names == (reference.tag,)]
             or list(entries)
         )
@@ -118,7 +112,7 @@ def find_image(layout: Path, reference: Reference, image: str | None, *, called:
         return found[0]
     listed = [(*entry.names, str(entry.target.digest))[0] for entry in entries]
     there = ", ".join(listed[:MAX_LISTED]) + (" ..." if len(listed) > MAX_LISTED else "") or "none"
-    raise ConfigError(f"--image: name the one image of {called or layout} to push; there are: {there}")
+    raise ConfigError(f"--image: specify which image of {called or layout} to push; available: {there}")
 
 
 def _is_called(entry: NamedEntry, image: str) -> bool:
@@ -132,12 +126,12 @@ def _tags_of(entry: NamedEntry) -> list[TagName]:
 
 
 def _path_of(tag: TagName | None) -> tuple[str, str] | None:
-    """Return what a tag is called within its registry; only Docker Hub has `library/`."""
+    """Return (repository, tag) without the registry or Docker Hub's `library/` prefix."""
     return None if tag is None else (tag.repository.removeprefix(HUB_PREFIX), tag.tag)
 
 
 def short_tag_of(name: str) -> TagName | None:
-    """Return the tag that a name is, by docker's rules: `busybox:1.36` is one of Docker Hub's."""
+    """Parse a tag by Docker's rules, under which `busybox:1.36` is on Docker Hub."""
     if "@" in name:
         return None
     try:
@@ -166,25 +160,24 @@ def mount_candidates(layout: Path, entry: NamedEntry, reference: Reference) -> l
     type=Duration(min=0),
     default=DEFAULT_GRACE,
     show_default=True,
-    help="Keep what was put there or asked for since, tagged or not: a pull may be under way.",
+    help="Keep untagged blobs added or reused within this time, as a pull may be in progress.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def gc(layout: Path, grace: float, as_json: bool) -> None:
-    """Remove from the OCI image layout DIR the blobs that no entry of its index reaches.
+    """Remove unreferenced blobs and abandoned downloads from the OCI image layout DIR.
 
-    Ingests that were interrupted and left are removed too. A node may share the
-    layout meanwhile, and pulls may go on.
+    It is safe to run while a node serves the layout or pulls are in progress.
     """
     if layout.is_file():
-        raise ConfigError(f"{layout} is a file: unpack the archive, and give the directory")
+        raise ConfigError(f"{layout} is a file: unpack the archive, and pass the directory")
     if not layout.is_dir():
-        raise ConfigError(f"there is no directory {layout}: give that of an image layout")
+        raise ConfigError(f"there is no directory {layout}: specify an image layout")
     from spegel_gossip.cli.run import run_to_end
     from spegel_gossip.stores.layout.writer import LayoutWriter
 
     collected = run_to_end(
         lambda: LayoutWriter(layout, time.time).gc(grace=grace),
-        last_words=lambda: "interrupted: nothing that is needed is gone",
+        last_words=lambda: "interrupted: no referenced content was removed",
     )
     if as_json:
         print_json(

@@ -1,4 +1,4 @@
-"""`spegel-gossip pull` and `push`: images between registries and image layouts."""
+"""`spegel-gossip pull` and `push`: copy images between registries and image layouts."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
     from spegel_gossip.client.session import Session
     from spegel_gossip.oci.manifest import Platform
 
-# A wrong argument is told of before an HTTP client is imported: that is done in functions.
+# The HTTP client is imported inside functions, so that argument errors are reported quickly.
 
 PASSWORD_ENVVAR = "SPEGEL_GOSSIP_REGISTRY_PASSWORD"  # noqa: S105 - the name, not the password
 
 MAX_PASSWORD_BYTES = 64 * 1024
-"""Read of standard input at most; some clouds' passwords are tokens of several KiB."""
+"""Maximum password size on standard input. Some cloud tokens are several KiB long."""
 
 DEFAULT_LAYOUT = Path("images")
 
 PODMAN_RUNTIME = Path("/run/containers")
-"""Where podman keeps the logins of users without a directory of their own for such things, as under sudo."""
+"""Where Podman stores credentials when XDG_RUNTIME_DIR is unset, as under sudo."""
 
 _SHOWN_HEX = 12
 _WORDS = {"held": "already there", "mounted": "mounted"}
@@ -47,44 +47,40 @@ _WORDS = {"held": "already there", "mounted": "mounted"}
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 _OPTIONS = (
-    click.option("--plain-http", is_flag=True, help="Speak HTTP without TLS to the registry."),
-    click.option("--username", metavar="NAME", help="Log in as NAME; the password is asked for."),
+    click.option("--plain-http", is_flag=True, help="Connect to the registry without TLS."),
+    click.option("--username", metavar="NAME", help="Log in as NAME, and prompt for the password."),
     click.option("--password-stdin", is_flag=True, help="Read the password from standard input."),
     click.option(
         "--auth-file",
         metavar="FILE",
         type=click.Path(path_type=Path),
-        help="Read logins from this config.json, not from those of docker and podman.",
+        help="Read credentials from this config.json instead of Docker's and Podman's.",
     ),
-    click.option("--quiet", "-q", is_flag=True, help="Print nothing but the image with its digest."),
-    click.option("--json", "as_json", is_flag=True, help="Print JSON, at the end."),
+    click.option("--quiet", "-q", is_flag=True, help="Print only the image name and digest."),
+    click.option("--json", "as_json", is_flag=True, help="Print the result as JSON."),
 )
 
 
 def registry_options(command: _Command) -> _Command:
-    """Give a command the options of every command that talks to a registry."""
+    """Add the options shared by `pull` and `push`."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
 
 
 def reference_argument(text: str) -> Reference:
-    """Return the image that a person typed or pasted.
-
-    Raises:
-        click.BadParameter: it is none.
-    """
+    """Parse an IMAGE argument, or raise `click.BadParameter`."""
     try:
         return Reference.parse(without_transport(text))
     except InvalidReferenceError as exc:
-        raise click.BadParameter(f"{exc}: give an image such as nginx:1.27 or ghcr.io/team/app:v1") from exc
+        raise click.BadParameter(f"{exc}: use a name such as nginx:1.27 or ghcr.io/team/app:v1") from exc
 
 
 def platform_option(text: str | None) -> Platform:
-    """Return the platform that was asked for, or this machine's.
+    """Parse `--platform`, which defaults to this machine's platform.
 
     Raises:
-        ConfigError: there is no such.
+        ConfigError: the platform is invalid or cannot be detected.
     """
     from spegel_gossip.oci.platforms import parse_platform, platform_of_machine
 
@@ -94,10 +90,10 @@ def platform_option(text: str | None) -> Platform:
 def credential_source(
     registry: str, flags: Mapping[str, Any], environment: Mapping[str, str] | None = None
 ) -> CredentialSource:
-    """Return where the logins come from that the flags mean.
+    """Build the credential source that the flags select.
 
     Raises:
-        ConfigError: a name without a password, or a password without a name.
+        ConfigError: the auth file is missing, or only one of username and password is given.
     """
     from spegel_gossip.client.credentials import CredentialChain, DockerConfig, GivenCredentials, Login
 
@@ -105,20 +101,20 @@ def credential_source(
     auth_file: Path | None = flags["auth_file"]
     # Not only a file: `<(kubectl get secret …)` is a pipe.
     if auth_file is not None and (auth_file.is_dir() or not auth_file.exists()):
-        raise ConfigError(f"--auth-file: there is no file {auth_file}: give a docker config.json")
+        raise ConfigError(f"--auth-file: there is no file {auth_file}: specify a docker config.json")
     files = _login_files(environment) if auth_file is None else [auth_file]
     kept = CredentialChain([DockerConfig(file) for file in files])
     username: str | None = flags["username"]
     if username is None:
         if flags["password_stdin"]:
-            raise ConfigError("--password-stdin needs --username: whose password is it?")
+            raise ConfigError("--password-stdin needs --username")
         return kept
     password = _password(username, environment, from_stdin=flags["password_stdin"])
     return GivenCredentials(registry, Login(username, password), kept)
 
 
 def _login_files(environment: Mapping[str, str]) -> list[Path]:
-    """Return where `docker login` leaves logins, then where `podman login` does."""
+    """Return the credential files of Docker and then Podman, in lookup order."""
     if environment.get("DOCKER_CONFIG"):
         return [Path(environment["DOCKER_CONFIG"]) / "config.json"]
     home = Path(environment.get("HOME") or "/")
@@ -129,7 +125,7 @@ def _login_files(environment: Mapping[str, str]) -> list[Path]:
     if environment.get("XDG_RUNTIME_DIR"):
         return [docker, Path(environment["XDG_RUNTIME_DIR"]) / "containers" / "auth.json", lasting]
     shared = PODMAN_RUNTIME / str(os.getuid()) / "auth.json"
-    # Root's podman may have closed the directory above it.
+    # Podman running as root may have made the parent directory inaccessible.
     return [docker, shared, lasting] if os.access(shared, os.R_OK) else [docker, lasting]
 
 
@@ -138,19 +134,19 @@ def _password(username: str, environment: Mapping[str, str], *, from_stdin: bool
         try:
             password = decode_text(sys.stdin.buffer.read(MAX_PASSWORD_BYTES)).rstrip("\n")
         except TextFileError as exc:
-            raise ConfigError(f"--password-stdin: what came {exc}") from exc
+            raise ConfigError(f"--password-stdin: the input {exc}") from exc
         if not password:
             raise ConfigError(
-                "--password-stdin: no password came: is a variable empty, or does an archive come that way? "
-                f"Then set {PASSWORD_ENVVAR}"
+                "--password-stdin: no password on standard input: check for an empty variable, or set "
+                f"{PASSWORD_ENVVAR} if the archive is piped in"
             )
         return password
     if environment.get(PASSWORD_ENVVAR):
         return environment[PASSWORD_ENVVAR]
     if sys.stdin.isatty():
-        answer: str = click.prompt(f"Password of {username}", hide_input=True, err=True)
+        answer: str = click.prompt(f"Password for {username}", hide_input=True, err=True)
         return answer
-    raise ConfigError(f"--username needs a password: give --password-stdin, or set {PASSWORD_ENVVAR}")
+    raise ConfigError(f"--username needs a password: use --password-stdin, or set {PASSWORD_ENVVAR}")
 
 
 @click.command("pull")
@@ -161,29 +157,27 @@ def _password(username: str, environment: Mapping[str, str], *, from_stdin: bool
     type=click.Path(path_type=Path),
     default=DEFAULT_LAYOUT,
     show_default=True,
-    help="The image layout that takes it; made if it is not there.",
+    help="Destination image layout. Created if missing.",
 )
 @click.option(
     "--mirror",
     "mirrors",
     metavar="URL",
     multiple=True,
-    help="Ask this first, for example http://127.0.0.1:29500; may be given many times.",
+    help="Mirror to try before the registry, such as http://127.0.0.1:29500. Repeatable.",
 )
-@click.option(
-    "--platform", metavar="OS/ARCH[/VARIANT]", help="Of an image for several platforms, take this one."
-)
-@click.option("--all-platforms", is_flag=True, help="Take all platforms, not only this machine's.")
+@click.option("--platform", metavar="OS/ARCH[/VARIANT]", help="Platform to pull from a multi-platform image.")
+@click.option("--all-platforms", is_flag=True, help="Pull all platforms, not only this machine's.")
 @registry_options
 def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click's own types vary
     """Pull an image from a registry into an OCI image layout.
 
-    IMAGE is written as for docker: nginx is docker.io/library/nginx:latest. What is there
-    already is not fetched again, and what an interrupted pull left is gone on with.
+    IMAGE follows Docker's rules: nginx means docker.io/library/nginx:latest. Existing blobs are skipped, and
+    an interrupted pull is resumed.
     """
     reference = reference_argument(ref)
     if flags["all_platforms"] and flags["platform"]:
-        raise ConfigError("--all-platforms and --platform exclude each other: give one of them")
+        raise ConfigError("--all-platforms and --platform are mutually exclusive: use one of them")
     from spegel_gossip.client.config import ClientConfig
     from spegel_gossip.client.endpoint import endpoints_of
     from spegel_gossip.client.pull import Puller
@@ -198,14 +192,14 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
     async def work(session: Session, progress: TransferProgress) -> Descriptor:
         writer, store = LayoutWriter(layout, time.time), LayoutStore(LayoutConfig(root=layout))
         await writer.create()
-        # One that cannot be read would take no tag in the end.
+        # Fail now rather than after the download if the index is unreadable.
         LayoutDirectory(layout).read_index()
         puller = Puller(session, store, writer, ClientConfig(), progress, random.Random())
         return await puller.pull(reference, endpoints, platform)
 
     def last_words(progress: TransferProgress) -> str:
         kept = f"{human_bytes(progress.unfinished)} of unfinished blobs stay in {layout / 'ingest'}"
-        return f"interrupted: {kept}; the same command goes on from there"
+        return f"interrupted: {kept}; run the same command to resume"
 
     _transfer(reference, layout, flags, "from", work, last_words, done=f"is in {layout}")
 
@@ -216,23 +210,23 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
 @click.option(
     "--image",
     metavar="NAME|DIGEST",
-    help="Which image of the layout; needed if there are several and none is called IMAGE.",
+    help="Image to push. Required if the layout has several and none matches IMAGE.",
 )
 @click.option(
-    "--platform", metavar="OS/ARCH[/VARIANT]", help="Of an image for several platforms, push only this one."
+    "--platform", metavar="OS/ARCH[/VARIANT]", help="Push only this platform of a multi-platform image."
 )
 @click.option(
     "--mount-from",
     metavar="REPOSITORY",
     multiple=True,
-    help="A repository of the same registry that may have some of its blobs; may be given many times.",
+    help="Repository in the same registry to mount existing blobs from. Repeatable.",
 )
 @registry_options
 def push(layout: Path, ref: str, **flags: Any) -> None:  # noqa: ANN401 - click's own types vary
     """Push an image from the OCI image layout DIR to a registry, as IMAGE.
 
-    DIR may be an archive of a layout too, or of `docker save`.
-    What the registry has already is not sent again.
+    DIR can also be a layout archive or a `docker save` archive. Blobs that the registry already has are
+    skipped.
     """
     reference = reference_argument(ref)
     with opened_layout(layout, is_silent=flags["quiet"] or flags["as_json"]) as directory:
@@ -253,7 +247,7 @@ def push(layout: Path, ref: str, **flags: Any) -> None:  # noqa: ANN401 - click'
             )
 
         def last_words(_progress: TransferProgress) -> str:
-            return "interrupted: the blobs that are up are not sent again by the same command"
+            return "interrupted: run the same command to upload the remaining blobs"
 
         _transfer(reference, layout, flags, "to", work, last_words, done="is pushed")
 
@@ -268,7 +262,7 @@ def _transfer(
     *,
     done: str,
 ) -> None:
-    """Run a pull or a push, and show how it goes and what came of it."""
+    """Run a pull or push, showing its progress and then its result."""
     from spegel_gossip.cli.run import run_to_end
     from spegel_gossip.client.config import ClientConfig
     from spegel_gossip.client.session import Session
@@ -294,27 +288,25 @@ def _transfer(
 
 @dataclass(slots=True)
 class BlobProgress:
-    """One blob."""
-
     blob: Descriptor
     role: Role
     resumed_at: int = 0
     here: int = 0
-    """Bytes of it that are where they should go."""
+    """Bytes present at the destination."""
 
     moved: int = 0
-    """Bytes that went over the network for it; more than its size if some went twice."""
+    """Bytes transferred, including retries."""
 
     source: str = ""
     outcome: str | None = None
-    """The value of its `Outcome`; None while it is on its way."""
+    """The `Outcome` value, or None while the transfer is in progress."""
 
 
 class TransferProgress:
-    """Counts what a client tells it (a `client.progress.ProgressListener`), and passes it on to a view."""
+    """A `ProgressListener` that keeps totals and updates a progress view."""
 
     def __init__(self, view: ProgressView, preposition: str, clock: Callable[[], float]) -> None:
-        """Start at nothing; bytes move `preposition` a source, and `clock` counts seconds."""
+        """`preposition` is "from" for a pull and "to" for a push."""
         self._view = view
         self._preposition = preposition
         self._clock = clock
@@ -323,11 +315,9 @@ class TransferProgress:
         self.by_source: dict[str, int] = {}
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
-        """A blob is about to move."""
         self._show(self._get(blob, role, resumed_at=offset))
 
     def move(self, digest: Digest, count: int, source: str) -> None:
-        """Bytes of it went over the network."""
         self.by_source[source] = self.by_source.get(source, 0) + count
         if (progress := self.blobs.get(digest)) is not None:
             progress.here += count
@@ -336,43 +326,38 @@ class TransferProgress:
             self._show(progress)
 
     def restart(self, digest: Digest) -> None:
-        """It starts at its first byte again."""
         if (progress := self.blobs.get(digest)) is not None:
             progress.here = progress.resumed_at = 0
             self._show(progress)
 
     def end(self, blob: Descriptor, role: Role, outcome: Outcome) -> None:
-        """It is where it should be."""
         progress = self._get(blob, role)
         progress.outcome = outcome.value
         progress.here = blob.size
         self._show(progress)
 
     def wait(self, reason: str, delay: float) -> None:
-        """Something failed and is tried again."""
-        self._view.note(f"{reason}; the next attempt is in {delay:.1f} s")
+        self._view.note(f"{reason}; retrying in {delay:.1f} s")
 
     def pass_over(self, host: str, reason: str) -> None:
-        """A mirror failed."""
-        self._view.note(f"the mirror {host} is passed over: {reason}")
+        self._view.note(f"skipping mirror {host}: {reason}")
 
     @property
     def seconds(self) -> float:
-        """How long it has taken so far."""
         return self._clock() - self._begun_at
 
     @property
     def moved(self) -> int:
-        """Bytes that went over the network in all."""
+        """Total bytes transferred."""
         return sum(self.by_source.values())
 
     @property
     def unfinished(self) -> int:
-        """Bytes of blobs that are begun and not whole."""
+        """Bytes transferred of blobs that are still incomplete."""
         return sum(progress.here for progress in self.blobs.values() if progress.outcome is None)
 
     def summary(self) -> str:
-        """Return one line: bytes, seconds, from where or to where."""
+        """Return a one-line summary of bytes, duration and servers."""
         rate = self.moved / max(self.seconds, 0.001)
         parts = [f"{human_bytes(self.moved)} in {self.seconds:.1f} s ({human_bytes(int(rate))}/s)"]
         parts += [
@@ -388,7 +373,7 @@ class TransferProgress:
         return ", ".join(parts)
 
     def as_json(self) -> dict[str, Any]:
-        """Return all of it for a program; keys are only ever added."""
+        """Return the `--json` result. Keys may be added but never removed."""
         return {
             "bytes": self.moved,
             "seconds": round(self.seconds, 3),

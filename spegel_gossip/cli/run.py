@@ -1,4 +1,4 @@
-"""`spegel-gossip run` starts the node and its log; `run_to_end` runs the jobs of other commands."""
+"""`spegel-gossip run`, and the logging and signal handling shared by all commands."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import TypeVar, cast
 
 import click
 
-# structlog imports rich wherever that is installed: 66 modules and 3 MB for as long as a node lives, which
-# draws nothing. None in the table makes that import fail. Other modules import structlog too: this is first.
+# structlog imports rich if it is installed, which costs a node 66 modules and 3 MB. None in sys.modules makes
+# that import fail. This must run before any other module imports structlog.
 try:
     _rich = sys.modules.get("rich")
     sys.modules["rich"] = cast("ModuleType", None)
@@ -35,22 +35,22 @@ _Result = TypeVar("_Result")
 _OF_MANY_LINES = frozenset({"exception", "stack"})
 
 _SIGNALLED = 128
-"""A shell's exit code for a program that a signal ended is this and the signal's number."""
+"""By shell convention, a process ended by a signal exits with 128 plus the signal number."""
 
 
 @click.command("run")
 @setting_options(*SETTINGS)
 def run(**flags: object) -> None:
-    """Run the node: the mirror, its membership and its share of the directory.
+    """Run the mirror on this node and join the cluster.
 
-    Each flag is also an environment variable, shown in brackets, and a key of the
-    TOML file; a flag wins over the environment, the environment over the file. In
-    the environment lists are separated by commas, or by line breaks if there are any.
+    Each flag can also be set by the environment variable in brackets, or in the TOML file. Flags override the
+    environment, which overrides the file. In the environment, list items are separated by commas, or by
+    newlines if there are any.
     """
     config = NodeConfig(**load_settings(flags))
     check_surroundings(config)
     configure_logs(config.log_level, config.log_format)
-    # Only here: everything above must answer fast, and a wrong setting first of all.
+    # Imported late, so that invalid settings are reported quickly.
     import trio
 
     from spegel_gossip.node import run_node
@@ -60,24 +60,20 @@ def run(**flags: object) -> None:
 
 
 def ending_signals() -> list[signal.Signals]:
-    """Return what ends a command; SIGHUP too, unless `nohup` keeps that away."""
+    """Return the signals that stop a command. SIGHUP is included unless `nohup` ignores it."""
     asked = [signal.SIGINT, signal.SIGTERM]
     return asked if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [*asked, signal.SIGHUP]
 
 
 def run_to_end(work: Callable[[], Awaitable[_Result]], *, last_words: Callable[[], str]) -> _Result:
-    """Return what `work` returns; a signal cancels it first, so that it leaves all in order.
-
-    Args:
-        work: the job
-        last_words: what to tell a person who interrupted it, asked for when it has ended
+    """Run `work` and return its result. On a signal, cancel it and print `last_words()`.
 
     Raises:
-        SpegelGossipError: the job failed.
-        BrokenPipeError: nobody reads what it prints any more.
-        click.exceptions.Exit: it was interrupted; the words are said.
+        SpegelGossipError: the work failed.
+        BrokenPipeError: the output was closed.
+        click.exceptions.Exit: the work was interrupted.
     """
-    # Only here: commands that run no job of this kind need not wait for it.
+    # Imported late, so that other commands start faster.
     import trio
 
     received: list[int] = []
@@ -100,7 +96,7 @@ def run_to_end(work: Callable[[], Awaitable[_Result]], *, last_words: Callable[[
         with one_failure():
             trio.run(main)
     except BaseExceptionGroup as group:
-        # rich makes a SystemExit of it.
+        # rich turns a broken pipe into SystemExit.
         if group.split((BrokenPipeError, SystemExit))[1] is not None:
             raise
         raise BrokenPipeError from group
@@ -111,10 +107,10 @@ def run_to_end(work: Callable[[], Awaitable[_Result]], *, last_words: Callable[[
 
 
 def configure_logs(level: LogLevel, log_format: LogFormat) -> None:
-    """Send structlog's and the libraries' lines to stderr in the format wanted.
+    """Send all logs to stderr in the chosen format.
 
-    Libraries (Hypercorn, grpc) log by `logging`; only their warnings are of use to an
-    operator, and they must not break a stream of JSON.
+    Libraries such as Hypercorn and grpc use `logging`. Only their warnings and errors are shown, in the same
+    format, so that a JSON stream stays valid.
     """
     number = logging.getLevelNamesMapping()[level.upper()]
     shared: list[structlog.typing.Processor] = [
@@ -156,7 +152,7 @@ def _renderer(log_format: LogFormat) -> list[structlog.typing.Processor]:
 def _escape(
     _logger: structlog.typing.WrappedLogger, _method: str, event: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
-    """Escape what peers and registries say in a line, as commands do; a traceback keeps its lines."""
+    """Escape control characters in log values, which may come from peers. Tracebacks keep newlines."""
     for key, value in event.items():
         if isinstance(value, str):
             lines = value.split("\n") if key in _OF_MANY_LINES else [value]

@@ -1,4 +1,4 @@
-"""`spegel-gossip serve`: a read-only registry over a layout, whose images answer to all their names."""
+"""`spegel-gossip serve`: serves an image layout as a read-only registry."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from spegel_gossip.util.health import Health
 
 DEFAULT_LISTEN = "127.0.0.1:5000"
 ANY_REGISTRY = "any.invalid"
-"""Stands for the registry of a client that names none: it asks this one."""
+"""Placeholder registry for direct requests, which have no `ns` parameter."""
 
 ANY_REPOSITORY = ""
-"""Stands for the repository of an image that has only a tag."""
+"""Placeholder repository for images that have only a bare tag."""
 
 DRAIN_TIMEOUT = 25.0
-"""Seconds that answers under way get after Ctrl-C; a second one ends them."""
+"""Seconds for active responses to finish after Ctrl-C. A second Ctrl-C aborts them."""
 
 
 @click.command("serve")
@@ -46,17 +46,15 @@ DRAIN_TIMEOUT = 25.0
     metavar="ADDRESS:PORT",
     default=DEFAULT_LISTEN,
     show_default=True,
-    help="Where to serve; whoever reaches it can read every image of the layout.",
+    help="Address to listen on. Anyone who can reach it can read every image in the layout.",
 )
 def serve(layout: Path, listen: str) -> None:
-    """Serve the images of the OCI image layout DIR as a registry that takes no pushes.
+    """Serve the OCI image layout DIR as a read-only registry.
 
-    DIR may be an archive of a layout too, or of `docker save`.
-
-    An image is found by the name that the layout keeps it under, with or without its
-    registry: docker.io/library/nginx:latest as 127.0.0.1:5000/library/nginx:latest, or as
-    127.0.0.1:5000/docker.io/library/nginx:latest. Images that come into the layout later
-    are served too.
+    DIR can also be a layout archive or a `docker save` archive. Images are served under their stored names,
+    with or without the registry: docker.io/library/nginx:latest is available as
+    127.0.0.1:5000/library/nginx:latest and as 127.0.0.1:5000/docker.io/library/nginx:latest. Images added
+    later are served too.
     """
     address = named("--listen", parse_listen_address, listen)
     configure_logs(LogLevel.INFO, LogFormat.CONSOLE)
@@ -104,7 +102,7 @@ async def _wind_up(registry: RegistryServer, everything: trio.CancelScope) -> No
 
 
 async def _ignore(event: ContentEvent) -> None:
-    """Do nothing: there is nobody to tell."""
+    """Discard a content event, since there is no cluster to advertise to."""
 
 
 def _health(store: ServedLayout) -> Health:
@@ -113,15 +111,15 @@ def _health(store: ServedLayout) -> Health:
 
 
 class ServedNames:
-    """Finds the images of an index by full names, by shorter ones and by tags alone."""
+    """Looks up a layout's images by full name, short name or bare tag."""
 
     def __init__(self, images: Iterable[NamedEntry]) -> None:
-        """Sort all names once: an index may have tens of thousands."""
+        """Index all names up front, since a layout may have tens of thousands."""
         self._images: dict[str, dict[str, list[NamedEntry]]] = {}
         """By repository and tag. Under `ANY_REPOSITORY` are those that have a tag and no other name."""
         listed: list[str] = []
         for entry in sorted(images, key=lambda one: one.updated_at or 0.0, reverse=True):
-            # A tag beside a full name is that one's, and not any repository's.
+            # A bare tag matches any repository only if the entry has no full name.
             bare = (entry.names or [DEFAULT_TAG]) if all(map(_is_bare, entry.names)) else []
             bare = [name for name in bare if short_tag_of(f"any-name:{name}") is not None]
             tags = {name: tag for name in entry.names if (tag := short_tag_of(name)) is not None}
@@ -132,10 +130,10 @@ class ServedNames:
             full = [f"{tag.repository}:{tag.tag}" for name, tag in tags.items() if name not in bare]
             listed += [*full, *(f"any-name:{name}" for name in bare)][:1]
         self.listed = list(dict.fromkeys(listed))
-        """What each image can be asked for as, without the address of the registry."""
+        """One name to pull each image by, without this server's address."""
 
     def find(self, name: TagName) -> Iterator[NamedEntry]:
-        """Return the images that a name may mean, the likeliest first, then the newest."""
+        """Yield the images that match a name, most specific match first, then newest first."""
         for images in self._images_of(name.registry, name.repository):
             yield from images.get(name.tag, ())
 
@@ -144,42 +142,40 @@ class ServedNames:
         return {tag for images in self._images_of(registry, repository) for tag in images}
 
     def _images_of(self, registry: str, repository: str) -> Iterator[Mapping[str, list[NamedEntry]]]:
-        """Return the images by tag that a repository may mean, the likeliest first."""
+        """Yield the tag tables that match a repository, most specific first."""
         spellings = [f"{registry}/{repository}"]
         if registry == ANY_REGISTRY:
-            # As the mirror of another it must not answer with an image of a third.
+            # Only for direct requests: a mirror of one registry must not serve another's image.
             spellings += [repository, ANY_REPOSITORY]
         return (self._images[spelling] for spelling in spellings if spelling in self._images)
 
 
 def _is_bare(name: str) -> bool:
-    # The image specification's own use of such a name: a tag without a repository, which is any.
+    # The image specification uses the name annotation for a bare tag, without a repository.
     return not set(name) & set("/:@")
 
 
 def _spellings(tag: TagName) -> Iterator[tuple[str, str]]:
-    """Return how a client may write repository and tag: it cannot say which other registry they were in."""
+    """Yield the (repository, tag) pairs that match a tag, with and without its registry."""
     for repository in (tag.repository, tag.repository.removeprefix(HUB_PREFIX)):
         yield f"{tag.registry}/{repository}", tag.tag
         yield repository, tag.tag
 
 
 class ServedLayout(ImagesStore):
-    """A layout store whose tags answer to all their names, from the first moment on.
+    """A layout store that resolves every form of an image's name, without waiting for a scan.
 
-    What another program wrote has to be hashed before it is given away. A tag waits for its manifest
-    alone, and whoever asks for a layer for that layer.
+    Blobs written by other programs are verified on demand. Resolving a tag verifies only its manifest.
     """
 
     def __init__(self, root: Path) -> None:
-        """Name the directory; nothing is read yet."""
         super().__init__(root)
         self._directory = LayoutDirectory(root)
         self._lock = Lock()
         self._read: tuple[object, ServedNames] = None, ServedNames(())
 
     def names(self) -> ServedNames:
-        """Return the names in the index, read again whenever somebody has written it: for worker threads.
+        """Return the name index, rebuilt if `index.json` has changed. Call from a worker thread.
 
         Raises:
             ContentStoreUnavailableError: it cannot be read.
@@ -192,7 +188,7 @@ class ServedLayout(ImagesStore):
             return self._read[1]
 
     def listed(self) -> list[str]:
-        """Return what the images can be asked for as.
+        """Return one name to pull each image by.
 
         Raises:
             ContentStoreUnavailableError: the index cannot be read.
@@ -205,7 +201,7 @@ class ServedLayout(ImagesStore):
         return names.tags_of(registry, repository)
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Return what a tag names, if its manifest is here."""
+        """Resolve a tag, provided that its manifest is present."""
         names = await in_thread(self.names)
         for entry in names.find(name):
             try:

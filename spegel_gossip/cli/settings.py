@@ -1,8 +1,6 @@
-"""Flags, environment and TOML file: the only reader of all three.
+"""Reads settings from flags, environment variables and the TOML file, in that order of precedence.
 
-What a setting is called and how its text is parsed stands in `config`; here is where
-the text comes from, and which source wins: flag, then environment, then file, then
-the default.
+The `config` package defines their names, defaults and parsers.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from spegel_gossip.util.textfiles import TextFileError, decode_text, parse_toml
 CONFIG_ENVVAR = "SPEGEL_GOSSIP_CONFIG"
 
 MAX_CONFIG_BYTES = 1024 * 1024
-"""A settings file is a page; more is another file given by mistake."""
+"""Maximum size of a settings file. A larger file is probably the wrong one."""
 
 _TRUE = frozenset({"true", "1", "yes", "on"})
 _FALSE = frozenset({"false", "0", "no", "off"})
@@ -39,14 +37,14 @@ Raw = str | bool | Sequence[str]
 class _Given:
     raw: Raw
     where: str
-    """How to call the setting in an error: always with its flag."""
+    """The setting's flag and source, for error messages."""
 
 
 def setting_options(*names: str, in_help: Collection[str] = SETTINGS) -> Callable[[_Command], _Command]:
-    """Return a decorator that gives a command `--config` and the flags of some settings.
+    """Return a decorator that adds `--config` and the named settings' flags to a command.
 
-    The command receives the raw texts by the fields' names, to pass to `load_settings`. Its help
-    leaves out what is not in `in_help`.
+    The command receives raw values by field name, to pass to `load_settings`. Settings that are not in
+    `in_help` are hidden from its help.
     """
 
     def decorate(command: _Command) -> _Command:
@@ -56,7 +54,8 @@ def setting_options(*names: str, in_help: Collection[str] = SETTINGS) -> Callabl
         return click.option(
             "--config",
             metavar="FILE",
-            help=f"A TOML file whose keys are the flags below, without their dashes.  [{CONFIG_ENVVAR}]",
+            help="TOML settings file. Its keys are the flags below without the leading dashes.  "
+            f"[{CONFIG_ENVVAR}]",
         )(command)
 
     return decorate
@@ -85,14 +84,12 @@ def shown(value: object) -> str:
 
 
 def load_settings(flags: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """Return the checked values of the settings among `flags`, from the source that wins for each.
+    """Return the validated value of each setting in `flags`, from its highest-priority source.
 
-    Args:
-        flags: what click read, by field name, with `config`; None or empty where not given
-        environment: the process's own if None
+    `flags` holds click's values by field name, with None or () for flags that were not given.
 
     Raises:
-        ConfigError: if a value is wrong, whichever source it came from; naming its flag.
+        ConfigError: a value is invalid. The message names its flag and source.
     """
     environment = os.environ if environment is None else environment
     config_path = flags.get("config") or environment.get(CONFIG_ENVVAR)
@@ -116,7 +113,7 @@ def _from_environment(setting: Setting, environment: Mapping[str, str]) -> _Give
     text = environment.get(setting.envvar, "")
     where = f"--{setting.flag} (from {setting.envvar})"
     if not text.strip():
-        # Charts and unit files set variables to nothing; that is not an answer.
+        # Charts and unit files often set empty variables. Treat them as unset.
         return None
     if setting.is_switch:
         return _Given(_switch(text, where), where)
@@ -131,9 +128,9 @@ def _switch(text: str, where: str) -> bool:
 
 
 def split_list(text: str) -> list[str]:
-    """Split a list as it stands in an environment variable: by lines if there are several, else by commas.
+    """Split an environment variable's list at newlines if it has any, otherwise at commas.
 
-    A regular expression may hold a comma; written on a line of its own, it may.
+    Newlines allow items that contain commas, such as regular expressions.
     """
     parts = text.split("\n") if "\n" in text else text.split(",")
     return [part.strip() for part in parts if part.strip()]
@@ -153,7 +150,7 @@ def _from_file(setting: Setting, file: Mapping[str, object], path: str | None) -
 
 
 def _text(raw: object, where: str) -> str:
-    """Return a value as its flag would be given it: whoever writes 128 means what "128" says."""
+    """Convert a TOML string or integer to flag text, so that 128 and "128" are equivalent."""
     if isinstance(raw, (str, int)) and not isinstance(raw, bool):
         return str(raw)
     raise ConfigError(f"{where}: must be a string in quotes, not {_toml_type(raw)}")
@@ -174,7 +171,7 @@ def _toml_type(raw: object) -> str:
 def _parsed(setting: Setting, given: _Given) -> object:
     if setting.parse is None:
         return given.raw
-    # A line break at the end comes with what a shell or a ConfigMap reads from a file.
+    # Values that a shell or ConfigMap reads from a file end with a newline.
     raw = given.raw.strip() if isinstance(given.raw, str) else given.raw
     return named(given.where, setting.parse, raw)
 
@@ -185,11 +182,11 @@ def _read_file(path: Path) -> dict[str, object]:
             raw = file.read(MAX_CONFIG_BYTES + 1)
     except OSError as exc:
         raise ConfigError(
-            f"--config: cannot read {path} ({exc.strerror}): give a TOML file that this user may read"
+            f"--config: cannot read {path} ({exc.strerror}): check the path and its permissions"
         ) from exc
     if len(raw) > MAX_CONFIG_BYTES:
         raise ConfigError(
-            f"--config: {path} is larger than {MAX_CONFIG_BYTES} bytes: give a TOML file of settings"
+            f"--config: {path} is larger than {MAX_CONFIG_BYTES} bytes: check that it is the settings file"
         )
     try:
         table = parse_toml(decode_text(raw))

@@ -1,4 +1,4 @@
-"""The OCI descriptor: what a manifest says of the content it points to."""
+"""The OCI descriptor, with which a manifest references content."""
 
 from __future__ import annotations
 
@@ -16,4 +16,4 @@ class Descriptor:
     media_type: str
 
     urls: tuple[str, ...] = field(default=(), compare=False)
-    """Where else it may be had; a registry need not hold such content itself (Windows' base layers)."""
+    """External download URLs for content that a registry may not hold, such as Windows base layers."""

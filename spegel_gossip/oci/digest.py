@@ -1,4 +1,4 @@
-"""OCI content digests: checked once, here, and trusted inside."""
+"""OCI content digests, validated once on parsing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Hasher(Protocol):
     """The part of hashlib's objects that verification needs."""
 
     def update(self, data: bytes | memoryview, /) -> None:
-        """Take in more bytes."""
+        """Add bytes to the hash."""
 
     def hexdigest(self) -> str:
         """Return the hash of all bytes so far, in hexadecimal."""
@@ -24,7 +24,7 @@ class Hasher(Protocol):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Digest:
-    """A well-formed sha256 or sha512 digest. Holding one means it has been checked."""
+    """A validated sha256 or sha512 digest."""
 
     algorithm: str
     hex: str
@@ -43,7 +43,7 @@ class Digest:
 
     @classmethod
     def parse_or_none(cls, text: str) -> Self | None:
-        """Return the digest written in `text`, or None where it is none."""
+        """Like `parse`, but return None for invalid input."""
         match = _DIGEST.fullmatch(text)
         return None if match is None else cls(match[1] or match[3], match[2] or match[4])
 

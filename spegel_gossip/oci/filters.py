@@ -1,7 +1,6 @@
-"""What of the world's images this mirror has to do with: neither served nor advertised otherwise.
+"""Selects the images that the mirror serves and advertises.
 
-Two rules, both the operator's: regular expressions of what to keep out, and the
-registries that are mirrored at all.
+The operator configures the mirrored registries, and regular expressions that exclude images.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ class ContentFilter:
     """
 
     patterns: tuple[re.Pattern[str], ...] = ()
-    """A name in which one of these is found is kept out."""
+    """An image whose name matches any of these is excluded."""
 
     registries: frozenset[str] = frozenset()
-    """The mirrored registries, by their normal names; empty for all."""
+    """Normalised names of the mirrored registries. Empty means all."""
 
     @classmethod
     def make(cls, patterns: Iterable[str] = (), *, registries: Iterable[str] = ()) -> Self:
-        """Compile the operator's expressions; `registries` are normal names.
+        """Compile a filter. `registries` must be normalised names.
 
         Raises:
             ConfigError: if an expression does not compile.
@@ -41,15 +40,15 @@ class ContentFilter:
 
     @property
     def is_set(self) -> bool:
-        """Whether anything can be kept out at all."""
+        """Whether the filter can exclude anything."""
         return bool(self.patterns or self.registries)
 
     def allows(self, registry: str, repository: str, tag: str | None = None) -> bool:
-        """Return whether an image may be served and advertised; `registry` is a normal name."""
+        """Return whether an image may be served and advertised. `registry` must be normalised."""
         return self.obstacle(registry, repository, tag) is None
 
     def obstacle(self, registry: str, repository: str, tag: str | None = None) -> str | None:
-        """Return which setting keeps an image out, in words; None if none does."""
+        """Describe the setting that excludes an image, or return None if the image is allowed."""
         if self.registries and registry not in self.registries:
             return f"--mirror-registry does not name {registry}"
         name = f"{registry}/{repository}" if tag is None else f"{registry}/{repository}:{tag}"
@@ -64,8 +63,8 @@ class ContentFilter:
 def _compile(pattern: str) -> re.Pattern[str]:
     if not pattern:
         raise ConfigError(
-            "an empty expression would keep every image out: "
-            "remove it, or give one such as '^docker\\.io/private/'"
+            "an empty expression would exclude every image: remove it, or use one such as "
+            "'^docker\\.io/private/'"
         )
     try:
         return re.compile(pattern)

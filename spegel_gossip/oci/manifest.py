@@ -1,8 +1,8 @@
-"""Manifests and indexes, parsed once: what an image is made of.
+"""Parses and validates manifests and indexes.
 
-The bytes come from a registry that nobody vouches for, so every limit is checked
-here. The names are the image specification's; Docker's schema 2 differs from it in
-media types only. Schema 1 is not served: its digest is not that of its bytes.
+The input is untrusted, so every limit is checked here. Names follow the OCI image specification, from which
+Docker's schema 2 differs only in media types. Schema 1 is not supported, because its digest is not the hash
+of its bytes.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ MAX_MANIFEST_BYTES = 4 * 1024 * 1024
 """distribution-spec: registries should accept manifests up to 4 MiB; containerd reads no more than 8."""
 
 MAX_DESCRIPTORS = 4_096
-"""Descriptors in one document. The largest images have 127 layers, the largest indexes some hundred."""
+"""Maximum descriptors per document. Images have up to 127 layers, and indexes a few hundred entries."""
 
 MAX_MEDIA_TYPE_LENGTH = 255
 """RFC 6838, section 4.2: 127 characters on each side of the slash."""
 
 MAX_SIZE: Final = 2**63 - 1
-"""Bytes in one blob: the specification's sizes are int64."""
+"""Maximum blob size. The specification defines sizes as int64."""
 
 MAX_URLS = 16
-"""Addresses of one descriptor that are kept; Windows' layers have one or two."""
+"""Maximum URLs kept per descriptor. Windows layers have one or two."""
 
 MAX_URL_LENGTH = 4_096
 
 SCHEMA_1 = "it has schema 1, which is not supported: push the image again with docker 1.10 or later"
-"""Said of images from before 2016; registries that still have them convert none."""
+"""The error for images from before 2016, which registries do not convert."""
 
 _ATTESTATION_ANNOTATION = "vnd.docker.reference.type"
 _UNKNOWN = "unknown"
@@ -47,7 +47,7 @@ class ManifestKind(Enum):
     """What a manifest describes."""
 
     INDEX = "index"
-    """Manifests, one a platform as a rule."""
+    """A list of manifests, usually one per platform."""
 
     IMAGE = "image"
     """A config that a runtime understands, and layers."""
@@ -58,7 +58,7 @@ class ManifestKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Platform:
-    """The machine that a manifest of an index is for."""
+    """The operating system and CPU architecture that an image runs on."""
 
     os: str
     architecture: str
@@ -89,28 +89,25 @@ class Manifest:
     layers: tuple[Descriptor, ...] = ()
     manifests: tuple[IndexEntry, ...] = ()
     subject: Descriptor | None = None
-    """The manifest that this one is about (a signature's image); not part of it."""
+    """The manifest that this one refers to, such as a signature's image. It is not a child."""
 
     artifact_type: str = ""
 
     @property
     def children(self) -> tuple[Descriptor, ...]:
-        """All that it names as its parts, in the order in which a client asks for them."""
+        """All referenced descriptors, in the order in which a client requests them."""
         config = () if self.config is None else (self.config,)
         return (*(entry.descriptor for entry in self.manifests), *config, *self.layers)
 
 
 def parse_manifest_untrusted(data: bytes, media_type: str | None = None) -> Manifest:
-    """Parse the bytes of a manifest or an index.
+    """Parse a manifest or an index. The caller is responsible for verifying its digest.
 
-    Args:
-        data: the document, whose digest the caller has verified or will
-        media_type: what the descriptor or the Content-Type said; used only where
-            the document does not say it itself, as older OCI ones need not
+    `media_type` comes from the descriptor or Content-Type. It is used only if the document has none, which
+    older OCI versions allow.
 
     Raises:
-        InvalidManifestError: for every document that is not one, or is past the
-            limits, and nothing else.
+        InvalidManifestError: the document is malformed or exceeds a limit.
     """
     if len(data) > MAX_MANIFEST_BYTES:
         raise InvalidManifestError(f"manifest of {len(data)} bytes; the limit is {MAX_MANIFEST_BYTES}")
@@ -128,11 +125,11 @@ def parse_manifest_untrusted(data: bytes, media_type: str | None = None) -> Mani
         return _artifact(document)
     if kind_type in types.MANIFESTS:
         return _image(document, kind_type)
-    raise InvalidManifestError(f"not a manifest's media type: {kind_type!r}")
+    raise InvalidManifestError(f"unsupported manifest media type: {kind_type!r}")
 
 
 def parse_config_platform_untrusted(data: bytes) -> Platform | None:
-    """Return the platform that an image's config is for, or None where it names none."""
+    """Return the platform in an image config, or None if it has none."""
     try:
         platform = _platform(_load(data))
     except InvalidManifestError:
@@ -141,7 +138,7 @@ def parse_config_platform_untrusted(data: bytes) -> Platform | None:
 
 
 def is_schema_1(data: bytes, media_type: str) -> bool:
-    """Return whether this is a manifest from before 2016; its digest leaves its signatures out."""
+    """Return whether this is a Docker schema 1 manifest, whose digest excludes its signatures."""
     if media_type in types.DOCKER_SCHEMA_1:
         return True
     try:
@@ -164,7 +161,7 @@ def _sniff(document: Mapping[str, Any]) -> str:
     if document.get("schemaVersion") == 1:
         raise InvalidManifestError(SCHEMA_1)
     if "schemaVersion" in document and document["schemaVersion"] != 2:
-        raise InvalidManifestError("only schema version 2 is known")
+        raise InvalidManifestError("only schema version 2 is supported")
     if "manifests" in document:
         return types.OCI_INDEX
     if "config" in document and "layers" in document:
@@ -173,8 +170,8 @@ def _sniff(document: Mapping[str, Any]) -> str:
 
 
 def _index(document: Mapping[str, Any], media_type: str) -> Manifest:
-    # One document that is both an index and a manifest is read by some clients as the
-    # one and by some as the other (CVE-2021-41190): the specification tells us to refuse.
+    # Clients disagree on a document that is both an index and a manifest (CVE-2021-41190), so the
+    # specification says to reject it.
     if "layers" in document or "config" in document:
         raise InvalidManifestError("an index must not have config or layers")
     entries = _list(document, "manifests")
@@ -189,7 +186,7 @@ def _index(document: Mapping[str, Any], media_type: str) -> Manifest:
 
 def _image(document: Mapping[str, Any], media_type: str) -> Manifest:
     if "manifests" in document:
-        raise InvalidManifestError("a manifest must not have manifests")
+        raise InvalidManifestError("an image manifest must not have a manifests field")
     config = _descriptor(document.get("config"))
     layers = tuple(_descriptor(layer) for layer in _list(document, "layers"))
     artifact_type = _text(document, "artifactType")
@@ -232,7 +229,7 @@ def _platform(value: object) -> Platform | None:
     if not isinstance(value, dict):
         raise InvalidManifestError("platform is not an object")
     platform = Platform(_text(value, "os"), _text(value, "architecture"), _text(value, "variant"))
-    # Go's encoder writes an empty one where there is none.
+    # Go's encoder writes an empty object for a missing platform.
     return platform if platform.os or platform.architecture else None
 
 
@@ -252,7 +249,7 @@ def _descriptor(value: object) -> Descriptor:
 
 
 def _urls(value: object) -> tuple[str, ...]:
-    # Nobody depends on them but who finds the content nowhere else: odd ones are no fault of the manifest.
+    # URLs are only a fallback, so malformed ones are ignored rather than rejected.
     if not isinstance(value, list):
         return ()
     usable = (url for url in value if isinstance(url, str) and len(url) <= MAX_URL_LENGTH)

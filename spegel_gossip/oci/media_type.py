@@ -1,4 +1,4 @@
-"""Media types of manifests, and what they say of a document's shape."""
+"""Media types of manifests, indexes and configs."""
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -17,11 +17,11 @@ DOCKER_SCHEMA_1 = frozenset(
         "application/vnd.docker.distribution.manifest.v1+prettyjws",
     }
 )
-"""Manifests from before 2016; their digest is not that of their bytes."""
+"""Legacy manifests from before 2016, whose digest is not the hash of their bytes."""
 
 INDEXES = frozenset({OCI_INDEX, DOCKER_LIST})
 MANIFESTS = INDEXES | {OCI_MANIFEST, DOCKER_MANIFEST, OCI_ARTIFACT}
-"""Everything that is asked for under `/manifests/`; the order of an Accept header is `ACCEPTED`."""
+"""All media types served under `/manifests/`. `ACCEPTED` orders them for an Accept header."""
 
 ACCEPTED = (OCI_MANIFEST, DOCKER_MANIFEST, OCI_INDEX, DOCKER_LIST, OCI_ARTIFACT)
 

@@ -1,4 +1,4 @@
-"""Platforms: how people and machines write them, and which image of an index runs on one."""
+"""Parses and normalises platforms, and selects the best image of an index for one."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ _MACHINES = {
     "s390x": Platform("linux", "s390x"),
     "loongarch64": Platform("linux", "loong64"),
 }
-"""What the kernel calls a machine, and what Go and so every image does."""
+"""Maps the kernel's machine names to the Go names that images use."""
 
 _SAME = 1_000
 
 _PART = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 _IMPLIED_VARIANTS = {"arm64": "v8", "arm": "v7", "amd64": "v1"}
-"""What an architecture without a variant stands for (containerd's normalisation)."""
+"""The default variant of each architecture, as in containerd."""
 
 _ARCHITECTURES = {
     "x86_64": ("amd64", ""),
@@ -45,39 +45,39 @@ _KNOWN_ARCHITECTURES = {platform.architecture for platform in _MACHINES.values()
 _SYSTEMS = {"macos": "darwin"}
 
 _ALSO_RUNS = {"amd64": Platform("linux", "386"), "arm64": Platform("linux", "arm", "v8")}
-"""What 64-bit processors run besides, if nothing is made for them: containerd's second choice."""
+"""The 32-bit platform that containerd falls back to on each 64-bit architecture."""
 
 
 def platform_of_machine(machine: str) -> Platform:
-    """Return the platform of a Linux machine by what `uname -m` says of it.
+    """Return the Linux platform for the output of `uname -m`.
 
     Raises:
-        ConfigError: no image is named after such a machine as far as is known here.
+        ConfigError: the machine type is unknown.
     """
     try:
         return _MACHINES[machine]
     except KeyError:
         raise ConfigError(
-            f"--platform: this machine is {machine!r}: say which images it runs, as os/arch"
+            f"--platform: unknown machine type {machine!r}: specify the platform as os/arch"
         ) from None
 
 
 def parse_platform(text: str) -> Platform:
-    """Parse `os/arch` or `os/arch/variant`; an architecture alone is Linux's, as docker takes it.
+    """Parse `os/arch[/variant]`. As in Docker, a bare architecture implies Linux.
 
     Raises:
-        ConfigError: it is neither.
+        ConfigError: the text is not a platform.
     """
     parts = text.strip().split("/")
     if parts[0].lower() in _KNOWN_ARCHITECTURES:
         parts = ["linux", *parts]
     if not 2 <= len(parts) <= 3 or not all(_PART.fullmatch(part) for part in parts):
-        raise ConfigError(f"--platform: {text!r} is not os/arch[/variant]: give one such as linux/arm64")
+        raise ConfigError(f"--platform: {text!r} is not os/arch[/variant]: use for example linux/arm64")
     return Platform(*parts)
 
 
 def normalize(platform: Platform) -> Platform:
-    """Return a platform by its one name, the variant spelt out: `Linux/aarch64` is `linux/arm64/v8`."""
+    """Return the canonical form of a platform: `Linux/aarch64` becomes `linux/arm64/v8`."""
     named, variant = platform.architecture.lower(), platform.variant.lower()
     architecture, implied = _ARCHITECTURES.get(named, (named, ""))
     variant = variant or implied or _IMPLIED_VARIANTS.get(architecture, "")
@@ -87,10 +87,10 @@ def normalize(platform: Platform) -> Platform:
 
 
 def choose(entries: Sequence[IndexEntry], wanted: Platform) -> IndexEntry | None:
-    """Return the entry of an index to run on `wanted`, or None if none says that it is.
+    """Return the best index entry for `wanted`, or None if no entry has a compatible platform.
 
-    The best variant that the machine runs, the first of equals: an ARM of one generation
-    runs code for the generations before it, and so does an x86-64 level.
+    ARM generations and x86-64 levels are backward compatible, so the highest compatible variant wins. Ties go
+    to the first entry.
     """
     usable = [
         (rank, -position, entry)
@@ -103,7 +103,7 @@ def choose(entries: Sequence[IndexEntry], wanted: Platform) -> IndexEntry | None
 
 
 def runs(offered: Platform, wanted: Platform) -> bool:
-    """Return whether what is made for `offered` runs on `wanted`."""
+    """Return whether an image built for `offered` runs on `wanted`."""
     return _rank(offered, wanted) is not None
 
 
@@ -113,7 +113,7 @@ def _rank(offered: Platform, wanted: Platform) -> int | None:
     besides = _ALSO_RUNS.get(want.architecture)
     if rank is None and besides is not None and besides.os == want.os:
         rank = _rank_variant(have, besides)
-        # After everything that is made for this architecture.
+        # Rank below every image for the native architecture.
         return None if rank is None else rank - _SAME
     return rank
 
@@ -122,7 +122,7 @@ def _rank_variant(have: Platform, want: Platform) -> int | None:
     if (have.os, have.architecture) != (want.os, want.architecture):
         return None
     if have.variant == want.variant:
-        # The very thing, before any number that a variant may stand for.
+        # An exact match outranks any numbered variant.
         return _SAME
     have_level, want_level = _level(have.variant), _level(want.variant)
     if have_level is None or want_level is None or have_level > want_level:

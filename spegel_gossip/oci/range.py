@@ -1,7 +1,7 @@
-"""The Range header of a blob request, parsed (RFC 9110, section 14).
+"""Parses the Range header of a blob request (RFC 9110, section 14).
 
-One range in bytes is honoured. What the RFC lets a server ignore (another unit,
-several ranges, a header that breaks the grammar) means the whole blob.
+Only a single byte range is supported. As the RFC allows, other units, multiple ranges and malformed headers
+are ignored, and the whole blob is served.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ class ByteRange:
 
     @property
     def length(self) -> int:
-        """Bytes in the range."""
         return self.stop - self.start
 
     def content_range(self, size: int) -> str:
@@ -45,22 +44,22 @@ class RequestedRange:
 
     header: str
     start: int | None
-    """The first byte's offset; None where the last bytes of the blob are meant."""
+    """The offset of the first byte, or None for a suffix range."""
 
     last: int | None
-    """The last byte's offset, None for the blob's end; with no `start`, how many bytes from the end."""
+    """The offset of the last byte, or None for an open range. For a suffix range, its length."""
 
     def within(self, size: int) -> ByteRange | None:
-        """Return the bytes meant of a blob of `size` bytes; None means all of it.
+        """Resolve the range for a blob of `size` bytes. None means the whole blob.
 
         Raises:
-            InvalidRangeError: if there is no such byte.
+            InvalidRangeError: the range is unsatisfiable.
         """
         if self.start is None:
             count = self.last or 0
             if count == 0:
                 raise InvalidRangeError(self.header, size)
-            # The last bytes of an empty blob are all of it, and a 206 cannot carry no byte.
+            # A 206 cannot be empty, so a suffix of an empty blob is served as the whole blob.
             return ByteRange(max(0, size - count), size) if size else None
         if self.start >= size:
             raise InvalidRangeError(self.header, size)
@@ -68,7 +67,7 @@ class RequestedRange:
 
 
 def parse_range_header(header: str | None) -> RequestedRange | None:
-    """Return the one range of bytes that a header asks for, or None where it is to be ignored."""
+    """Parse a single byte range, or return None if the header should be ignored."""
     if header is None:
         return None
     unit, equals, range_set = header.strip(_OPTIONAL_WHITESPACE).partition("=")

@@ -1,8 +1,8 @@
-"""Which repositories' images, or requests for them, have reached a digest on this node.
+"""Records which repositories are known to reference each digest on this node.
 
-A content store knows digests, not names: the same layer may belong to an image that the
-operator shares and to one that he keeps to himself. What an allowed name leads to may be
-known to others; what no name has led to stays unknown, as its name might be a hidden one.
+Filters apply to names, but a content store knows only digests, and one layer can belong to both a shared and
+an excluded image. A digest is therefore exposed only after an allowed image or request has referenced
+("reached") it.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_DIGESTS: Final = 200_000
-"""Digests remembered: twice what a node advertises; the one not reached for longest goes first."""
+"""Maximum digests tracked, twice the advertisement limit. The least recently reached is evicted."""
 
 MAX_REPOSITORIES: Final = 64
-"""Repositories remembered for one digest: a base layer may be everywhere."""
+"""Maximum repositories tracked per digest. A base layer can be in very many."""
 
 Repository = tuple[str, str]
-"""A registry, by its normal name, and a repository there."""
+"""A (normalised registry, repository) pair."""
 
 
 class Reach:
-    """The digests that were reached, each with from where."""
+    """Maps each digest to the repositories that reference it."""
 
     def __init__(self) -> None:
         self._repositories: BoundedTable[Digest, dict[Repository, None]] = BoundedTable(MAX_DIGESTS)
         self.on_reached: Callable[[Digest], None] = lambda _digest: None
-        """Told of each digest when it is reached for the first time."""
+        """Called when a digest is first added."""
 
     def add(self, registry: str, repository: str, digests: Iterable[Digest]) -> None:
-        """Note that an image of this repository, or a request for it, reaches these."""
+        """Record that an image or request in this repository references these digests."""
         for digest in digests:
             known = self._repositories.get(digest)
             if known is None:
@@ -45,9 +45,9 @@ class Reach:
                 del known[next(iter(known))]
 
     def is_reached(self, digest: Digest) -> bool:
-        """Return whether anything reached a digest."""
+        """Return whether any repository references the digest."""
         return digest in self._repositories
 
     def reaches(self, registry: str, repository: str, digest: Digest) -> bool:
-        """Return whether something of this repository reached a digest."""
+        """Return whether this repository references the digest."""
         return (registry, repository) in self._repositories.get(digest, {})

@@ -1,4 +1,4 @@
-"""Image references: docker's short names spelt out, registries' aliases folded.
+"""Parses image references, expanding Docker's short names and normalising registry aliases.
 
 Grammar from the distribution specification and `distribution/reference`;
 `nginx` means `docker.io/library/nginx:latest` as it does to docker and to
@@ -37,7 +37,7 @@ _TRANSPORT = re.compile(r"\A(?:docker|oci|https?)://")
 
 
 def normalize_registry(text: str) -> str:
-    """Return the one name under which a registry is known here.
+    """Return a registry's canonical name.
 
     Docker Hub answers to three names; all become `docker.io`.
 
@@ -47,7 +47,7 @@ def normalize_registry(text: str) -> str:
     match = _REGISTRY.fullmatch(text) if len(text) <= MAX_REGISTRY_LENGTH else None
     if match is None:
         raise InvalidReferenceError(
-            text, "a registry is a host name with an optional port; its parts have 63 letters at most"
+            text, "a registry is a host name with an optional port, and at most 63 characters per label"
         )
     if match[1] is not None and not 0 < int(match[1]) <= MAX_PORT:
         raise InvalidReferenceError(text, f"a port is a number from 1 to {MAX_PORT}")
@@ -56,26 +56,26 @@ def normalize_registry(text: str) -> str:
 
 
 def without_transport(text: str) -> str:
-    """Return the image that a person typed, or pasted from skopeo, helm or a browser, as docker writes it."""
+    """Strip the transport or URL scheme from a reference pasted from skopeo, Helm or a browser."""
     return _TRANSPORT.sub("", text.strip())
 
 
 def check_repository(text: str) -> str:
-    """Return `text`, which is then known to be the name of a repository within a registry.
+    """Validate a repository name and return it.
 
     Raises:
         InvalidReferenceError: if it breaks the grammar or is too long.
     """
     if len(text) > MAX_REPOSITORY_LENGTH or _REPOSITORY.fullmatch(text) is None:
         raise InvalidReferenceError(
-            text, "a repository has small letters and digits, with '/', '.', '_' and '-' between them"
+            text, "a repository consists of lowercase letters and digits, separated by '/', '.', '_' or '-'"
         )
     return text
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class TagName:
-    """A tag of a repository of a registry: `docker.io/library/nginx:1.27`."""
+    """A fully qualified tag, such as `docker.io/library/nginx:1.27`."""
 
     registry: str
     repository: str
@@ -83,7 +83,7 @@ class TagName:
 
     @classmethod
     def make(cls, registry: str, repository: str, tag: str) -> Self:
-        """Check the three parts and put them together.
+        """Build a tag name from validated parts.
 
         Raises:
             InvalidReferenceError: if one of them breaks the grammar.
@@ -95,7 +95,7 @@ class TagName:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse a full name, `registry/repository:tag`, as it travels between members.
+        """Parse a fully qualified `registry/repository:tag`.
 
         Raises:
             InvalidReferenceError: if a part is missing or breaks the grammar.
@@ -112,7 +112,7 @@ class TagName:
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """What a person or containerd calls an image: by tag, by digest, or by both."""
+    """An image reference with a tag, a digest or both."""
 
     registry: str
     repository: str

@@ -1,6 +1,6 @@
-"""Requests of the distribution specification, as a mirror gets them, parsed once.
+"""Parses the distribution API requests that a mirror receives.
 
-`ns` is containerd's: it names the registry that the mirror stands in for.
+containerd adds the `ns` query parameter, which names the upstream registry.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _ABSOLUTE = re.compile(r"https?://[^/]*(?P<path>/.*)?", re.IGNORECASE | re.DOTAL
 
 @dataclass(frozen=True, slots=True)
 class ApiRequest:
-    """Which API is spoken here (`/v2/`, end-1)."""
+    """The API version check (`/v2/`, end-1 in the distribution specification)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ManifestRequest:
-    """A manifest by tag or by digest (end-3)."""
+    """A request for a manifest by tag or digest (end-3)."""
 
     registry: str
     repository: str
@@ -34,7 +34,7 @@ class ManifestRequest:
 
 @dataclass(frozen=True, slots=True)
 class BlobRequest:
-    """A blob (end-2)."""
+    """A request for a blob (end-2)."""
 
     registry: str
     repository: str
@@ -45,25 +45,20 @@ DistributionRequest = ApiRequest | ManifestRequest | BlobRequest
 
 
 def origin_path(path: str) -> str:
-    """Return the path of a request target that may be a whole URL, as one through a proxy is.
+    """Reduce an absolute-form request target to its path, and return other targets unchanged.
 
-    Every server must take that form (RFC 9112, section 3.2.2). Whatever else it is, it stays.
+    Servers must accept that form, which is used through proxies (RFC 9112, section 3.2.2).
     """
     match = _ABSOLUTE.fullmatch(path)
     return path if match is None else match["path"] or "/"
 
 
 def parse_request_untrusted(path: str, ns: str | None, *, default_registry: str) -> DistributionRequest:
-    """Return what a request asks for.
-
-    Args:
-        path: the request's path, percent-decoded, without the query
-        ns: the query's parameter of that name; without one, `default_registry` is meant
-        default_registry: a registry's normal name
+    """Parse a percent-decoded request path. Without `ns`, the registry is `default_registry`.
 
     Raises:
-        UnknownEndpointError: the path is none of those that a mirror serves.
-        InvalidReferenceError: the registry, the repository or the tag breaks the grammar.
+        UnknownEndpointError: the path is not a mirror endpoint.
+        InvalidReferenceError: the registry, repository or tag is invalid.
         InvalidDigestError: the digest is not sha256 or sha512.
     """
     if path == "/v2/":

@@ -1,8 +1,7 @@
-"""How far a tag is trusted to still mean what the cluster saw it mean.
+"""`--tag-policy`: how long the cluster may reuse the registry's resolution of a tag.
 
-A digest never goes stale and a tag may. The operator says by regular expression
-which tags the cluster may answer for; the first expression found in
-`registry/repository:tag` decides.
+Unlike a digest, a tag can move. The first rule whose regular expression matches part of
+`registry/repository:tag` applies.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _DURATION = re.compile("(?=.)" + "".join(f"(?:([0-9]{{1,6}}){unit})?" for unit i
 
 
 def parse_duration(text: str) -> float | None:
-    """Return the seconds of numbers with their units, such as `30s`, `12h` or `1h30m`; None if it is none."""
+    """Parse a duration such as `30s`, `12h` or `1h30m` into seconds, or return None if it is invalid."""
     match = _DURATION.fullmatch(text)
     if match is None:
         return None
@@ -30,20 +29,20 @@ def parse_duration(text: str) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class TagPolicy:
-    """Which observations of a tag may be passed on."""
+    """The maximum age at which a cached tag resolution may be served."""
 
     max_age: float | None
-    """Seconds since upstream last said so: 0 for none at all, None for any age."""
+    """Seconds since the registry confirmed the tag. 0 disables caching, and None allows any age."""
 
     def accepts(self, observed_at: float, now: float) -> bool:
-        """Return whether an observation is still good; both instants are unix seconds.
+        """Return whether an observation is fresh enough. Both times are Unix seconds.
 
-        One of unknown age (0) is older than any limit.
+        An unknown time (0) is older than any limit.
         """
         return self.max_age is None or (self.max_age > 0 and now - observed_at <= self.max_age)
 
     def reason(self, observed_at: float, now: float) -> str:
-        """Return in words what a tag was judged by; both instants are as for `accepts`."""
+        """Describe the policy and the observation's age, for diagnostics."""
         age = f"seen {max(0.0, now - observed_at):.0f} s ago" if observed_at else "age unknown"
         return f"tag by {self}, {age}"
 
@@ -57,32 +56,34 @@ class TagPolicy:
 
     @property
     def is_never(self) -> bool:
-        """Whether upstream alone answers for these tags."""
+        """Whether only the registry may resolve these tags."""
         return self.max_age == 0
 
 
 NEVER = TagPolicy(0.0)
-"""Only upstream answers for the tag."""
+"""Only the registry resolves the tag."""
 
 CLUSTER = TagPolicy(None)
-"""The newest observation in the cluster answers."""
+"""The cluster's newest observation is used, whatever its age."""
 
 
 DEFAULT_RULE = ":latest$=fresh:30s"
-"""The last rule of every operator's. `latest` is what people push again and expect to be pulled anew, so
-it is resolved upstream again after half a minute: one request for a manifest's digest, which registries
-do not count. Long enough for the nodes that a roll-out starts in the same moment to ask it once."""
+"""The rule appended to the operator's rules.
+
+`latest` is expected to move, so it is resolved again after 30 seconds. That costs one HEAD request, which
+registries do not count as a pull, and is long enough for the nodes of one roll-out to share it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class TagPolicies:
-    """The rules in order; the first whose expression is found decides."""
+    """Ordered rules. The first match wins."""
 
     rules: tuple[tuple[re.Pattern[str], TagPolicy], ...] = ()
 
     @classmethod
     def parse(cls, rules: Sequence[str]) -> Self:
-        """Read rules written `REGEX=POLICY`; after them comes what goes for `latest`.
+        """Parse `REGEX=POLICY` rules and append `DEFAULT_RULE`.
 
         Raises:
             ConfigError: if one is not of that form.
@@ -94,7 +95,7 @@ class TagPolicies:
         return any(rule[0].search(str(name)) for rule in self.rules if rule is not _DEFAULT)
 
     def policy_of(self, name: TagName) -> TagPolicy:
-        """Return the policy for a tag; `CLUSTER` where no rule speaks of it."""
+        """Return the policy for a tag, or `CLUSTER` if no rule matches."""
         text = str(name)
         return next((policy for pattern, policy in self.rules if pattern.search(text)), CLUSTER)
 

@@ -1,8 +1,7 @@
-"""Whether a whole image is here: the rule by which a tag may be offered to others.
+"""Checks whether an image is complete on this node, which is required to advertise its tag.
 
-A tag is promised only while everything behind it can be delivered: the manifest,
-its config and all layers. An index is whole if one of its images is, since no node
-pulls more than its own platform.
+An image is complete if its manifest, config and all layers are present. An index is complete if one of its
+images is, since a node pulls only its own platform.
 """
 
 from __future__ import annotations
@@ -20,23 +19,23 @@ MAX_MANIFESTS_VISITED = 512
 indexes must not keep a thread busy for minutes."""
 
 MAX_DEPTH = 4
-"""Indexes within indexes; the specification allows them, nobody was seen to nest more than two."""
+"""Maximum nesting of indexes. No more than two levels have been seen in practice."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wholeness:
-    """The verdict on one image, and the content it rests on."""
+    """The result of a completeness check."""
 
     is_whole: bool
 
     looked_at: tuple[Digest, ...]
-    """Every digest whose presence or absence decided; look again when one of them changes."""
+    """The digests that the result depends on. Check again when one is added or removed."""
 
 
 def wholeness(
     root: Digest, *, is_held: Callable[[Digest], bool], manifest: Callable[[Digest], Manifest]
 ) -> Wholeness:
-    """Judge whether the image whose manifest or index is `root` is here in full.
+    """Check whether the image with manifest or index `root` is complete.
 
     Args:
         root: what the tag names
@@ -54,7 +53,7 @@ def wholeness(
 
 
 class _Visit:
-    """One walk over the tree of an image; remembers what it saw, so that shared parts cost nothing."""
+    """One traversal of an image, memoised so that shared manifests are checked once."""
 
     def __init__(self, is_held: Callable[[Digest], bool], manifest: Callable[[Digest], Manifest]) -> None:
         self._is_held = is_held

@@ -366,7 +366,7 @@ def test_an_interrupted_pull_says_so_and_is_gone_on_with(
     pull.signal(number)
 
     assert pull.wait() == code
-    assert "the same command goes on from there" in log.read_text()
+    assert "run the same command to resume" in log.read_text()
     assert layer not in blobs_of(layout)
     resumed = json.loads(ours("pull", reference, "--layout", layout, "--json").stdout)
     (one,) = [blob for blob in resumed["blobs"] if blob["digest"] == layer]

@@ -60,7 +60,7 @@ def wait_for(words: str, demo: Process) -> None:
     )
 
 
-def test_every_claim_holds_and_nothing_is_left(folder: Path) -> None:
+def test_every_check_holds_and_nothing_is_left(folder: Path) -> None:
     done = subprocess.run(
         [*DEMO, *SMALL, "--seed", "4"], capture_output=True, text=True, timeout=PATIENCE, check=False
     )
@@ -70,7 +70,7 @@ def test_every_claim_holds_and_nothing_is_left(folder: Path) -> None:
     assert len(steps) == 5
     assert re.search("the registry sent 1[0-9] MB for 3 nodes: each blob once", done.stdout)
     assert re.search("The registry sent 1[0-9] MB for 3 nodes that pulled in the same second", done.stdout)
-    assert f"All {done.stdout.count(' ok: ')} claims held" in done.stdout
+    assert f"All {done.stdout.count(' ok: ')} checks passed" in done.stdout
     assert "\x1b" not in done.stdout
     assert done.stderr == ""
     assert left_behind(folder) == []
@@ -90,7 +90,7 @@ def test_interrupted_it_ends_everything_and_removes_it(
     demo.signal(number)
 
     assert demo.wait() == code
-    assert demo.log.read_text().endswith("\ninterrupted: everything is ended and removed\n")
+    assert demo.log.read_text().endswith("\ninterrupted: all processes stopped and files removed\n")
     assert left_behind(folder) == []
     assert processes_of(folder) == {}
 
@@ -110,7 +110,7 @@ def test_killed_it_leaves_no_process_and_the_next_one_removes_its_folder(folder:
     demo.wait()
 
 
-def test_a_claim_that_does_not_hold_is_told_with_the_logs(folder: Path) -> None:
+def test_a_check_that_does_not_hold_is_told_with_the_logs(folder: Path) -> None:
     demo = start(folder)
     wait_for("are at the registry", demo)
     (registry,) = [pid for pid, command in processes_of(folder).items() if "--node-name registry" in command]
@@ -119,7 +119,7 @@ def test_a_claim_that_does_not_hold_is_told_with_the_logs(folder: Path) -> None:
 
     assert demo.wait(PATIENCE) == 1
     told = demo.log.read_text()
-    assert "This did not hold: all 3 pull it" in told
+    assert "Check failed: all 3 pull it" in told
     assert "expected: no failure" in told
     assert "cannot connect" in told
     (logs,) = left_behind(folder)

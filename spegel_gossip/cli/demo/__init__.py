@@ -1,13 +1,13 @@
-"""The whole idea on one machine, without root: `spegel-gossip demo`.
+"""`spegel-gossip demo`: a complete cluster on one machine, without root.
 
-A registry and a few nodes run as processes on loopback addresses, each with an image layout of its own.
-A story is told with them, and every claim of it is checked against what the registry counted, what lies
-in the layouts and what the nodes answer.
+A registry and a few nodes run as processes on loopback addresses, each with its own image layout. A scenario
+runs against them, and each step is checked against the registry's metrics, the layouts and the nodes' state.
 
-    run      from the first process to the last trace, and the table that sums it up
-    story    what is told and must be true
-    cluster  the processes, their addresses, and a pull into the layout of one
-    image    the image, and whether a disk has it
-    picture  what is known so far: by the pulls, and by asking the nodes all the time
-    view     the picture drawn
+    command   the command's options
+    run       setup, cleanup and the summary table
+    scenario  the steps and their checks
+    cluster   the node processes and their addresses
+    image     generates and verifies the test image
+    state     the state to display, from pull progress and from polling the nodes
+    view      renders that state
 """

@@ -1,7 +1,6 @@
-"""The processes of a demo, and the addresses that they have to themselves.
+"""Starts and stops the demo's processes and assigns their addresses.
 
-Each is a node as anybody starts one. The registry is one too, in a cluster of its own. None outlives
-the demo.
+Each process is an ordinary node. The registry is also a node, in a separate cluster.
 """
 
 from __future__ import annotations
@@ -42,26 +41,26 @@ from spegel_gossip.stores.layout.writer import LayoutWriter
 from spegel_gossip.swim.address import Address
 
 REGISTRY: Final = "registry"
-"""What the upstream registry is called wherever a source is named."""
+"""The display name of the upstream registry."""
 
 _PORTS: Final = (29500, 29501, 29502)
-"""The usual ones: for containerd, for other nodes, for people."""
+"""The default registry, peer and status ports."""
 
 MAX_NETWORKS_TRIED: Final = 32
-"""Networks of 127.0.0.0/8 that are tried; each is taken only by another demo."""
+"""Number of loopback subnets to try. Each running demo occupies one."""
 
 _NETWORKS: Final = 250
 
 ASK_TIMEOUT: Final = 5.0
-"""Seconds for one answer on this machine; it takes milliseconds."""
+"""Timeout in seconds of a request to a local node."""
 
 END_TIMEOUT: Final = 20.0
-"""Seconds for a process to end; a busy machine takes more than five."""
+"""Seconds to wait for a process to exit. A busy machine can take more than five."""
 
 MAX_SOCKET_PATH: Final = 100
-"""Bytes in the path of a Unix socket: the kernel takes 107."""
+"""Maximum length of a Unix socket path, below the kernel's limit of 107 bytes."""
 
-# PR_SET_PDEATHSIG is 1: whoever kills the demo with SIGKILL leaves nothing behind that runs.
+# prctl(PR_SET_PDEATHSIG) kills the nodes even if the demo itself gets SIGKILL.
 _BOOT: Final = """\
 import ctypes, signal
 ctypes.CDLL(None).prctl(1, int(signal.SIGKILL))
@@ -71,7 +70,7 @@ main()
 
 
 class DemoError(SpegelGossipError):
-    """The demo cannot be given on this machine; the message says what to change."""
+    """The demo cannot run on this machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,11 +93,10 @@ class DemoNode:
 
     @property
     def layout(self) -> Path:
-        """Its image layout."""
         return self.folder / "layout"
 
     async def ask(self, route: str, **query: str) -> Any:  # noqa: ANN401 - JSON
-        """Return what it answers to a command of the CLI; None if it does not run, or not yet."""
+        """Query the node's admin socket. Return None if the node is not running."""
         ask = partial(ask_node, self.folder / "admin.sock", route, query, timeout=ASK_TIMEOUT)
         try:
             return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
@@ -106,7 +104,7 @@ class DemoNode:
             return None
 
     async def counts(self) -> Counter[tuple[str, str]]:
-        """Return its metrics by name and kind."""
+        """Return the node's metrics, keyed by name and `kind` label."""
         return await trio.to_thread.run_sync(_read_metrics, self.addresses.status, abandon_on_cancel=True)
 
     async def pull(self, image: Reference, progress: Progress) -> None:
@@ -126,7 +124,7 @@ class Cluster:
     """Starts and ends every process."""
 
     def __init__(self, folder: Path, nodes: int) -> None:
-        """Take where files go, and how many nodes there will be besides the registry."""
+        """`nodes` does not include the registry."""
         self.folder = folder
         names = [REGISTRY, *(f"node-{number}" for number in range(1, nodes + 1))]
         if len(str(folder / names[-1] / "admin.sock")) > MAX_SOCKET_PATH:
@@ -141,11 +139,10 @@ class Cluster:
         self._key.write_text(f"{new_key()}\n")
 
     def living(self) -> list[DemoNode]:
-        """Return the nodes that run."""
         return [one for one in self.nodes.values() if one.process is not None and one.process.poll() is None]
 
     def start(self, node: DemoNode, seeds: Sequence[DemoNode] = ()) -> None:
-        """Start a node that joins through others; to be called in the main thread, with whose end it ends."""
+        """Start a node. Call from the main thread: the process is killed when the calling thread exits."""
         addresses = node.addresses
         node.folder.mkdir(exist_ok=True)
         arguments = ["run", "--node-name", node.name, "--store", "layout", "--state-dir", str(node.folder)]
@@ -156,31 +153,31 @@ class Cluster:
         for seed in seeds:
             arguments += ["--seed", str(seed.addresses.peers)]
         with node.folder.with_suffix(".log").open("ab") as log:
-            # Its own session: Ctrl-C at the terminal is ours, and we end it in order.
+            # A new session keeps Ctrl-C from reaching the node directly.
             node.process = subprocess.Popen(  # noqa: S603 - our own program
                 [sys.executable, "-c", _BOOT, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                # A setting for this machine's real node must not reach ours.
+                # Do not inherit settings meant for a real node on this machine.
                 env={
                     name: text for name, text in os.environ.items() if not name.startswith("SPEGEL_GOSSIP_")
                 },
             )
 
     async def stop(self, node: DemoNode, number: signal.Signals) -> int:
-        """End a node by a signal, and return its exit status."""
+        """Send a node a signal and return its exit status."""
         if node.process is None:
             raise ValueError(f"{node.name} was never started")
         node.process.send_signal(number)
         try:
             return await trio.to_thread.run_sync(node.process.wait, END_TIMEOUT, abandon_on_cancel=True)
         except subprocess.TimeoutExpired as exc:
-            raise DemoError(f"{node.name} does not end") from exc
+            raise DemoError(f"{node.name} did not exit") from exc
 
     def end(self) -> None:
-        """End all, blocking for a moment: by SIGKILL, since leaving a cluster that ends takes seconds."""
+        """Kill all processes and wait for them. A graceful shutdown would take seconds."""
         running = [node.process for node in (self.registry, *self.nodes.values()) if node.process]
         for process in running:
             process.kill()
@@ -194,7 +191,7 @@ def _read_metrics(address: Address) -> Counter[tuple[str, str]]:
         connection.request("GET", "/metrics")
         text = connection.getresponse().read().decode()
     except (OSError, http.client.HTTPException) as exc:
-        raise DemoError(f"{address} does not say what it counted: {exc}") from exc
+        raise DemoError(f"cannot read the metrics of {address}: {exc}") from exc
     finally:
         connection.close()
     counts: Counter[tuple[str, str]] = Counter()
@@ -205,7 +202,7 @@ def _read_metrics(address: Address) -> Counter[tuple[str, str]]:
 
 
 def find_addresses(count: int) -> Sequence[NodeAddresses]:
-    """Return addresses on which nobody listens now.
+    """Return unused addresses for `count` nodes.
 
     All of 127.0.0.0/8 is this machine, so that every node has the same ports and an address
     of its own, as on real machines.
@@ -226,7 +223,9 @@ def find_addresses(count: int) -> Sequence[NodeAddresses]:
                     datagrams.bind((node.peers.host, node.peers.port))
         except OSError as exc:
             if exc.errno != errno.EADDRINUSE:
-                raise DemoError(f"no address of 127.0.0.0/8 can be had ({exc}): is the loopback up?") from exc
+                raise DemoError(
+                    f"cannot bind an address in 127.0.0.0/8 ({exc}): is the loopback up?"
+                ) from exc
         else:
             return nodes
-    raise DemoError(f"{MAX_NETWORKS_TRIED} networks of 127.29.0.0/16 are in use: end the other demos")
+    raise DemoError(f"{MAX_NETWORKS_TRIED} networks of 127.29.0.0/16 are in use: stop the other demos")

@@ -1,4 +1,4 @@
-"""`spegel-gossip demo`: a whole cluster on this machine, and a story that is checked."""
+"""The options and failure report of `spegel-gossip demo`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from spegel_gossip.cli.output import say
     type=click.IntRange(3, 20),
     default=5,
     show_default=True,
-    help="Nodes at first; one more joins in the end.",
+    help="Initial number of nodes. One more joins at the end.",
 )
 @click.option(
     "--size",
@@ -24,7 +24,7 @@ from spegel_gossip.cli.output import say
     type=click.IntRange(1, 2000),
     default=200,
     show_default=True,
-    help="Size of the image; every node gets a copy of it, on disk.",
+    help="Image size. Every node stores a copy on disk.",
 )
 @click.option(
     "--seed",
@@ -32,38 +32,37 @@ from spegel_gossip.cli.output import say
     type=int,
     default=0,
     show_default=True,
-    help="Decides what is in the image.",
+    help="Random seed for the image's content.",
 )
 @click.option("--keep", is_flag=True, help="Leave the cluster up until Ctrl-C, and print commands to try.")
 @click.option(
     "--picture",
     metavar="FILE",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Save the view as an SVG, as it is when most is moving.",
+    help="Save the view at its busiest moment as an SVG.",
 )
 def demo(nodes: int, size: int, seed: int, keep: bool, picture: Path | None) -> None:
-    """Show the whole idea on this machine: a registry and some nodes, and what happens to them.
+    """Run a registry and a small cluster on this machine, through a roll-out and two failures.
 
-    No root, no containerd and no network are needed: everything runs on loopback addresses
-    and in a temporary directory, and all of it is gone at the end. Exit code 0 says that
-    every claim held.
+    It needs no root, containerd or network. Everything runs on loopback addresses in a temporary directory,
+    which is removed at the end. The exit code is 0 if every check passes.
     """
-    # Only here: a wrong argument must be told of before an event loop is imported.
+    # Imported late, so that argument errors are reported quickly.
     from rich.console import Console
 
     from spegel_gossip.cli.demo.run import run_demo
-    from spegel_gossip.cli.demo.story import ClaimError
+    from spegel_gossip.cli.demo.scenario import CheckError
     from spegel_gossip.cli.run import run_to_end
 
     console = Console(highlight=False)
     try:
         run_to_end(
             lambda: run_demo(console, nodes=nodes, size=size, seed=seed, keep=keep, picture=picture),
-            last_words=lambda: "interrupted: everything is ended and removed",
+            last_words=lambda: "interrupted: all processes stopped and files removed",
         )
-    except ClaimError as failure:
+    except CheckError as failure:
         say(err=True)
-        say(f"This did not hold: {failure.step}", err=True)
+        say(f"Check failed: {failure.step}", err=True)
         say(f"  expected: {failure.expected}", err=True)
         say(f"  seen:     {failure.seen}", err=True)
         say(f"  logs:     {failure.logs}", err=True)

@@ -1,4 +1,4 @@
-"""The image of the demo: real tar layers with random content, put into a layout at once."""
+"""Generates the demo's image, made of real tar layers with random content."""
 
 from __future__ import annotations
 
@@ -30,8 +30,6 @@ _FILE_BYTES = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class DemoImage:
-    """What was made."""
-
     name: TagName
     manifest: Descriptor
     config: Descriptor
@@ -39,17 +37,17 @@ class DemoImage:
 
     @property
     def blobs(self) -> tuple[Descriptor, ...]:
-        """The blobs that the manifest names."""
+        """The config and layers."""
         return (self.config, *self.layers)
 
     @property
     def everything(self) -> tuple[Descriptor, ...]:
-        """The manifest and what it names."""
+        """The manifest, config and layers."""
         return (self.manifest, *self.blobs)
 
     @property
     def size(self) -> int:
-        """Bytes of all of it."""
+        """Total size in bytes."""
         return sum(blob.size for blob in self.everything)
 
 
@@ -90,7 +88,7 @@ async def make_image(root: Path, name: TagName, size: int, rng: random.Random) -
 
 
 def wrong_blobs(layout: Path, blobs: Sequence[Descriptor]) -> list[str]:
-    """Hash every blob of a layout on disk, and return what is missing or is not what its name says."""
+    """Return the digests of the blobs that are missing or corrupt in a layout."""
     return [str(blob.digest) for blob in blobs if not _is_right(layout, blob.digest)]
 
 
@@ -103,7 +101,7 @@ def _is_right(layout: Path, digest: Digest) -> bool:
 
 
 def _layer(rng: random.Random, number: int, size: int) -> bytes:
-    # Random bytes, as compressed layers look: nothing on the way can make them smaller.
+    # Random bytes are incompressible, like real compressed layers.
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.PAX_FORMAT) as archive:
         for start in range(0, size, _FILE_BYTES):

@@ -1,4 +1,4 @@
-"""The demo from its first process to the last trace of it, and the table that sums it up."""
+"""Sets up the demo, runs it, prints the summary and cleans up."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from rich.table import Table
 from rich.text import Text
 
 from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError
-from spegel_gossip.cli.demo.picture import MAX_MANIFEST_SHOWN, PEERS, Picture, by_number, megabytes, run_watch
-from spegel_gossip.cli.demo.story import REPOSITORY, TAG, ClaimError, Story, Teller
-from spegel_gossip.cli.demo.view import VIEW_WIDTH, draw_story, run_photographer, run_screen
+from spegel_gossip.cli.demo.scenario import REPOSITORY, TAG, CheckError, Scenario, StepRunner
+from spegel_gossip.cli.demo.state import MAX_MANIFEST_SHOWN, PEERS, DemoState, by_number, megabytes, run_watch
+from spegel_gossip.cli.demo.view import VIEW_WIDTH, draw_steps, run_screen, save_busiest_frame
 from spegel_gossip.errors import one_failure
 
 PREFIX: Final = "spegel-gossip-demo-"
@@ -34,48 +34,50 @@ _SPARE_BYTES: Final = 100 * MB
 async def run_demo(
     console: Console, *, nodes: int, size: int, seed: int, keep: bool, picture: Path | None
 ) -> None:
-    """Tell the story, and leave nothing behind; the arguments are the flags of `demo`.
+    """Run the scenario and clean up. The arguments are the flags of `demo`.
 
     Raises:
-        ClaimError: a claim did not hold; the logs are left.
-        DemoError: this machine cannot give it.
+        CheckError: a check failed. The logs are kept.
+        DemoError: the demo cannot run on this machine.
     """
     if not console.is_terminal:
-        # Lines for a program or a log are never folded.
+        # Do not wrap lines that go to a pipe or a file.
         console = Console(width=_WIDE, color_system=None, highlight=False, soft_wrap=True)
     with _folder(needed=(nodes + 2) * size * MB + _SPARE_BYTES) as folder, one_failure():
         cluster = Cluster(folder, nodes + 1)
         try:
-            await _tell(console, cluster, random.Random(seed), size * MB, picture)
+            await _run_scenario(console, cluster, random.Random(seed), size * MB, picture)
             if keep:
                 await _keep_up(console, cluster)
         finally:
-            # Short, and nothing may be left running, whatever it is that ends us.
+            # Shielded, so that no process survives a cancellation.
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(cluster.end)
 
 
-async def _tell(console: Console, cluster: Cluster, rng: random.Random, size: int, file: Path | None) -> None:
-    picture = Picture()
+async def _run_scenario(
+    console: Console, cluster: Cluster, rng: random.Random, size: int, file: Path | None
+) -> None:
+    picture = DemoState()
     write = (lambda _: None) if console.is_terminal else (lambda line: console.print(Text(line)))
-    story = Story(cluster, picture, Teller(picture, write, cluster.folder), rng, size)
+    scenario = Scenario(cluster, picture, StepRunner(picture, write, cluster.folder), rng, size)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_watch, cluster, picture)
             if file is not None:
-                nursery.start_soon(run_photographer, picture, file)
+                nursery.start_soon(save_busiest_frame, picture, file)
             if console.is_terminal:
                 nursery.start_soon(run_screen, picture, console)
-            await story.tell()
+            await scenario.run()
             nursery.cancel_scope.cancel()
     finally:
-        # The view is gone from the screen by now: what was told stays.
+        # The live view has been cleared, so print the steps permanently.
         now = trio.current_time()
         if console.is_terminal:
-            console.print(draw_story(picture.steps, now, with_all_claims=True), width=VIEW_WIDTH)
-    claims = sum(len(step.claims) for step in picture.steps)
-    all_held = f"All {claims} claims held; {picture.seconds(now):.1f} s in all."
-    console.print("", _sums(picture), "", Text(" ".join([*story.findings, all_held]), "green"), sep="\n")
+            console.print(draw_steps(picture.steps, now, with_all_checks=True), width=VIEW_WIDTH)
+    checks = sum(len(step.checks) for step in picture.steps)
+    all_held = f"All {checks} checks passed in {picture.seconds(now):.1f} s."
+    console.print("", _sums(picture), "", Text(" ".join([*scenario.findings, all_held]), "green"), sep="\n")
 
 
 async def _keep_up(console: Console, cluster: Cluster) -> None:
@@ -92,7 +94,7 @@ Things to try, in another terminal:
   spegel-gossip members --state-dir {node.name}
   spegel-gossip holders --state-dir {node.name} {image}
   spegel-gossip pull {image} --mirror http://{node.addresses.registry} --layout mine
-  kill -9 {last.process.pid if last.process else ""}    # {last.name}; look at the members again, and again
+  kill -9 {last.process.pid if last.process else ""}    # {last.name}; then watch `members` change
 
 Every node has its log and its layout there; Ctrl-C here removes it all.""",
         soft_wrap=True,
@@ -102,7 +104,7 @@ Every node has its log and its layout there; Ctrl-C here removes it all.""",
         await anext(signals)
 
 
-def _sums(picture: Picture) -> Table:
+def _sums(picture: DemoState) -> Table:
     """Return a row for each pull, and their sums."""
     table = Table(box=None, pad_edge=False, header_style="bold", show_footer=True, footer_style="bold")
     pulls = [node for node in picture.nodes.values() if node.pull_seconds]
@@ -111,7 +113,7 @@ def _sums(picture: Picture) -> Table:
     table.add_column("from the registry", megabytes(registry), justify="right")
     table.add_column("from other nodes", megabytes(peers), justify="right")
     table.add_column("wall time", justify="right")
-    table.add_column("who sent it", f"{peers / (registry + peers):.0%} never left the cluster")
+    table.add_column("sources", f"{peers / (registry + peers):.0%} never left the cluster")
     for node in pulls:
         sources = node.by_source
         brought = sources[REGISTRY] if sources[REGISTRY] > MAX_MANIFEST_SHOWN else 0
@@ -123,9 +125,9 @@ def _sums(picture: Picture) -> Table:
 
 @contextmanager
 def _folder(*, needed: int) -> Iterator[Path]:
-    """Give a new folder with so many bytes free; only the logs stay of a demo whose claim did not hold."""
+    """Yield a temporary directory with `needed` bytes free. After a failed check, its logs are kept."""
     folder = Path(tempfile.mkdtemp(prefix=PREFIX))
-    # For as long as this process lives: so the next demo knows what a killed one left.
+    # The lock lets a later demo tell an abandoned directory from one in use.
     lock = _locked(folder)
     keeps_logs = False
     try:
@@ -133,11 +135,11 @@ def _folder(*, needed: int) -> Iterator[Path]:
         free = shutil.disk_usage(folder).free
         if free < needed:
             raise DemoError(
-                f"{folder.parent} has {free // MB} MB free, and {needed // MB} are needed: "
-                "give a smaller --size or fewer --nodes, or set TMPDIR to a larger disk"
+                f"{folder.parent} has {free // MB} MB free, and {needed // MB} are needed: use a smaller "
+                "--size or fewer --nodes, or set TMPDIR to a larger disk"
             )
         yield folder
-    except ClaimError:
+    except CheckError:
         keeps_logs = True
         raise
     finally:
@@ -162,9 +164,9 @@ def _locked(folder: Path) -> int:
 
 
 def _clear_after_killed(parent: Path) -> None:
-    """Remove the folders of demos that no longer run; of logs alone, somebody was told."""
+    """Remove the directories of killed demos. Those with only logs were kept on purpose."""
     for folder in parent.glob(f"{PREFIX}*"):
-        # Another user's, or of a demo that runs.
+        # Skip directories of other users and of running demos.
         with suppress(OSError):
             lock = _locked(folder)
             if any(path.suffix != ".log" for path in folder.iterdir()):

@@ -1,9 +1,6 @@
-"""What a person sees of the demo: a live picture on a terminal, plain lines elsewhere.
+"""Renders the demo's live view: the steps, each node's layers and the traffic totals.
 
-The picture has the story, the nodes with what they hold and from whom, and who sent how
-much. Colours are sources: every node has its own, the registry too, and each block of a
-layer has that of whoever sent most of it. A row of one node's colour elsewhere is its
-image, spread.
+Every node and the registry has a colour. A layer is drawn in the colour of the source that sent most of it.
 """
 
 from __future__ import annotations
@@ -21,41 +18,41 @@ from rich.table import Table
 from rich.text import Text
 
 from spegel_gossip.cli.demo.cluster import REGISTRY
-from spegel_gossip.cli.demo.picture import BlobPicture, NodePicture, Picture, Step, StepState, by_number
+from spegel_gossip.cli.demo.state import BlobState, DemoState, NodeState, Step, StepState, by_number
 from spegel_gossip.oci.descriptor import Descriptor
 
 COLOURS = ("cyan", "green", "magenta", "blue", "bright_red", "bright_cyan", "bright_green", "bright_magenta")
 REGISTRY_COLOUR = "yellow"
 TOTAL_WIDTH = 46
 
-MAX_CLAIMS = 3
-"""Claims of the step being told that are shown at a time."""
+MAX_CHECKS = 3
+"""Number of checks shown for the current step."""
 
 VIEW_WIDTH = 98
-"""Columns of the view where the terminal has them; 80 do."""
+"""Preferred width in columns. The view also fits in 80."""
 
 _EIGHTHS = " ▏▎▍▌▋▊▉█"
 _SPINNER = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
 
 _MARKS = {
-    StepState.AHEAD: ("·", "dim"),
-    StepState.HELD: ("✔", "bold green"),
+    StepState.PENDING: ("·", "dim"),
+    StepState.PASSED: ("✔", "bold green"),
     StepState.FAILED: ("✘", "bold red"),
 }
 
 _STATES = {"alive": "green", "suspect": "yellow", "dead": "red", "serves": "green", "stopped": "red"}
 
 FRAME_INTERVAL = 0.1
-"""Seconds between two drawings; one takes some milliseconds."""
+"""Seconds between frames."""
 
 _FONTS = re.compile(r"@font-face {.*?}\s*", re.DOTALL)
 
 
-def draw(picture: Picture, now: float, width: int) -> RenderableType:
+def draw(picture: DemoState, now: float, width: int) -> RenderableType:
     """Return the whole view as it is now, in `width` columns at most."""
     return Panel(
         Group(
-            draw_story(picture.steps, now),
+            draw_steps(picture.steps, now),
             Text(),
             _draw_nodes(picture, now, is_wide=width >= VIEW_WIDTH),
             Text(),
@@ -69,35 +66,35 @@ def draw(picture: Picture, now: float, width: int) -> RenderableType:
     )
 
 
-def draw_story(steps: Sequence[Step], now: float, *, with_all_claims: bool = False) -> RenderableType:
-    """Return the steps; of the one being told, or of all, with what was found true."""
+def draw_steps(steps: Sequence[Step], now: float, *, with_all_checks: bool = False) -> RenderableType:
+    """Render the steps, with the passed checks of the current step or of all steps."""
     table = Table.grid(padding=(0, 1), expand=True)
     table.add_column(width=1)
-    table.add_column(ratio=1, no_wrap=not with_all_claims, overflow="ellipsis")
+    table.add_column(ratio=1, no_wrap=not with_all_checks, overflow="ellipsis")
     table.add_column(justify="right", width=6)
     for step in steps:
-        is_told = step.state is StepState.TOLD
+        is_running = step.state is StepState.RUNNING
         mark, style = _MARKS.get(step.state, (_SPINNER[int(now * 10) % len(_SPINNER)], "bold"))
-        seconds = now - step.begun_at if is_told else step.seconds
+        seconds = now - step.begun_at if is_running else step.seconds
         table.add_row(
             Text(mark, style),
-            Text(step.title, "bold" if is_told else "dim" if step.state is StepState.AHEAD else ""),
-            Text("" if step.state is StepState.AHEAD else f"{seconds:.1f} s", "dim"),
+            Text(step.title, "bold" if is_running else "dim" if step.state is StepState.PENDING else ""),
+            Text("" if step.state is StepState.PENDING else f"{seconds:.1f} s", "dim"),
         )
-        shown = step.claims if with_all_claims else step.claims[-MAX_CLAIMS:] if is_told else []
-        for claim in shown:
-            table.add_row("", Text.assemble(("  ✓ ", "green"), (claim, "dim")), "")
+        shown = step.checks if with_all_checks else step.checks[-MAX_CHECKS:] if is_running else []
+        for check in shown:
+            table.add_row("", Text.assemble(("  ✓ ", "green"), (check, "dim")), "")
     return table
 
 
-def _draw_nodes(picture: Picture, now: float, *, is_wide: bool) -> RenderableType:
-    # Columns for a share of the ring, and for all layers of one node, shared out by their sizes.
+def _draw_nodes(picture: DemoState, now: float, *, is_wide: bool) -> RenderableType:
+    # Widths of the ring bar and of the layer bars, which are proportional to layer size.
     ring, layers = (10, 24) if is_wide else (6, 16)
     table = Table.grid(padding=(0, 1))
     for _ in range(5):
         table.add_column(no_wrap=True, overflow="ellipsis")
     table.add_row(
-        *(Text(name, "dim") for name in ("node", "seen as", "of the ring", "layers by sender", "receives"))
+        *(Text(name, "dim") for name in ("node", "seen as", "ring share", "layers by sender", "receives"))
     )
     for node in picture.nodes.values():
         table.add_row(
@@ -120,15 +117,15 @@ def _draw_nodes(picture: Picture, now: float, *, is_wide: bool) -> RenderableTyp
     return table
 
 
-def _state(node: NodePicture, living: int) -> Text:
+def _state(node: NodeState, living: int) -> Text:
     if node.is_killed and node.state in {"alive", "starting"}:
-        # The process is gone, and nobody has found out yet.
+        # The process is dead, but the failure has not been detected yet.
         return Text("killed…", "bold red")
     by = f" {node.seen_by}/{living}" if node.seen_by else ""
     return Text.assemble((node.state, _STATES.get(node.state, "dim")), (by, "dim"))
 
 
-def _ring(node: NodePicture, width: int) -> Text:
+def _ring(node: NodeState, width: int) -> Text:
     # A full bar is half of the ring: with several nodes nobody has more.
     return Text.assemble(
         (_bar(min(1.0, 2 * node.share), width), _colour(node.name)),
@@ -136,10 +133,10 @@ def _ring(node: NodePicture, width: int) -> Text:
     )
 
 
-def _layers(node: NodePicture, picture: Picture, width: int) -> Text:
+def _layers(node: NodeState, picture: DemoState, width: int) -> Text:
     parts = []
     for layer in _layers_of(picture):
-        blob = node.blobs.get(str(layer.digest), BlobPicture())
+        blob = node.blobs.get(str(layer.digest), BlobState())
         colour = _colour(blob.main_source)
         # Dim until the directory says that it is here: only then can others find it.
         is_known = str(layer.digest) in node.advertised
@@ -150,7 +147,7 @@ def _layers(node: NodePicture, picture: Picture, width: int) -> Text:
     return _bar_of_layers(parts, picture, width)
 
 
-def _bar_of_layers(parts: Sequence[tuple[float, str]], picture: Picture, columns: int) -> Text:
+def _bar_of_layers(parts: Sequence[tuple[float, str]], picture: DemoState, columns: int) -> Text:
     text = Text()
     layers = _layers_of(picture)
     whole = sum(layer.size for layer in layers)
@@ -160,13 +157,13 @@ def _bar_of_layers(parts: Sequence[tuple[float, str]], picture: Picture, columns
     return text
 
 
-def _receives(node: NodePicture, now: float) -> Text:
+def _receives(node: NodeState, now: float) -> Text:
     if not node.is_pulling:
         return Text()
     arriving = [blob for blob in node.blobs.values() if not blob.is_whole and blob.here]
     sources = by_number({blob.main_source for blob in arriving})
     if not sources:
-        return Text("   asks…", "dim")
+        return Text("   waiting…", "dim")
     here = sum(blob.here for blob in node.blobs.values())
     rate = here / max(now - node.pull_begun_at, FRAME_INTERVAL)
     text = Text.assemble(f"{rate / 1e6:4.0f} MB/s ", ("← ", "dim"))
@@ -175,7 +172,7 @@ def _receives(node: NodePicture, now: float) -> Text:
     return text
 
 
-def _draw_totals(picture: Picture) -> RenderableType:
+def _draw_totals(picture: DemoState) -> RenderableType:
     table = Table.grid(padding=(0, 2))
     registry, peers = picture.moved()
     most = max(registry, peers, 1)
@@ -187,7 +184,7 @@ def _draw_totals(picture: Picture) -> RenderableType:
     return table
 
 
-def _layers_of(picture: Picture) -> Sequence[Descriptor]:
+def _layers_of(picture: DemoState) -> Sequence[Descriptor]:
     return () if picture.image is None else picture.image.layers
 
 
@@ -204,32 +201,32 @@ def _bar(fraction: float, width: int) -> str:
     return ("█" * full + (_EIGHTHS[part] if part else "")).ljust(width, "·" if not eighths else " ")
 
 
-async def run_screen(picture: Picture, console: Console) -> None:
-    """Draw the picture until cancelled, and take the view away: the summary follows."""
+async def run_screen(picture: DemoState, console: Console) -> None:
+    """Redraw the view until cancelled, then clear it."""
     with Live(console=console, auto_refresh=False, transient=True) as live:
         while True:
             live.update(draw(picture, trio.current_time(), console.width), refresh=True)
             await trio.sleep(FRAME_INTERVAL)
 
 
-async def run_photographer(picture: Picture, path: Path) -> None:
-    """Keep the view as an SVG, of the moment when most nodes received from most others, until cancelled."""
+async def save_busiest_frame(picture: DemoState, path: Path) -> None:
+    """Save an SVG of the moment with the most concurrent transfers, until cancelled."""
     best = 0
     while True:
         view = draw(picture, trio.current_time(), VIEW_WIDTH)
         colours = _sources_arriving(picture)
-        # The last of the best: at the beginning of a pull there is little to see.
+        # Prefer the latest such frame, because little is visible early in a pull.
         if len(colours) >= max(best, 1):
             best = len(colours)
             console = Console(record=True, width=VIEW_WIDTH, file=io.StringIO(), force_terminal=True)
             console.print(view)
             svg = console.export_svg(title="scripts/demo", unique_id="demo")
-            # Without fonts from somebody's server: who looks at a picture should ask nobody.
+            # Remove web fonts, so that viewing the SVG makes no network requests.
             await trio.Path(path).write_text(_FONTS.sub("", svg))
         await trio.sleep(FRAME_INTERVAL)
 
 
-def _sources_arriving(picture: Picture) -> set[tuple[str, str]]:
+def _sources_arriving(picture: DemoState) -> set[tuple[str, str]]:
     return {
         (node.name, blob.main_source)
         for node in picture.nodes.values()

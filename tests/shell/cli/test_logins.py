@@ -43,5 +43,5 @@ def test_a_password_from_an_empty_variable_is_not_sent(monkeypatch: pytest.Monke
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"\n")))
     flags = NO_FLAGS | {"username": "ann", "password_stdin": True}
 
-    with pytest.raises(ConfigError, match="no password came"):
+    with pytest.raises(ConfigError, match="no password on standard input"):
         credential_source("registry.test", flags, {})

@@ -51,7 +51,7 @@ def test_without_a_terminal_each_blob_is_a_line(capsys: pytest.CaptureFixture[st
     captured = capsys.readouterr()
     assert captured.out == ""
     assert captured.err.splitlines() == [
-        "the mirror a.example is passed over: it is \\x1b[31mdown",
+        "skipping mirror a.example: it is \\x1b[31mdown",
         f"layer {LAYER.digest.hex[:12]}: 4.0 MiB from b.example",
         f"config {CONFIG.digest.hex[:12]}: 1.0 KiB already there",
     ]

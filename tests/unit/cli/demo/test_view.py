@@ -6,8 +6,8 @@ from rich.console import Console
 
 from spegel_gossip.cli.demo.cluster import REGISTRY
 from spegel_gossip.cli.demo.image import DemoImage
-from spegel_gossip.cli.demo.picture import NodePicture, Picture, Step, StepState
-from spegel_gossip.cli.demo.view import draw, draw_story
+from spegel_gossip.cli.demo.state import DemoState, NodeState, Step, StepState
+from spegel_gossip.cli.demo.view import draw, draw_steps
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
@@ -24,15 +24,15 @@ IMAGE = DemoImage(
 )
 
 
-def picture_of_a_pull(nodes: int = 6) -> Picture:
+def picture_of_a_pull(nodes: int = 6) -> DemoState:
     steps = [
-        Step("the first", StepState.HELD, 10.0, 1.5, ["a claim of the past"]),
-        Step("node-2 pulls", StepState.TOLD, 11.5, 0.0, [f"claim {n}" for n in range(5)]),
+        Step("the first", StepState.PASSED, 10.0, 1.5, ["a check of the past"]),
+        Step("node-2 pulls", StepState.RUNNING, 11.5, 0.0, [f"check {n}" for n in range(5)]),
         *(Step(f"step {number}") for number in range(3, 7)),
     ]
-    picture = Picture(steps=steps, image=IMAGE, living=nodes - 1, registry_state="serves")
+    picture = DemoState(steps=steps, image=IMAGE, living=nodes - 1, registry_state="serves")
     for number in range(1, nodes + 1):
-        node = NodePicture(f"node-{number}", "alive", nodes - 1, 1 / nodes)
+        node = NodeState(f"node-{number}", "alive", nodes - 1, 1 / nodes)
         picture.nodes[node.name] = node
     for layer in LAYERS:
         blob = picture.nodes["node-1"].blob(str(layer.digest))
@@ -43,7 +43,7 @@ def picture_of_a_pull(nodes: int = 6) -> Picture:
     return picture
 
 
-def drawn(picture: Picture, width: int) -> list[str]:
+def drawn(picture: DemoState, width: int) -> list[str]:
     console = Console(width=width, file=io.StringIO(), record=True)
     console.print(draw(picture, 13.0, width))
     return console.export_text().splitlines()
@@ -80,19 +80,19 @@ def test_a_killed_node_is_not_shown_as_alive() -> None:
     assert any("node-3" in line and "suspect 5/5" in line for line in drawn(picture, 98))
 
 
-def test_while_it_is_told_only_the_last_claims_are_shown_and_in_the_end_all() -> None:
+def test_while_it_is_told_only_the_last_checks_are_shown_and_in_the_end_all() -> None:
     picture = picture_of_a_pull()
     console = Console(width=98, file=io.StringIO(), record=True)
-    console.print(draw_story(picture.steps, 13.0, with_all_claims=True))
+    console.print(draw_steps(picture.steps, 13.0, with_all_checks=True))
 
     live = "\n".join(drawn(picture, 98))
-    assert "claim 4" in live
-    assert "claim 1" not in live
+    assert "check 4" in live
+    assert "check 1" not in live
     assert "past" not in live
     final = console.export_text()
-    assert "claim 1" in final
+    assert "check 1" in final
     assert "past" in final
 
 
 def test_before_anything_is_known_there_is_something_to_draw() -> None:
-    assert drawn(Picture(), 80)
+    assert drawn(DemoState(), 80)

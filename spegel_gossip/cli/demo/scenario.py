@@ -1,7 +1,4 @@
-"""The story of the demo, step by step, with what must be true after each.
-
-Each step is announced and bounded in time. What it claims is checked, and kept for the end.
-"""
+"""The demo's scenario: a list of steps, each with a timeout and checks."""
 
 from __future__ import annotations
 
@@ -18,27 +15,27 @@ import trio
 
 from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError, DemoNode
 from spegel_gossip.cli.demo.image import DemoImage, make_image, wrong_blobs
-from spegel_gossip.cli.demo.picture import PEERS, NodePicture, Picture, Step, StepState, by_number, megabytes
+from spegel_gossip.cli.demo.state import PEERS, DemoState, NodeState, Step, StepState, by_number, megabytes
 from spegel_gossip.errors import SpegelGossipError, one_failure
 from spegel_gossip.oci.reference import Reference, TagName
 
 CHECK_INTERVAL: Final = 0.1
-"""Seconds between two checks of something that is awaited."""
+"""Seconds between polls of a pending check."""
 
 START_TIMEOUT: Final = 30.0
 """Seconds until all processes answer: Python starts slowly on a small machine."""
 
-NEWS_TIMEOUT: Final = 15.0
-"""Seconds until all know what one node has got: some tenths, unless the machine is busy."""
+ADVERTISE_TIMEOUT: Final = 15.0
+"""Seconds allowed for a directory update to spread. It normally takes under one."""
 
 DETECTION_TIMEOUT: Final = 30.0
-"""Seconds until a killed node is out of every view: SWIM takes some 5, a busy machine longer."""
+"""Seconds allowed to detect a killed node. SWIM takes about five, or more on a busy machine."""
 
 SLOWEST_BYTES_PER_SECOND: Final = 10_000_000
-"""A pull that is slower on a loopback has stalled."""
+"""A slower pull over loopback is considered stalled."""
 
 MAX_NAMES: Final = 4
-"""Names in one line of the story; more are counted."""
+"""Maximum node names in one line. Longer lists are shown as a count."""
 
 REPOSITORY: Final = "demo/app"
 TAG: Final = "v1"
@@ -47,11 +44,10 @@ _SENT = "spegel_gossip_registry_sent_bytes_total"
 _REQUESTS = "spegel_gossip_registry_requests_total"
 
 
-class ClaimError(DemoError):
-    """A claim of the story did not hold."""
+class CheckError(DemoError):
+    """A check of the scenario failed."""
 
     def __init__(self, step: str, expected: str, seen: str, logs: Path) -> None:
-        """Take what was being told, what should have been, what was, and where to look."""
         super().__init__(f"{step}: expected {expected}; seen: {seen}; the logs are in {logs}")
         self.step = step
         self.expected = expected
@@ -59,11 +55,11 @@ class ClaimError(DemoError):
         self.logs = logs
 
 
-class Teller:
-    """Tells steps one after the other; a claim that does not hold ends the story."""
+class StepRunner:
+    """Runs steps and records their checks. A failed check ends the scenario."""
 
-    def __init__(self, picture: Picture, write: Callable[[str], None], logs: Path) -> None:
-        """Take the picture whose steps these are, what writes one line, and where the logs are."""
+    def __init__(self, picture: DemoState, write: Callable[[str], None], logs: Path) -> None:
+        """`write` prints one line, and `logs` is the directory named in failures."""
         self._picture = picture
         self._write = write
         self._logs = logs
@@ -71,44 +67,44 @@ class Teller:
 
     @asynccontextmanager
     async def step(self, number: int, limit: float) -> AsyncIterator[None]:
-        """Tell a step in at most `limit` seconds.
+        """Run a step with a timeout of `limit` seconds.
 
         Raises:
-            ClaimError: a claim did not hold, a pull failed, or it took too long.
+            CheckError: a check or a pull failed, or the step timed out.
         """
         step = self._step = self._picture.steps[number]
         step.begun_at = trio.current_time()
-        step.state = StepState.TOLD
-        self._tell(f"{number + 1}/{len(self._picture.steps)} {step.title}")
+        step.state = StepState.RUNNING
+        self._print(f"{number + 1}/{len(self._picture.steps)} {step.title}")
         try:
-            # Several pulls at once: one of those that failed is enough to look at.
+            # If several pulls fail, report the first.
             with trio.fail_after(limit), one_failure():
                 yield
         except trio.TooSlowError as exc:
-            raise self._failure(f"an end within {limit:.0f} s", "it still goes on") from exc
-        except ClaimError:
+            raise self._failure(f"completion within {limit:.0f} s", "still running") from exc
+        except CheckError:
             raise
         except SpegelGossipError as exc:
             raise self._failure("no failure", str(exc)) from exc
         else:
-            step.state = StepState.HELD
+            step.state = StepState.PASSED
         finally:
-            if step.state is StepState.TOLD:
+            if step.state is StepState.RUNNING:
                 step.state = StepState.FAILED
             step.seconds = trio.current_time() - step.begun_at
-        self._tell(f"    done in {step.seconds:.1f} s")
+        self._print(f"    done in {step.seconds:.1f} s")
 
-    def claim(self, words: str, *, expected: object, seen: object) -> None:
-        """Check that something is as it should be, and keep the words if it is."""
+    def check(self, words: str, *, expected: object, seen: object) -> None:
+        """Check that `seen` equals `expected`, and record the check as passed."""
         if seen != expected:
             raise self._failure(f"{words}: {expected}", str(seen))
-        self._step.claims.append(words)
-        self._tell(f"    ok: {words}")
+        self._step.checks.append(words)
+        self._print(f"    ok: {words}")
 
-    async def claim_soon(
+    async def check_soon(
         self, words: str, look: Callable[[], Awaitable[object]], *, expected: object, within: float
     ) -> None:
-        """Check the same of something that takes a while to become so; `look` is asked again and again."""
+        """Poll `look` until it returns `expected`, and fail after `within` seconds."""
         begun_at = trio.current_time()
         seen: object = None
         while seen != expected and trio.current_time() < begun_at + within:
@@ -118,70 +114,72 @@ class Teller:
                     await trio.sleep(CHECK_INTERVAL)
         seconds = trio.current_time() - begun_at
         after = f", after {seconds:.1f} s" if seconds >= CHECK_INTERVAL else ""
-        self.claim(words + after, expected=expected, seen=seen)
+        self.check(words + after, expected=expected, seen=seen)
 
-    def _tell(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self._write(f"{self._picture.seconds(trio.current_time()):6.1f}  {text}")
 
-    def _failure(self, expected: str, seen: str) -> ClaimError:
-        return ClaimError(self._step.title, expected, seen, self._logs)
+    def _failure(self, expected: str, seen: str) -> CheckError:
+        return CheckError(self._step.title, expected, seen, self._logs)
 
 
-class Story:
-    """Tells it once."""
+class Scenario:
+    """One run of the scenario."""
 
     def __init__(
-        self, cluster: Cluster, picture: Picture, teller: Teller, rng: random.Random, size: int
+        self, cluster: Cluster, picture: DemoState, runner: StepRunner, rng: random.Random, size: int
     ) -> None:
-        """Take the stage; nothing runs yet."""
         self._cluster = cluster
         self._picture = picture
-        self._teller = teller
+        self._runner = runner
         self._rng = rng
         self._size = size
-        *self._company, self._newcomer = cluster.nodes.values()
-        self._pull_timeout = START_TIMEOUT + len(self._company) * size / SLOWEST_BYTES_PER_SECOND
+        *self._initial_nodes, self._newcomer = cluster.nodes.values()
+        self._pull_timeout = START_TIMEOUT + len(self._initial_nodes) * size / SLOWEST_BYTES_PER_SECOND
         self.findings: list[str] = []
-        """What there is to tell when all is over."""
+        """Sentences for the final summary."""
 
-        count, newcomer = len(self._company), self._newcomer.name
+        count, newcomer = len(self._initial_nodes), self._newcomer.name
         picture.steps = [
-            Step(f"{count} nodes with a fresh key find each other; a registry has an image"),
+            Step(f"{count} nodes form a cluster; a registry has an image"),
             Step(f"all {count} pull it in the same second: the registry sends it once"),
-            Step("who brought most of it is killed, and soon nobody names it"),
+            Step("the node that fetched the most is killed, and the cluster drops it"),
             Step("the registry is stopped too"),
             Step(f"{newcomer} joins late, and still pulls everything"),
         ]
 
-    async def tell(self) -> None:
-        """Tell all of it."""
-        teller, registry = self._teller, self._cluster.registry
-        async with teller.step(0, 2 * START_TIMEOUT):
-            image = await self._set_the_stage()
-        async with teller.step(1, self._pull_timeout):
+    async def run(self) -> None:
+        runner, registry = self._runner, self._cluster.registry
+        async with runner.step(0, 2 * START_TIMEOUT):
+            image = await self._start_cluster()
+        async with runner.step(1, self._pull_timeout):
             await self._pull_all_at_once(image)
-        victim = max(self._company, key=lambda node: self._sources(node)[REGISTRY])
-        # Only now it is known who it was.
-        self._picture.steps[2].title = f"{victim.name}, who brought most, is killed, and soon nobody names it"
-        rest = [node for node in self._company if node is not victim]
-        async with teller.step(2, DETECTION_TIMEOUT + NEWS_TIMEOUT):
+        victim = max(self._initial_nodes, key=lambda node: self._sources(node)[REGISTRY])
+        # The victim is known only after the pulls.
+        self._picture.steps[
+            2
+        ].title = f"{victim.name}, which fetched the most, is killed, and the cluster drops it"
+        rest = [node for node in self._initial_nodes if node is not victim]
+        async with runner.step(2, DETECTION_TIMEOUT + ADVERTISE_TIMEOUT):
             begun_at = trio.current_time()
             await self._cluster.stop(victim, signal.SIGKILL)
             self._picture.nodes[victim.name].is_killed = True
             await self._all_see(rest, within=DETECTION_TIMEOUT)
             await self._is_held_by(rest, image)
             seconds = trio.current_time() - begun_at
-            self.findings.append(f"A killed node was out of every view after {seconds:.1f} s.")
-        async with teller.step(3, START_TIMEOUT):
-            teller.claim("it has ended", expected=0, seen=await self._cluster.stop(registry, signal.SIGTERM))
+            self.findings.append(f"All nodes dropped the killed node within {seconds:.1f} s.")
+        async with runner.step(3, START_TIMEOUT):
+            runner.check(
+                "the registry exited", expected=0, seen=await self._cluster.stop(registry, signal.SIGTERM)
+            )
             self._picture.registry_state = "stopped"
-        async with teller.step(4, START_TIMEOUT + self._pull_timeout):
+        async with runner.step(4, START_TIMEOUT + self._pull_timeout):
             await self._join_and_pull(image, victim, rest)
 
-    async def _set_the_stage(self) -> DemoImage:
+    async def _start_cluster(self) -> DemoImage:
         registry = self._cluster.registry
-        for node in self._company:
-            self._start(node, [other for other in self._company if other is not node][:2])
+        for node in self._initial_nodes:
+            self._start(node, [other for other in self._initial_nodes if other is not node][:2])
         registry.folder.mkdir()
         tag = TagName.make(str(registry.addresses.registry), REPOSITORY, TAG)
         self._picture.image = image = await make_image(registry.layout, tag, self._size, self._rng)
@@ -191,56 +189,56 @@ class Story:
             status = await registry.ask("/status")
             return None if status is None else status["store"]["blobs"]
 
-        await self._teller.claim_soon(
+        await self._runner.check_soon(
             f"{len(image.layers)} layers, {megabytes(image.size)}, are at the registry",
             count_blobs,
             expected=len(image.everything),
             within=START_TIMEOUT,
         )
         self._picture.registry_state = "serves"
-        await self._all_see(self._company)
+        await self._all_see(self._initial_nodes)
         return image
 
     async def _pull_all_at_once(self, image: DemoImage) -> None:
-        teller, company = self._teller, self._company
+        runner, initial_nodes = self._runner, self._initial_nodes
         async with trio.open_nursery() as nursery:
-            for node in company:
+            for node in initial_nodes:
                 nursery.start_soon(self._pull, node, image)
         count = await self._cluster.registry.counts()
         sent = count[_SENT, "blob"] + count[_SENT, "manifest"]
         # On a busy machine an owner may be silent for long enough that a second node fetches a blob too.
         again = count[_REQUESTS, "blob"] - len(image.blobs)
         how_often = f"each blob once{f', {again} of them twice: a busy machine' if again else ''}"
-        for_all = f"{megabytes(count[_SENT, 'blob'])} for {len(company)} nodes"
-        teller.claim(
+        for_all = f"{megabytes(count[_SENT, 'blob'])} for {len(initial_nodes)} nodes"
+        runner.check(
             f"the registry sent {for_all}: {how_often}",
             expected=True,
             seen=0 <= again <= len(image.blobs) // 2,
         )
         from_registry, from_peers = self._picture.moved()
-        teller.claim("the pulls saw the same", expected=sent, seen=from_registry)
-        teller.claim(
+        runner.check("the pulls counted the same number of bytes", expected=sent, seen=from_registry)
+        runner.check(
             f"{megabytes(from_peers)} went from node to node",
-            expected=image.size * len(company) - sent,
+            expected=image.size * len(initial_nodes) - sent,
             seen=from_peers,
         )
-        await self._is_whole_at(company, image)
-        await self._is_held_by(company, image)
+        await self._is_whole_at(initial_nodes, image)
+        await self._is_held_by(initial_nodes, image)
         self.findings.append(f"The registry sent {for_all} that pulled in the same second, {how_often}.")
 
     async def _join_and_pull(self, image: DemoImage, victim: DemoNode, rest: Sequence[DemoNode]) -> None:
         newcomer = self._newcomer
-        # Its seeds name the dead one too, as a list in a configuration would.
+        # Include the dead node in the seeds, as a static configuration would.
         self._start(newcomer, [victim, rest[0]])
         await self._all_see([*rest, newcomer])
         await self._pull(newcomer, image)
         sources = self._sources(newcomer)
-        self._teller.claim(
+        self._runner.check(
             f"all {megabytes(image.size)} came from {_some([name for name in sources if name != PEERS])}",
             expected=(0, image.size),
             seen=(sources[REGISTRY], sources.total()),
         )
-        self._teller.claim(f"none of it from {victim.name}", expected=0, seen=sources[victim.name])
+        self._runner.check(f"none of it from {victim.name}", expected=0, seen=sources[victim.name])
         await self._is_whole_at([newcomer], image)
 
     def _start(self, node: DemoNode, seeds: Sequence[DemoNode]) -> None:
@@ -248,7 +246,7 @@ class Story:
             str(self._cluster.registry.addresses.registry): REGISTRY,
             str(node.addresses.registry): PEERS,
         }
-        self._picture.nodes[node.name] = NodePicture(node.name, names=names)
+        self._picture.nodes[node.name] = NodeState(node.name, names=names)
         self._cluster.start(node, seeds)
 
     async def _pull(self, node: DemoNode, image: DemoImage) -> None:
@@ -264,21 +262,21 @@ class Story:
         return self._picture.nodes[node.name].by_source
 
     async def _all_see(self, nodes: Sequence[DemoNode], *, within: float = START_TIMEOUT) -> None:
-        """Claim that every one of `nodes` sees just these alive, on its ring too."""
+        """Check that each of `nodes` has exactly these nodes as live members and on its ring."""
 
         async def look() -> object:
             return {node.name: await _seen_by(node) for node in nodes}
 
         names = sorted(node.name for node in nodes)
-        await self._teller.claim_soon(
-            f"all {len(nodes)} see the same {len(nodes)} alive",
+        await self._runner.check_soon(
+            f"all {len(nodes)} nodes see the same {len(nodes)} live members",
             look,
             expected={node.name: (names, names) for node in nodes},
             within=within,
         )
 
     async def _is_held_by(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
-        """Claim that the directory names just these for every blob, whichever living node asks."""
+        """Check that a random node's lookup of each blob returns exactly these holders."""
 
         async def look() -> object:
             asked = self._rng.choice(self._cluster.living())
@@ -286,18 +284,18 @@ class Story:
             return [answer and sorted(holder["name"] for holder in answer["holders"]) for answer in answers]
 
         names = sorted(node.name for node in nodes)
-        await self._teller.claim_soon(
-            f"the directory names {_some(names)} for every blob, and nobody else",
+        await self._runner.check_soon(
+            f"the directory lists exactly {_some(names)} for every blob",
             look,
             expected=[names] * len(image.everything),
-            within=NEWS_TIMEOUT,
+            within=ADVERTISE_TIMEOUT,
         )
 
     async def _is_whole_at(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
-        """Claim that every blob on disk is what its digest says."""
+        """Check that every blob on disk matches its digest."""
         check = [partial(wrong_blobs, node.layout, image.everything) for node in nodes]
-        self._teller.claim(
-            f"every digest is right on disk at {_some([node.name for node in nodes])}",
+        self._runner.check(
+            f"all digests verified on {_some([node.name for node in nodes])}",
             expected=[[]] * len(nodes),
             seen=[await trio.to_thread.run_sync(one) for one in check],
         )

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from spegel_gossip.cli.demo.cluster import DemoError
-from spegel_gossip.cli.demo.picture import Picture, Step, StepState
-from spegel_gossip.cli.demo.story import ClaimError, Teller
+from spegel_gossip.cli.demo.scenario import CheckError, StepRunner
+from spegel_gossip.cli.demo.state import DemoState, Step, StepState
 
 LOGS = Path("/logs")
 
@@ -17,32 +17,32 @@ async def fail_with(error: Exception) -> None:
 class Stage:
     def __init__(self) -> None:
         self.lines: list[str] = []
-        self.picture = Picture(steps=[Step("first"), Step("second")])
-        self.teller = Teller(self.picture, self.lines.append, LOGS)
+        self.picture = DemoState(steps=[Step("first"), Step("second")])
+        self.runner = StepRunner(self.picture, self.lines.append, LOGS)
 
 
-async def test_a_step_is_announced_its_claims_told_and_it_is_closed(
+async def test_a_step_is_announced_its_checks_told_and_it_is_closed(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     stage = Stage()
 
-    async with stage.teller.step(0, 10):
+    async with stage.runner.step(0, 10):
         await trio.sleep(2)
-        stage.teller.claim("two and two", expected=4, seen=2 + 2)
+        stage.runner.check("two and two", expected=4, seen=2 + 2)
 
     assert stage.lines == ["   0.0  1/2 first", "   2.0      ok: two and two", "   2.0      done in 2.0 s"]
-    assert stage.picture.steps[0].state is StepState.HELD
-    assert stage.picture.steps[0].claims == ["two and two"]
+    assert stage.picture.steps[0].state is StepState.PASSED
+    assert stage.picture.steps[0].checks == ["two and two"]
 
 
-async def test_a_claim_that_does_not_hold_says_what_was_expected_what_was_seen_and_where_the_logs_are() -> (
+async def test_a_check_that_does_not_hold_says_what_was_expected_what_was_seen_and_where_the_logs_are() -> (
     None
 ):
     stage = Stage()
 
-    with pytest.raises(ClaimError) as caught:
-        async with stage.teller.step(1, 10):
-            stage.teller.claim("bytes of the registry", expected=0, seen=17)
+    with pytest.raises(CheckError) as caught:
+        async with stage.runner.step(1, 10):
+            stage.runner.check("bytes of the registry", expected=0, seen=17)
 
     failure = caught.value
     assert (failure.step, failure.expected, failure.seen, failure.logs) == (
@@ -52,16 +52,16 @@ async def test_a_claim_that_does_not_hold_says_what_was_expected_what_was_seen_a
         LOGS,
     )
     assert stage.picture.steps[1].state is StepState.FAILED
-    assert stage.picture.steps[1].claims == []
+    assert stage.picture.steps[1].checks == []
 
 
-async def test_a_step_that_takes_too_long_is_a_claim_that_did_not_hold(
+async def test_a_step_that_takes_too_long_is_a_check_that_did_not_hold(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     stage = Stage()
 
-    with pytest.raises(ClaimError, match="an end within 10 s"):
-        async with stage.teller.step(0, 10):
+    with pytest.raises(CheckError, match="an end within 10 s"):
+        async with stage.runner.step(0, 10):
             await trio.sleep_forever()
 
     assert trio.current_time() == pytest.approx(10, abs=0.1)
@@ -76,10 +76,10 @@ async def test_what_takes_a_while_is_waited_for_and_its_time_told(
     async def look() -> object:
         return next(seen)
 
-    async with stage.teller.step(0, 10):
-        await stage.teller.claim_soon("three", look, expected=3, within=1)
+    async with stage.runner.step(0, 10):
+        await stage.runner.check_soon("three", look, expected=3, within=1)
 
-    assert stage.picture.steps[0].claims == ["three, after 0.2 s"]
+    assert stage.picture.steps[0].checks == ["three, after 0.2 s"]
 
 
 @pytest.mark.parametrize("stalls", [False, True])
@@ -96,9 +96,9 @@ async def test_what_does_not_become_so_in_time_is_told_as_it_was_last_seen(
             await trio.sleep_forever()
         return "this"
 
-    with pytest.raises(ClaimError, match=r"expected so, after 3\.0 s: that; seen: this"):
-        async with stage.teller.step(0, 10):
-            await stage.teller.claim_soon("so", look, expected="that", within=3)
+    with pytest.raises(CheckError, match=r"expected so, after 3\.0 s: that; seen: this"):
+        async with stage.runner.step(0, 10):
+            await stage.runner.check_soon("so", look, expected="that", within=3)
 
     assert trio.current_time() == pytest.approx(3, abs=0.2)
 
@@ -106,8 +106,8 @@ async def test_what_does_not_become_so_in_time_is_told_as_it_was_last_seen(
 async def test_another_failure_of_the_demo_is_told_with_its_step() -> None:
     stage = Stage()
 
-    with pytest.raises(ClaimError, match="first: expected no failure; seen: no such image"):
-        async with stage.teller.step(0, 10):
+    with pytest.raises(CheckError, match="first: expected no failure; seen: no such image"):
+        async with stage.runner.step(0, 10):
             raise DemoError("no such image")
 
 
@@ -115,11 +115,11 @@ async def test_so_is_one_of_several_at_the_same_time() -> None:
     stage = Stage()
 
     async def pull_twice() -> None:
-        async with stage.teller.step(0, 10), trio.open_nursery() as nursery:
+        async with stage.runner.step(0, 10), trio.open_nursery() as nursery:
             nursery.start_soon(fail_with, DemoError("no such node"))
             nursery.start_soon(fail_with, DemoError("no such image"))
 
-    with pytest.raises(ClaimError, match="seen: no such") as caught:
+    with pytest.raises(CheckError, match="seen: no such") as caught:
         await pull_twice()
 
     assert caught.value.logs == LOGS
@@ -129,7 +129,7 @@ async def test_a_bug_stays_a_bug() -> None:
     stage = Stage()
 
     async def pull() -> None:
-        async with stage.teller.step(0, 10), trio.open_nursery() as nursery:
+        async with stage.runner.step(0, 10), trio.open_nursery() as nursery:
             nursery.start_soon(fail_with, KeyError("a bug"))
 
     with pytest.raises(BaseExceptionGroup):

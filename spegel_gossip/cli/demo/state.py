@@ -1,4 +1,4 @@
-"""What is known of the cluster and its story so far: told by the pulls, by the story and by the nodes."""
+"""The state that the demo displays, updated by the scenario, the pulls and polling of the nodes."""
 
 from __future__ import annotations
 
@@ -17,53 +17,46 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 
 PEERS: Final = "peers"
-"""Nodes that the mirror did not name: a manifest may come from its memory of several."""
+"""The source shown when the mirror names no node, as for a cached manifest."""
 
 MAX_MANIFEST_SHOWN: Final = 100_000
-"""Bytes from the registry that are not worth a word: the manifest, for which everybody asks it by tag."""
+"""Registry traffic below this size is not shown. It is the manifest, which every node requests by tag."""
 
-LOOK_INTERVAL: Final = 0.5
-"""Seconds between two looks at the nodes: often enough to see a suspicion, and no load."""
+POLL_INTERVAL: Final = 0.5
+"""Seconds between polls of the nodes, short enough to catch the suspect state."""
 
 
 def by_number(names: Iterable[str]) -> list[str]:
-    """Return names of nodes in the order of their numbers: node-10 after node-9."""
+    """Sort node names numerically, so that node-10 follows node-9."""
     return sorted(names, key=lambda name: (len(name), name))
 
 
 def megabytes(count: int) -> str:
-    """Return a size as the demo tells it."""
     return f"{count / 1e6:.0f} MB" if count else "-"
 
 
 class StepState(Enum):
-    """How far a step of the story is."""
+    PENDING = "pending"
+    RUNNING = "running"
 
-    AHEAD = "ahead"
-    TOLD = "told"
-    """It is being told now."""
-
-    HELD = "held"
-    """All its claims did."""
+    PASSED = "passed"
 
     FAILED = "failed"
 
 
 @dataclass(slots=True)
 class Step:
-    """One step of the story."""
-
     title: str
-    state: StepState = StepState.AHEAD
+    state: StepState = StepState.PENDING
     begun_at: float = 0.0
     seconds: float = 0.0
-    claims: list[str] = field(default_factory=list)
-    """What was checked and found true, in words."""
+    checks: list[str] = field(default_factory=list)
+    """Descriptions of the checks that passed."""
 
 
 @dataclass(slots=True)
-class BlobPicture:
-    """One blob at one node."""
+class BlobState:
+    """One blob's progress on one node."""
 
     here: int = 0
     is_whole: bool = False
@@ -71,79 +64,76 @@ class BlobPicture:
 
     @property
     def main_source(self) -> str:
-        """Who sent most of it; empty before the first byte."""
+        """The source that sent the most bytes, or "" before the first byte."""
         return max(self.by_source, key=lambda source: self.by_source[source], default="")
 
 
 @dataclass(slots=True)
-class NodePicture:
-    """One node, as the others see it; its pull tells it the rest (a `client.progress.Progress`)."""
+class NodeState:
+    """One node's membership state and pull progress. Implements `ProgressListener`."""
 
     name: str
     state: str = "starting"
     seen_by: int = 0
-    """How many of the living nodes say that state."""
+    """Number of running nodes that report this state."""
 
     share: float = 0.0
-    """Of the ring, 0 to 1; the first owner's."""
+    """The fraction of the ring for which this node is the first owner."""
 
     is_killed: bool = False
     is_pulling: bool = False
     pull_begun_at: float = 0.0
     pull_seconds: float = 0.0
-    """What its pull took; 0 until it has ended."""
+    """The pull's duration, or 0 until it finishes."""
 
-    blobs: dict[str, BlobPicture] = field(default_factory=dict)
+    blobs: dict[str, BlobState] = field(default_factory=dict)
     advertised: set[str] = field(default_factory=set)
     """Digests of the layers that the directory says are here."""
 
     names: Mapping[str, str] = field(default_factory=dict)
-    """What those are called that a pull names by their addresses."""
+    """Maps source addresses to display names."""
 
-    def blob(self, digest: str) -> BlobPicture:
-        """Return the picture of a blob, begun now if there is none."""
-        return self.blobs.setdefault(digest, BlobPicture())
+    def blob(self, digest: str) -> BlobState:
+        """Return a blob's progress, creating it if necessary."""
+        return self.blobs.setdefault(digest, BlobState())
 
     @property
     def by_source(self) -> Counter[str]:
-        """Bytes that came, by who sent them."""
+        """Bytes received from each source."""
         return sum((blob.by_source for blob in self.blobs.values()), Counter())
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
         """There is nothing to show yet."""
 
     def move(self, digest: Digest, count: int, source: str) -> None:
-        """Bytes of a blob came."""
-        # Our own mirror adds through which address it was asked: here everybody has one.
+        # Reduce "NODE through ADDRESS" to the node's name.
         name = source.partition(" ")[0]
         blob = self.blob(str(digest))
         blob.here += count
         blob.by_source[self.names.get(name, name)] += count
 
     def restart(self, digest: Digest) -> None:
-        """A blob starts anew."""
         self.blob(str(digest)).here = 0
 
-    def end(self, blob: Descriptor, role: Role, outcome: Outcome) -> None:  # noqa: ARG002 - the port's signature
-        """A blob is here."""
+    def end(self, blob: Descriptor, role: Role, outcome: Outcome) -> None:  # noqa: ARG002 - required by the protocol
         self.blob(str(blob.digest)).is_whole = True
 
     def wait(self, reason: str, delay: float) -> None:
-        """Whatever it was, the claims tell whether it mattered."""
+        """Retries are not displayed."""
 
     def pass_over(self, host: str, reason: str) -> None:
-        """Whatever it was, the claims tell whether it mattered."""
+        """Mirror fallbacks are not displayed."""
 
 
 @dataclass(slots=True)
-class Picture:
-    """Everything that can be shown."""
+class DemoState:
+    """All state that the view renders."""
 
     steps: Sequence[Step] = ()
-    nodes: dict[str, NodePicture] = field(default_factory=dict)
+    nodes: dict[str, NodeState] = field(default_factory=dict)
     image: DemoImage | None = None
     living: int = 0
-    """How many nodes run."""
+    """Number of running nodes."""
 
     registry_state: str = "starting"
 
@@ -153,13 +143,13 @@ class Picture:
         return sources[REGISTRY], sources.total() - sources[REGISTRY]
 
     def seconds(self, now: float) -> float:
-        """Return how long the story has been told."""
-        begun = [step.begun_at for step in self.steps if step.state is not StepState.AHEAD]
+        """Return the seconds since the first step began."""
+        begun = [step.begun_at for step in self.steps if step.state is not StepState.PENDING]
         return now - begun[0] if begun else 0.0
 
 
-async def run_watch(cluster: Cluster, picture: Picture) -> None:
-    """Keep the picture's members, ring and holders as the nodes see them, until cancelled."""
+async def run_watch(cluster: Cluster, picture: DemoState) -> None:
+    """Poll the nodes for members, ring shares and holders until cancelled."""
     while True:
         living = cluster.living()
         picture.living = len(living)
@@ -170,21 +160,21 @@ async def run_watch(cluster: Cluster, picture: Picture) -> None:
                 shown.state, shown.seen_by = states.most_common(1)[0]
             elif shown.is_killed:
                 shown.state, shown.seen_by = "gone", len(views)
-        # One node's answer is everybody's, or soon will be.
+        # The nodes converge quickly, so asking one is enough.
         if living:
             await _look_at_ring(living[0], picture)
             await _look_at_holders(living[0], picture)
-        await trio.sleep(LOOK_INTERVAL)
+        await trio.sleep(POLL_INTERVAL)
 
 
-async def _look_at_ring(node: DemoNode, picture: Picture) -> None:
+async def _look_at_ring(node: DemoNode, picture: DemoState) -> None:
     if (ring := await node.ask("/ring")) is not None:
         shares = {member["name"]: member["share"] for member in ring["members"]}
         for shown in picture.nodes.values():
             shown.share = shares.get(shown.name, 0.0)
 
 
-async def _look_at_holders(node: DemoNode, picture: Picture) -> None:
+async def _look_at_holders(node: DemoNode, picture: DemoState) -> None:
     for layer in () if picture.image is None else picture.image.layers:
         digest = str(layer.digest)
         if (answer := await node.ask("/holders", key=digest)) is not None:
