@@ -123,7 +123,7 @@ def test_what_we_serve_skopeo_and_we_can_pull(registry: LoopbackRegistry, tmp_pa
     log = tmp_path / "serve.log"
     server = Process([*PROGRAM, "serve", str(layout), "--listen", f"127.0.0.1:{port}"], log=log)
     try:
-        wait_until(lambda: "followed" in tail(log), what="serve to begin", logs=[log])
+        wait_until(lambda: "watching image layout" in tail(log), what="serve to begin", logs=[log])
         target = f"docker://127.0.0.1:{port}/team/app:v1"
         run(
             "skopeo",
@@ -312,7 +312,7 @@ def test_names_in_a_layout_do_not_steer_the_terminal(tmp_path: Path) -> None:
     log = tmp_path / "serve.log"
     server = Process([*PROGRAM, "serve", str(layout), "--listen", f"127.0.0.1:{free_port()}"], log=log)
     try:
-        wait_until(lambda: "followed" in tail(log), what="serve to begin", logs=[log])
+        wait_until(lambda: "watching image layout" in tail(log), what="serve to begin", logs=[log])
     finally:
         server.stop()
 

@@ -71,7 +71,7 @@ def test_a_closed_terminal_leaves_nothing_of_an_archive_on_the_disk(tmp_path: Pa
     environment = os.environ | {"TMPDIR": str(unpacked)}
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as server:
         assert server.stderr is not None
-        while "followed" not in server.stderr.readline():
+        while "watching image layout" not in server.stderr.readline():
             assert server.poll() is None
         assert len(list(unpacked.iterdir())) == 1
         server.send_signal(signal.SIGHUP)

@@ -60,7 +60,7 @@ async def test_a_step_that_takes_too_long_is_a_check_that_did_not_hold(
 ) -> None:
     stage = Stage()
 
-    with pytest.raises(CheckError, match="an end within 10 s"):
+    with pytest.raises(CheckError, match="completion within 10 s"):
         async with stage.runner.step(0, 10):
             await trio.sleep_forever()
 
