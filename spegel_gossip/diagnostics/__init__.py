@@ -4,6 +4,7 @@ inspected   the components that diagnostics read
 checks      readiness, and checks that span components
 snapshots   the node's state as JSON
 explaining  what a pull of an image would do, and why
+cluster     the state of all members: `doctor --cluster`, `images` and roll-outs
 doctor      checks of the host, an image and its registry
 status      the status page, its JSON API and /metrics
 admin       the Unix socket that CLI commands connect to

@@ -38,6 +38,7 @@ class Reporter:
             findings=tuple(map(_reported, parts.diagnosis.findings())),
             registry_bytes=upstream,
             peer_bytes=peers,
+            registries_down=tuple(parts.resolver.upstreams.considered_down()),
             pulls=await self._pulls.pulls(),
         )
         return encode(report)

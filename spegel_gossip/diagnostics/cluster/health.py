@@ -97,7 +97,7 @@ def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
     return {
         "check": first.check,
         "level": first.level,
-        "title": f"{first.cause or 'reported'} on {where}",
+        "title": f"{first.cause} on {where}" if first.cause else f"{first.summary} (on {where})",
         "nodes": nodes,
         "summary": first.summary,
         "remedy": first.remedy,

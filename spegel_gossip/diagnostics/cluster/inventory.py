@@ -36,6 +36,9 @@ from spegel_gossip.stores.content import (
 READ_TIMEOUT: Final = 1.0
 """Seconds that one call spends reading manifests. The next call continues where it stopped."""
 
+CONCURRENT_READS: Final = 16
+"""Each read waits for a worker thread, which takes milliseconds on a busy node."""
+
 IMAGES_PER_TURN: Final = 256
 
 
@@ -48,6 +51,10 @@ class _Contents:
     platforms: tuple[str, ...] = ()
     present: list[Digest] = field(default_factory=list)
     absent: list[Digest] = field(default_factory=list)
+
+    def as_image(self, name: Reference, digest: Digest) -> HeldImage:
+        repository = f"{name.registry}/{name.repository}"
+        return HeldImage(repository, name.tag or "", str(digest), self.size, self.is_complete, self.platforms)
 
 
 class ImageInventory:
@@ -65,21 +72,26 @@ class ImageInventory:
 
     async def images(self) -> list[HeldImage] | None:
         """Return the images that the filters allow, or None if more manifests remain to be read."""
-        images = []
-        time_left = READ_TIMEOUT
-        for number, (name, digest) in enumerate(self._listed()):
+        listed = self._listed()
+        known, unread = {}, []
+        for number, digest in enumerate({digest for _, digest in listed}):
             if number % IMAGES_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
-            contents = self._contents.get(digest)
-            if contents is None or not self._is_current(contents):
-                if time_left <= 0:
-                    return None
-                started_at = trio.current_time()
-                contents = self._contents[digest] = await self._read(digest)
-                time_left -= trio.current_time() - started_at
-            identity = f"{name.registry}/{name.repository}", name.tag or "", str(digest)
-            images.append(HeldImage(*identity, contents.size, contents.is_complete, contents.platforms))
-        return images
+            if digest in self._contents and self._is_current(self._contents[digest]):
+                known[digest] = self._contents[digest]
+            else:
+                unread.append(digest)
+        deadline = trio.current_time() + READ_TIMEOUT
+
+        async def read() -> None:
+            while unread and trio.current_time() < deadline:
+                digest = unread.pop()
+                known[digest] = self._contents[digest] = await self._read(digest)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(len(unread), CONCURRENT_READS)):
+                nursery.start_soon(read)
+        return None if unread else [known[digest].as_image(name, digest) for name, digest in listed]
 
     def _listed(self) -> list[tuple[Reference, Digest]]:
         # CRI records each tag under its digest too. That alias would also reveal a filtered tag's image.
@@ -127,7 +139,7 @@ class ImageInventory:
         contents.size = max(contents.size, size) if contents.is_complete else size
         contents.is_complete = True
         if platform := platform or await self._platform_in_config(manifest):
-            contents.platforms = tuple(sorted({*contents.platforms, str(normalize(platform))}))
+            contents.platforms = tuple(sorted({*contents.platforms, _platform_name(platform)}))
 
     async def _platform_in_config(self, manifest: Manifest) -> Platform | None:
         if manifest.kind is not ManifestKind.IMAGE or manifest.config is None:
@@ -141,3 +153,10 @@ class ImageInventory:
                 await reader.aclose()
         except (ContentStoreError, InvalidManifestError):
             return None
+
+
+def _platform_name(platform: Platform) -> str:
+    """Return the canonical name without a default variant: linux/arm64, not linux/aarch64/v8."""
+    platform = normalize(platform)
+    plain = Platform(platform.os, platform.architecture)
+    return str(plain if normalize(plain) == platform else platform)

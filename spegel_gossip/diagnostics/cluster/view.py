@@ -110,8 +110,9 @@ class ClusterView:
         return health
 
     async def images(self, query: Mapping[str, str]) -> CatalogShape:
-        """List the images that the members hold now."""
-        return select(await self._poll_images(), query.get("pattern", ""), only_at_risk="at_risk" in query)
+        """List the images that the members hold now, or only those of the member `node`."""
+        catalog = await self._poll_images(query.get("node"))
+        return select(catalog, query.get("pattern", ""), only_at_risk="at_risk" in query)
 
     async def page_overview(self, _query: Mapping[str, str]) -> OverviewShape:
         return await self._overview.get()
@@ -184,8 +185,9 @@ class ClusterView:
             "more": len(pulls) - len(rollouts),
         }
 
-    async def _poll_images(self) -> CatalogShape:
-        peers, catalog = list(map(_peer, self._live())), Catalog()
+    async def _poll_images(self, node: str | None = None) -> CatalogShape:
+        peers = [_peer(one) for one in self._live() if node in {None, one.member.name}]
+        catalog = Catalog()
 
         def accept(peer: Peer, data: bytes) -> None:
             catalog.add(decode_images_untrusted(data), node=peer.name, zone=peer.zone)

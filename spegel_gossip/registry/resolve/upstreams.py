@@ -168,6 +168,10 @@ class Upstreams:
         # The registry may have recovered between the probe and the pull. A response withdraws the fact.
         self._start(name, is_exact=True)
 
+    def considered_down(self) -> list[str]:
+        """Return the registries whose latest probe failed recently, unless their probes are blocked."""
+        return [registry for registry in self._recent_failures() if not self._blocked_since(registry)]
+
     def findings(self) -> Iterator[Finding]:
         for registry in filter(self._blocked_since, self._blocked):
             yield Check.REGISTRY.warn(

@@ -108,7 +108,7 @@ async def test_many_different_problems_fit_a_screen_and_hide_no_check(cluster, c
     _, out, _ = await cli("doctor", "--cluster")
 
     assert len(out.splitlines()) <= 33
-    assert "late: something new" in out
+    assert "something new (on 1 of 62 nodes: late)" in out
 
 
 async def test_cluster_and_image_exclude_each_other(cli):

@@ -1,0 +1,57 @@
+import pytest
+
+from fakes.reporting_members import held_image
+from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
+from spegel_gossip.oci.filters import ContentFilter
+
+AMD, ARM = held_image(1), held_image(1, platform="linux/arm64")
+
+
+def rows(*inventories, wanted=1, filters=()):
+    catalog = Catalog()
+    for number, images in enumerate(inventories):
+        catalog.add(images, node=f"n{number}", zone="")
+    return sorted(catalog.rows(ContentFilter.make(filters), lambda _: wanted), key=lambda row: row["name"])
+
+
+def test_each_node_is_one_copy_under_whichever_names_it_has():
+    listed = rows([held_image(1, "v1"), held_image(1, "v2")], [held_image(1, "")])
+
+    assert [(row["name"][-2:], row["copies"]) for row in listed] == [("v1", 2), ("v2", 2)]
+
+
+def test_a_tag_with_two_digests_has_two_rows():
+    assert [row["copies"] for row in rows([AMD], [AMD._replace(digest=held_image(2).digest)])] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("copies", "wanted", "risk"),
+    [
+        ([AMD, AMD], 2, ""),
+        ([AMD, AMD], 3, "2 of 3 copies"),
+        ([AMD, held_image(1, is_complete=False)], 1, "single copy"),
+        ([AMD, AMD, ARM], 1, "single copy for linux/arm64"),
+        ([held_image(1, is_complete=False)], 1, "no complete copy"),
+    ],
+)
+def test_risk(copies, wanted, risk):
+    assert [row["risk"] for row in rows(*([copy] for copy in copies), wanted=wanted)] == [risk]
+
+
+def test_filtered_and_invalid_names_from_other_nodes_are_not_listed():
+    assert rows([AMD, held_image(2, "not a tag")], filters=["app-1"]) == []
+
+
+@pytest.mark.parametrize(
+    ("pattern", "total"),
+    [
+        ("", 2),
+        ("team/*:V1", 1),
+        ("docker://registry.example", 2),
+        ("000", 0),
+        ("[", 0),
+        (f"app-1@{AMD.digest}", 1),
+    ],
+)
+def test_patterns(pattern, total):
+    assert select({"images": rows([AMD, held_image(2, "")])}, pattern)["total"] == total

@@ -1,0 +1,55 @@
+from contextlib import suppress
+from pathlib import Path
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spegel_gossip.diagnostics.cluster import reports, shapes
+from spegel_gossip.errors import DecodeError
+
+LINK = reports.Link(source="b", received=4, rate=5, is_active=True)
+STATUS = reports.StatusReport(
+    findings=(reports.ReportedFinding(check="clock", level="warn", cause="c", summary="s", remedy="r"),),
+    registry_bytes=1,
+    peer_bytes=2,
+    registries_down=("down",),
+    pulls=(reports.PullProgress(image="app", state="done", total=3, links=(LINK,)),),
+)
+IMAGES = [reports.HeldImage(repository="r", tag="t", digest="d", size=1, is_complete=True, platforms=("p",))]
+
+
+def wire_forms(*extra):
+    pull = ["app", "done", 3, [["b", 4, 5, True, *extra]], *extra]
+    status = [[["clock", "warn", "c", "s", "r", *extra]], 1, 2, ["down"], [pull], *extra]
+    return msgpack.packb(status), msgpack.packb([["r", "t", "d", 1, True, ["p"], *extra]])
+
+
+def test_the_field_order_is_fixed():
+    assert (reports.encode(STATUS), reports.encode(IMAGES)) == wire_forms()
+
+
+@pytest.mark.parametrize("extra", [(), ("from a later release",)])
+def test_appended_fields_are_ignored(extra):
+    status, images = wire_forms(*extra)
+
+    assert reports.decode_status_untrusted(status) == STATUS
+    assert reports.decode_images_untrusted(images) == IMAGES
+
+
+@given(st.integers(0, 50), st.binary(max_size=3))
+def test_a_damaged_report_raises_only_decode_error(position, damage):
+    decoders = reports.decode_status_untrusted, reports.decode_images_untrusted
+    for decode, data in zip(decoders, wire_forms(), strict=True):
+        with suppress(DecodeError):
+            assert decode(data[:position] + damage + data[position + 1 :]) is not None
+
+
+def test_every_json_key_is_documented():
+    page = (Path(__file__).parents[4] / "docs" / "cluster.md").read_text()
+    keys = {
+        key for name, one in vars(shapes).items() if name.endswith("Shape") for key in one.__annotations__
+    }
+
+    assert {key for key in keys if f"`{key}`" in page} == keys != set()
