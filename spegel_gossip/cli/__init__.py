@@ -5,6 +5,7 @@ run        starts the node; logging and signal handling for all commands
 inspect    queries a running node: `status`, `members`, `ring`, `holders`, `leases`, `explain`, `purge`
 top        live activity
 doctor     diagnoses problems
+cluster    `images`, and the output of `doctor --cluster`
 prefetch   makes nodes pull an image
 keyring    cluster keys
 hosts      containerd's hosts.toml

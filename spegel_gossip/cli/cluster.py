@@ -83,8 +83,10 @@ def _print_problems(problems: Sequence[ProblemShape]) -> None:
     for printed, (_, _, problem) in enumerate(sorted(ranked)[:MAX_LISTED]):
         print_level(problem["level"], f"{problem['check']}: {problem['title']}")
         if printed < MAX_DETAILED:
-            for line in (f"{problem['nodes'][0]}: {problem['summary']}", problem["remedy"], problem["link"]):
-                say(INDENT + line)
+            if not problem["title"].startswith(problem["summary"]):
+                say(f"{INDENT}{problem['nodes'][0]}: {problem['summary']}")
+            say(INDENT + problem["remedy"])
+            say(INDENT + problem["link"])
     if len(problems) > MAX_DETAILED:
         say(f"{INDENT}--json has all {len(problems):,} problems with their remedies")
 

@@ -1,4 +1,4 @@
-"""`spegel-gossip doctor`: what is wrong with a node, and what to do."""
+"""`spegel-gossip doctor`: diagnose a node or the cluster."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.reference import without_transport
 from spegel_gossip.util.findings import Check, Finding, Level, in_order
 
-_FOUND_BY = ("config", "admin_socket", "state_dir")
-"""The flags that tell which node is asked."""
+_LOCATION_FLAGS = ("config", "admin_socket", "state_dir")
+"""The flags that locate the running node."""
 
-PATIENCE = 15.0
-"""Seconds for the findings; a node that looks at its members takes ten at most."""
+FINDINGS_TIMEOUT = 15.0
+"""Seconds to wait for the findings. Probing other members takes at most 10."""
 
 _ROUTES = ("status", "members", "ring", "leases", "log")
-"""What a bug report has of the running node, beside its findings."""
+"""The admin routes included in a support bundle, besides the findings."""
 
 _CHECKS = [check.value for check in Check]
 
@@ -42,15 +42,15 @@ _CHECKS = [check.value for check in Check]
     "--bundle",
     metavar="FILE",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Also pack all that a bug report needs into a new .tar.gz file, without secrets.",
+    help="Also write a support bundle, without secrets, to a new .tar.gz file.",
 )
-@setting_options(*SETTINGS, in_help=_FOUND_BY)
+@setting_options(*SETTINGS, in_help=_LOCATION_FLAGS)
 def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None, **flags: Any) -> None:  # noqa: ANN401 - raw texts
-    """Find what is wrong with this node, and say what to do.
+    """Diagnose this node or the cluster, and suggest remedies.
 
-    The running node is asked. Where none answers, the machine is looked at from outside, with
-    the settings that `run` would have: give all flags of `run`, or the same --config. With IMAGE,
-    also say what keeps it out of the mirror, who has it, and where a pull would get it from.
+    The checks run in the node. If no node is running, the host is checked instead: pass the same flags or
+    --config as to `run`. With IMAGE, also report which nodes hold it, where a pull would get it, and why it
+    would bypass the mirror.
 
     The exit code is 1 if a check fails.
     """
@@ -58,7 +58,7 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
     if image is not None:
         key_argument(image)
-    where = load_settings({name: flags[name] for name in _FOUND_BY})
+    where = load_settings({name: flags[name] for name in _LOCATION_FLAGS})
     socket = admin_socket_path(where["admin_socket"], where["state_dir"])
     if cluster:
         _check_cluster(socket, as_json=as_json)
@@ -69,8 +69,8 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
     else:
         _print(answer["findings"])
     if bundle is not None:
-        _pack(bundle, socket, answer, flags)
-        say(f"{bundle} is ready: look through it before you send it", err=True)
+        _write_bundle(bundle, socket, answer, flags)
+        say(f"wrote {bundle}; review its contents before you share it", err=True)
     if any(one["level"] == Level.FAIL for one in answer["findings"]):
         raise click.exceptions.Exit(1)
 
@@ -87,7 +87,7 @@ def _check_cluster(socket: Path, *, as_json: bool) -> None:
 
 def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> FindingsShape:
     try:
-        answer: FindingsShape = ask_node(socket, "/findings", timeout=PATIENCE)
+        answer: FindingsShape = ask_node(socket, "/findings", timeout=FINDINGS_TIMEOUT)
         if image is not None:
             # What is said of other images is no answer.
             answer["findings"] = [one for one in answer["findings"] if one["check"] != Check.IMAGE]
@@ -134,8 +134,8 @@ def _from_outside(why: NodeAwayError, flags: Mapping[str, Any]) -> list[Finding]
 
     findings = [
         Check.NODE.fail(
-            f"no node answers here: {str(why).partition(': ')[0]}",
-            "start it; if it ended by itself, the checks that fail here or the end of its log say why",
+            f"the mirror is not running: {str(why).partition(': ')[0]}",
+            "start it; if it exited, see the other failed checks and the end of its log",
         )
     ]
     try:
@@ -151,7 +151,7 @@ def _complaint(check: Check, error: SpegelGossipError) -> Finding:
 
 
 def _print(findings: Sequence[FindingShape]) -> None:
-    """Print what is well first: the last lines are those that are read."""
+    """Print failures last, where they stay visible in a terminal."""
 
     def place(finding: FindingShape) -> tuple[bool, bool, int]:
         level, check = finding["level"], finding["check"]
@@ -162,7 +162,7 @@ def _print(findings: Sequence[FindingShape]) -> None:
         print_finding(finding)
 
 
-def _pack(path: Path, socket: Path, answer: FindingsShape, flags: Mapping[str, Any]) -> None:
+def _write_bundle(path: Path, socket: Path, answer: FindingsShape, flags: Mapping[str, Any]) -> None:
     from spegel_gossip.diagnostics.doctor.bundle import files_of_machine, write_bundle
     from spegel_gossip.version import __version__
 
@@ -189,7 +189,7 @@ def _pack(path: Path, socket: Path, answer: FindingsShape, flags: Mapping[str, A
 
 
 def _settings(socket: Path, flags: Mapping[str, Any]) -> dict[str, str]:
-    """Return the settings of the running node; where none answers, those that one would have."""
+    """Return the running node's settings, or those that the flags would give it."""
     try:
         settings: dict[str, str] = ask_node(socket, "/settings")
     except AdminError:

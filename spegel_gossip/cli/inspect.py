@@ -1,11 +1,9 @@
-"""What a running node answers: `status`, `members`, `ring`, `holders`, `leases`, `explain` and `purge`.
-
-In front stands what all commands share that ask a node: whom they ask, and `--json`.
-"""
+"""`status`, `members`, `ring`, `holders`, `leases` and `purge`, and the helpers for calling a node."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import click
@@ -22,7 +20,7 @@ from spegel_gossip.cli.output import (
 )
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
-from spegel_gossip.diagnostics.admin.client import ask_node, tell_node
+from spegel_gossip.diagnostics.admin.client import AdminError, ask_node, tell_node
 from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedHolderShape,
     ExplainedOwnerShape,
@@ -38,6 +36,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
     StatusShape,
     StoreShape,
 )
+from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import without_transport
 from spegel_gossip.routing.interface import parse_key
@@ -45,32 +44,33 @@ from spegel_gossip.routing.interface import parse_key
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 SHOWN_CLOCK_OFFSET = 5.0
-"""Seconds by which another node's clock may be off without a note."""
+"""The smallest clock offset that `members` reports, in seconds."""
 
 _SHOWN_HOLDERS = 4
+_SIZE_ATTEMPTS = 3
 _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}
 
 
 def inspecting(command: _Command) -> _Command:
-    """Give a command `--json` and the flags that say which node is asked."""
+    """Add `--json` and the flags that locate the running node."""
     as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
     return setting_options("admin_socket", "state_dir")(as_json(command))
 
 
 def ask(flags: Mapping[str, object], route: str, query: Mapping[str, str] | None = None) -> Any:  # noqa: ANN401 - JSON
-    """Return the running node's answer, from the socket that the flags mean."""
+    """Send a GET request to the admin socket that the flags select."""
     values = load_settings(flags)
     return ask_node(admin_socket_path(values["admin_socket"], values["state_dir"]), route, query)
 
 
 def tell(flags: Mapping[str, object], route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
-    """Have the running node do something; return what it says of the outcome."""
+    """Send a POST request to the admin socket that the flags select."""
     values = load_settings(flags)
     return tell_node(admin_socket_path(values["admin_socket"], values["state_dir"]), route, arguments)
 
 
 def key_argument(text: str) -> str:
-    """Return the full form of a key that a person typed.
+    """Normalize an image name or digest from the command line.
 
     Raises:
         click.BadParameter: if it is neither a digest nor an image.
@@ -84,7 +84,7 @@ def key_argument(text: str) -> str:
 @click.command("status")
 @inspecting
 def status(as_json: bool, **flags: object) -> None:
-    """Show how the running node is, and what is wrong; the exit code is 1 while it is not ready."""
+    """Show this node's state and problems; the exit code is 1 while it is not ready."""
     answer: StatusShape = ask(flags, "/status")
     if as_json:
         print_json(answer)
@@ -97,7 +97,7 @@ def status(as_json: bool, **flags: object) -> None:
 def _print_status(answer: StatusShape) -> None:
     print_facts(
         {
-            "node": f"{answer['node']} of {answer['cluster']}, version {answer['version']}",
+            "node": f"{answer['node']} in cluster {answer['cluster']}, version {answer['version']}",
             "ready": "; ".join(["yes" if answer["ready"] else "no", *answer["reasons"]]),
             "up": human_seconds(answer["uptime_s"]),
             "store": _store_line(answer["store"]),
@@ -108,7 +108,7 @@ def _print_status(answer: StatusShape) -> None:
             "zero copy": "yes" if answer["zero_copy"] else "no: blobs are copied through Python",
         }
     )
-    # A node of an earlier release says nothing of them.
+    # Older releases send no findings.
     for finding in answer.get("findings", []):
         if finding["level"] != "ok":
             print_finding(finding)
@@ -118,7 +118,7 @@ def _store_line(store: StoreShape) -> str:
     state = "connected" if store["connected"] else "not connected"
     reads = "" if store["readable"] else ", cannot be read"
     reason = f" ({store['reason']})" if store["reason"] else ""
-    held = f"{store['blobs']} blobs, {store['tags']} tags, {store['partials']} arriving"
+    held = f"{store['blobs']} blobs, {store['tags']} tags, {store['partials']} downloading"
     return f"{store['kind']} {state}{reads}{reason}: {held}"
 
 
@@ -129,7 +129,7 @@ def _counts(counts: Mapping[str, int]) -> str:
 @click.command("members")
 @inspecting
 def members(as_json: bool, **flags: object) -> None:
-    """Show the members of the cluster as this node sees them, and since when they are so."""
+    """List the cluster's members and their states, as this node sees them."""
     answer: MembersShape = ask(flags, "/members")
     if as_json:
         print_json(answer)
@@ -153,8 +153,8 @@ def members(as_json: bool, **flags: object) -> None:
     )
     for conflict in answer["conflicts"]:
         say(
-            f"warning: another process at {conflict['address']} bears the name "
-            f"{answer['self']}: give each node its own --node-name",
+            f"warning: another process at {conflict['address']} also uses the name {answer['self']}: give "
+            "each node its own --node-name",
             err=True,
         )
 
@@ -182,13 +182,13 @@ def _note_of_member(member: MemberShape, living: Mapping[str, str], *, local_hea
     "--key",
     "key",
     metavar="DIGEST|IMAGE",
-    help="Show who owns this key: a digest, or an image by its tag.",
+    help="Show the owners of this digest or tag.",
 )
 @inspecting
 def ring(key: str | None, as_json: bool, **flags: object) -> None:
-    """Show each member's share of the ring, or who owns a key.
+    """Show each member's share of the ring, or the owners of a key.
 
-    The owners of a key remember who holds it; they need not hold it themselves.
+    The owners of a key record which nodes hold it. They need not hold it themselves.
     """
     answer: RingShape = ask(flags, "/ring", {"key": key_argument(key)} if key else None)
     if as_json:
@@ -197,7 +197,7 @@ def ring(key: str | None, as_json: bool, **flags: object) -> None:
         print_table(
             ("OWNER", "ORDER", "NOTE"),
             [
-                (owner["name"], order, "young: still being told of holders" if owner["young"] else "")
+                (owner["name"], order, "young: still receiving holder records" if owner["young"] else "")
                 for order, owner in enumerate(answer["key"]["owners"], start=1)
             ],
         )
@@ -212,8 +212,10 @@ def ring(key: str | None, as_json: bool, **flags: object) -> None:
 @click.argument("key", metavar="IMAGE|DIGEST")
 @inspecting
 def holders(key: str, as_json: bool, **flags: object) -> None:
-    """Show which nodes hold an image or a digest, as its owners know."""
+    """List the nodes that hold an image or a digest."""
     answer: HoldersShape = ask(flags, "/holders", {"key": key_argument(key)})
+    if image_size := _image_size(answer, flags):
+        answer["image_size"] = image_size
     if as_json:
         print_json(answer)
         return
@@ -221,34 +223,45 @@ def holders(key: str, as_json: bool, **flags: object) -> None:
     owners = ", ".join(answer["owners"]) or "nobody"
     say(f"{answer['key']}{named}, owned by {owners}")
     if not answer["holders"]:
-        say("nobody holds it: a pull goes to the registry")
+        say("no node holds it: a pull goes to the registry")
         return
     print_table(
-        ("HOLDER", "ZONE", "KIND", "SIZE"),
+        ("HOLDER", "ZONE", "KIND", "MANIFEST SIZE" if "digest" in answer and not image_size else "SIZE"),
         [
-            (holder["name"], holder["zone"] or "-", holder["kind"], human_bytes(holder["size"]))
+            (holder["name"], holder["zone"] or "-", holder["kind"], human_bytes(image_size or holder["size"]))
             for holder in answer["holders"]
         ],
     )
 
 
+def _image_size(answer: HoldersShape, flags: Mapping[str, object]) -> int | None:
+    """Ask a holder for the image's size, since the directory knows only the size of its manifest."""
+    digest = answer.get("digest", answer["key"])
+    with suppress(AdminError):  # The node may run an older release.
+        for holder in answer["holders"][:_SIZE_ATTEMPTS]:
+            catalog: CatalogShape = ask(flags, "/cluster/images", {"pattern": digest, "node": holder["name"]})
+            if catalog["images"]:
+                return catalog["images"][0]["size"]
+    return None
+
+
 @click.command("leases")
 @inspecting
 def leases(as_json: bool, **flags: object) -> None:
-    """Show the blobs that nodes fetch from the registry with this node's leave, and what it fetches itself.
+    """Show the fetch leases that this node has granted or holds.
 
-    Each blob's leave is given by its first owner, so each node shows its own part. The sums
-    below are this node's since its start.
+    A lease lets one node fetch a blob from the registry for the whole cluster. The blob's first owner grants
+    it, so each node shows only its share. Totals count from this node's start.
     """
     answer: LeasesShape = ask(flags, "/leases")
     if as_json:
         print_json(answer)
         return
     fetched = ", ".join(answer["fetching"]) or "nothing"
-    say(f"this node fetches {fetched}; {answer['waiting']} questions wait for its word")
+    say(f"fetching from the registry: {fetched}; pending requests: {answer['waiting']}")
     if answer["granted"]:
         print_table(
-            ("BLOB", "FETCHED BY", "HAS", "OF", "AGE", "RECEIVERS"),
+            ("BLOB", "FETCHED BY", "RECEIVED", "SIZE", "AGE", "RECEIVERS"),
             [
                 (
                     lease["digest"],
@@ -271,12 +284,12 @@ def _facts_of_leases(answer: LeasesShape) -> dict[str, str]:
     share = f" ({100 * arrived['saved'] / whole:.0f} %)" if whole else ""
     return {
         "leases granted": f"{counts['granted']}; lost: {lost}; refused {counts['refused']}",
-        "told to read from": f"{counts['attached']}",
-        "requests held": f"{held['now']} now, {held['total']} in all; slots yielded {answer['yields']}",
+        "referred to peers": f"{counts['attached']}",
+        "requests waiting": f"{held['now']} now, {held['total']} in total; slots yielded {answer['yields']}",
         "from the registry": human_bytes(arrived["upstream"]),
-        "from nodes": f"{human_bytes(arrived['complete'])} of complete copies, "
-        f"{human_bytes(arrived['partial'])} of growing ones",
-        "egress saved": f"{human_bytes(arrived['saved'])}{share}",
+        "from peers": f"{human_bytes(arrived['complete'])} from complete copies, "
+        f"{human_bytes(arrived['partial'])} from partial copies",
+        "traffic saved": f"{human_bytes(arrived['saved'])}{share}",
     }
 
 
@@ -367,18 +380,18 @@ def _some(names: list[str]) -> str:
 @click.argument("tag", metavar="TAG")
 @inspecting
 def purge(tag: str, as_json: bool, **flags: object) -> None:
-    """Have all nodes forget what TAG names, so that the next pull asks the registry.
+    """Discard the cluster's record of TAG, so that the next pull resolves it at the registry.
 
-    Nodes that are away are told when they come back, for 24 hours. Images stay where
-    they are, and are served by their digests.
+    Unreachable nodes receive the purge if they return within 24 hours. Images are not deleted, and are still
+    served by digest.
     """
     answer: PurgeShape = tell(flags, "/purge", {"tag": key_argument(tag)})
     if as_json:
         print_json(answer)
         return
-    say(f"{answer['tag']} purged: {answer['told']} of {answer['members']} members have heard it")
+    say(f"{answer['tag']} purged: {answer['told']} of {answer['members']} members acknowledged")
     if answer["told"] < answer["members"]:
         say(
-            "the others are told as soon as they can be reached; one whose clock is a day off refuses it, "
-            "which 'members' shows"
+            "the others receive the purge once they are reachable; a node whose clock is off by a day "
+            "rejects it (see `members`)"
         )

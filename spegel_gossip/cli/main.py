@@ -52,20 +52,20 @@ COMMANDS: Final = {
     ),
     "doctor": Command(
         "doctor",
-        "Find what is wrong with a node, and say what to do.",
+        "Diagnose this node or the cluster, and suggest remedies.",
         "doctor",
         "doctor --cluster",
         "doctor nginx:1.27",
         "doctor --bundle report.tar.gz",
     ),
-    "status": Command("inspect", "Show how the running node is.", "status", "status --json"),
-    "top": Command("top", "Show what the running node does, live.", "top"),
+    "status": Command("inspect", "Show this node's state and problems.", "status", "status --json"),
+    "top": Command("top", "Show this node's active transfers, live.", "top"),
     "members": Command(
         "inspect", "Show the members of the cluster as this node sees them.", "members", "members --json"
     ),
     "ring": Command(
         "inspect",
-        "Show each member's share of the ring, or who owns a key.",
+        "Show each member's share of the ring, or the owners of a key.",
         "ring",
         "ring --digest nginx:1.27",
     ),
@@ -81,7 +81,7 @@ COMMANDS: Final = {
         "holders nginx:1.27",
         "holders ghcr.io/team/app:v1 --json",
     ),
-    "leases": Command("inspect", "Show which nodes fetch what from the registry now.", "leases"),
+    "leases": Command("inspect", "Show the fetch leases that this node has granted or holds.", "leases"),
     "explain": Command(
         "inspect",
         "Show what a pull of an image would do on this node, and why.",
@@ -94,7 +94,7 @@ COMMANDS: Final = {
         "prefetch ghcr.io/team/app:v2",
         "prefetch nginx:1.27 --nodes zone",
     ),
-    "purge": Command("inspect", "Have all nodes forget what a tag names.", "purge ghcr.io/team/app:latest"),
+    "purge": Command("inspect", "Discard the cluster's record of a tag.", "purge ghcr.io/team/app:latest"),
     "pull": Command(
         "pull_push",
         "Pull an image from a registry into an image layout.",

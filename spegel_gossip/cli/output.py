@@ -1,4 +1,4 @@
-"""What a command prints, for people and programs; and durations, as people write them."""
+"""Terminal and JSON output, and the parser for duration options."""
 
 from __future__ import annotations
 
@@ -28,18 +28,16 @@ INDENT = " " * 6
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A cell of a table with a colour, which only a terminal shows."""
+    """A table cell that is coloured on a terminal."""
 
     text: str
     colour: str | None = None
 
     def __str__(self) -> str:
-        """Return the text."""
         return self.text
 
 
 def print_json(value: object) -> None:
-    """Print one JSON document."""
     click.echo(json.dumps(value, indent=2))
 
 
@@ -64,7 +62,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
                 for cell in row
             )
         )
-    # Rich pads every line to the table's width; nobody needs spaces at the end.
+    # rich pads every line to the table's width; strip the trailing spaces.
     with console.capture() as capture:
         console.print(table)
     click.echo("\n".join(line.rstrip() for line in capture.get().splitlines()))
@@ -77,13 +75,9 @@ def _print_aligned(rows: Sequence[Sequence[object]]) -> None:
 
 
 def say(text: object = "", *, err: bool = False, mark: str = "", colour: str | None = None) -> None:
-    """Print one line: the only way in which a command prints text, so that no name steers the terminal.
+    """Print one line with control characters escaped. Commands print all text through this function.
 
-    Args:
-        text: what to say
-        err: to standard error
-        mark: a word of our own in front of it, coloured on a terminal
-        colour: of that word, or of the whole line where there is none
+    `mark` is a trusted prefix. `colour` applies to it, or to the whole line if there is none.
     """
     shown = printable(str(text))
     coloured = click.style(mark or shown, fg=colour) if colour else mark or shown
@@ -91,10 +85,10 @@ def say(text: object = "", *, err: bool = False, mark: str = "", colour: str | N
 
 
 def printable(text: str) -> str:
-    """Return text on one line whose control, direction and invisible characters are escaped.
+    """Escape control, bidirectional and invisible characters.
 
-    Registries, image layouts and other nodes chose some of the names that are shown: written as they
-    are, they could colour or rename a window, or add lines of their own.
+    Names come from registries, image layouts and other nodes. Unescaped, they could send commands to the
+    terminal or forge lines of output.
     """
     if text.isprintable():
         return text
@@ -105,17 +99,17 @@ def printable(text: str) -> str:
 
 
 def human_bytes(count: int) -> str:
-    """Return a size in binary units, three digits or so."""
+    """Format a size in decimal units, as the status page and the logs do."""
     size = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size < 1024:
+    for unit in ("B", "kB", "MB", "GB"):
+        if round(size, 1) < 1000:
             return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} TiB"
+        size /= 1000
+    return f"{size:.1f} TB"
 
 
 def human_seconds(seconds: float) -> str:
-    """Return a duration by its two largest units."""
+    """Format a duration with its two largest units."""
     whole = int(seconds)
     for length, unit, smaller, smaller_unit in (
         (86400, "d", 3600, "h"),
@@ -128,18 +122,17 @@ def human_seconds(seconds: float) -> str:
 
 
 class Duration(click.FloatRange):
-    """Seconds, or numbers with their units as the node's settings have it: `90`, `90s`, `15m`, `1h30m`."""
+    """A duration in the syntax of the node's settings: `90`, `90s`, `15m`, `1h30m`."""
 
     name = "duration: write 90s, 15m or 1h"
 
     def convert(self, value: float, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Return the seconds of what was written."""
         seconds = parse_duration(str(value))
         return super().convert(value if seconds is None else seconds, param, ctx)
 
 
 def print_facts(facts: Mapping[str, str]) -> None:
-    """Print names and values, one a line, the values under each other."""
+    """Print one `name: value` per line, with the values aligned."""
     width = max(len(name) for name in facts) + 1
     for name, value in facts.items():
         say(f"{name + ':':<{width}} {value}")
@@ -152,7 +145,7 @@ def print_level(level: str, text: str) -> None:
 
 
 def print_finding(finding: FindingShape) -> None:
-    """Print what a check found, and below it what to do."""
+    """Print a finding, followed by its remedy."""
     age = finding["age_s"]
     since = "" if age is None else f" (for {human_seconds(age)})"
     if age is not None and finding["check"] == Check.IMAGE:
@@ -165,29 +158,29 @@ def print_finding(finding: FindingShape) -> None:
 
 
 class ProgressView(Protocol):
-    """Shows to standard error what moves: standard output is for the result."""
+    """Shows progress on standard error, leaving standard output for the result."""
 
     def update(self, name: str, words: str, *, here: int, total: int | None, is_done: bool) -> None:
-        """Show how one thing is; `total` is None while nobody knows it."""
+        """Update one item's progress. `total` is None while the size is unknown."""
 
     def note(self, text: str) -> None:
-        """Say something beside it."""
+        """Print a message without disturbing the progress display."""
 
 
 @contextmanager
 def view(*, is_silent: bool) -> Iterator[ProgressView]:
-    """Give bars on a terminal, elsewhere a line for each thing that is done, and nothing if so wished."""
+    """Show progress bars on a terminal, and otherwise one line per finished item."""
     if is_silent or not sys.stderr.isatty():
         yield _Lines(is_silent=is_silent)
         return
-    # Only here: rich costs more to import than all the rest of a command.
+    # Imported late, as in `print_table`.
     from rich.console import Console
     from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
 
     columns = (
         TextColumn("{task.description}", markup=False),
         BarColumn(),
-        DownloadColumn(binary_units=True),
+        DownloadColumn(),
         TransferSpeedColumn(),
         TextColumn("{task.fields[words]}", markup=False),
     )
@@ -200,7 +193,7 @@ class _Lines:
         self._is_silent = is_silent
         self._done: dict[str, None] = {}
 
-    def update(self, name: str, words: str, *, here: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - a line has no length
+    def update(self, name: str, words: str, *, here: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - required by ProgressView
         if is_done and name not in self._done:
             self._done[name] = None
             self.note(f"{name}: {words}")
@@ -215,7 +208,7 @@ class _Bars:
         self._progress = progress
         self._rows: dict[str, rich.progress.TaskID] = {}
 
-    def update(self, name: str, words: str, *, here: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - a bar that is full says so
+    def update(self, name: str, words: str, *, here: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - required by ProgressView
         if name not in self._rows:
             self._rows[name] = self._progress.add_task(printable(name), total=total, words="")
         row = self._rows[name]

@@ -1,4 +1,4 @@
-"""`spegel-gossip top`: what a node does now, in a terminal."""
+"""`spegel-gossip top`: a live view of one node in the terminal."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _SHOWN_HEX = 12
 @click.command("top")
 @setting_options("admin_socket", "state_dir")
 def top(**flags: object) -> None:
-    """Show what the running node does, anew each second until Ctrl-C: what is wrong, and what moves."""
-    # Only here: rich costs more to import than all the rest of a command.
+    """Show this node's problems and active transfers, refreshed every second."""
+    # Imported late: rich is slow to import.
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text
@@ -34,32 +34,31 @@ def top(**flags: object) -> None:
     console = Console(highlight=False)
     frame = Frame()
 
-    def look() -> RenderableType:
+    def render() -> RenderableType:
         return frame.draw(ask(flags, "/status"), ask(flags, "/activity"), time.monotonic())
 
-    # Where no node answers, the command ends; one that is restarted later is waited for.
-    picture = look()
+    # Fail if no node is running now. Later errors are displayed, so the view survives a restart.
+    picture = render()
     if not console.is_terminal:
         console.print(picture)
         return
     with Live(picture, console=console, screen=True, auto_refresh=False) as live:
         while True:
             try:
-                live.update(look(), refresh=True)
+                live.update(render(), refresh=True)
             except AdminError as exc:
                 live.update(Text(printable(str(exc)), style="red"), refresh=True)
             time.sleep(INTERVAL)  # noqa: TID251 - no event loop here, and nothing else to do
 
 
 class Frame:
-    """Draws one look after the other, and knows the one before for the rates."""
+    """Renders successive snapshots, and derives rates from the previous one."""
 
     def __init__(self) -> None:
-        """Have seen nothing."""
         self._offsets: dict[tuple[str, str], tuple[float, int]] = {}
 
     def draw(self, status: StatusShape, activity: ActivityShape, now: float) -> RenderableType:
-        """Return what is shown of a node at a moment, in seconds of any clock that goes forward."""
+        """Render one snapshot. `now` is monotonic time in seconds."""
         from rich.console import Group
         from rich.table import Table
         from rich.text import Text
@@ -78,12 +77,12 @@ class Frame:
         saved = activity["saved"]
         lines.append(
             Text(
-                f"within {human_seconds(saved['seconds'])} {human_bytes(saved['peers'])} came from nodes, "
+                f"received in {human_seconds(saved['seconds'])}: {human_bytes(saved['peers'])} from peers, "
                 f"{human_bytes(saved['upstream'])} from registries"
             )
         )
         table = Table(box=None, pad_edge=False, header_style="bold")
-        for column in ("BLOB", "FROM", "TO", "HAS", "", "RATE"):
+        for column in ("BLOB", "FROM", "TO", "RECEIVED", "", "RATE"):
             table.add_column(column, no_wrap=column != "FROM")
         for one in activity["moving"]:
             table.add_row(*(Text(printable(cell)) for cell in self._row(one, now)))
@@ -92,7 +91,7 @@ class Frame:
             for one in activity["moving"]
             if one["offset"] is not None
         }
-        moving = table if activity["moving"] else Text("nothing moves")
+        moving = table if activity["moving"] else Text("no active transfers")
         return Group(
             *lines, Text(), moving, *([Text(f"{activity['more']} more")] if activity["more"] else [])
         )

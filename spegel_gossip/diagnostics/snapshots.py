@@ -1,4 +1,4 @@
-"""What the node shows of itself, as JSON: for the CLI through the admin socket, for the page by HTTP."""
+"""This node's state as JSON, for the admin socket and the status port."""
 
 from __future__ import annotations
 
@@ -49,16 +49,16 @@ from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.version import __version__
 
 MAX_SHOWN: Final = 50
-"""Blobs that move, and images; the rest is counted."""
+"""Transfers or images listed in one snapshot; the rest are only counted."""
 
 IMAGES_INTERVAL: Final = 10.0
-"""Seconds for which the owners are not asked again on how many nodes an image is."""
+"""Seconds for which the images' holder counts are cached."""
 
-ASKED_AT_ONCE: Final = 16
-"""Keys whose owners are asked at the same time."""
+MAX_CONCURRENT_LOOKUPS: Final = 16
+"""Concurrent directory lookups."""
 
 MAX_SIZES: Final = 1_024
-"""Images whose size is remembered: their manifests never change."""
+"""Cached image sizes. Manifests are immutable, so entries never expire."""
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -66,19 +66,18 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class Snapshots:
-    """Makes the shapes of `admin.shapes` from the parts, each time anew."""
+    """Builds the documents in `admin.shapes` from the running components."""
 
     def __init__(self, parts: InspectedParts, *, started_at: float) -> None:
-        """Take the running parts, and when they were started."""
         self._parts = parts
         self._started_at = started_at
         self._sizes: BoundedTable[Digest, int] = BoundedTable(MAX_SIZES)
         self._images: ImagesShape = {"images": [], "more": 0}
         self._images_until = 0.0
-        self._looking = trio.Lock()
+        self._images_lock = trio.Lock()
 
     def by_name(self) -> dict[str, Snapshot]:
-        """Return the snapshots by the name under which they are asked for."""
+        """Return the snapshots that the status port may serve, by route name."""
         return {
             "members": self.members,
             "ring": self.ring,
@@ -106,7 +105,7 @@ class Snapshots:
         }
 
     async def ring(self, query: Mapping[str, str]) -> RingShape:
-        """Return the shares of the ring, and of one key its owners."""
+        """Return each member's share of the ring, and the owners of `key` if given."""
         lookup, ring = self._parts.lookup, self._parts.lookup.ring
         tokens = virtual_nodes(len(ring.zones))
         shape: RingShape = {
@@ -127,10 +126,10 @@ class Snapshots:
         return shape
 
     async def holders(self, query: Mapping[str, str]) -> HoldersShape:
-        """Return who has a key, as its owners answer now."""
+        """Query the owners of `key` for its holders."""
         text = query.get("key", "")
         if not text:
-            raise InvalidReferenceError(text, "ask with ?key= and a digest or an image's name")
+            raise InvalidReferenceError(text, "pass a digest or an image name as ?key=")
         key = parse_key(text)
         view = await self._parts.lookup.survey(key)
         shape: HoldersShape = {
@@ -152,13 +151,13 @@ class Snapshots:
         return shape
 
     async def leases(self, _query: Mapping[str, str]) -> LeasesShape:
-        """Return what is fetched from upstream, as far as this node knows."""
+        """Return the fetch leases that this node has granted or holds."""
         fetches = self._parts.lookup.fetches
         leases = fetches.node.owner
         return {
             "granted": [
                 {
-                    "digest": _shown(view.key),
+                    "digest": _format_key(view.key),
                     "holder": view.holder,
                     "offset": view.offset,
                     "total": view.total,
@@ -192,7 +191,6 @@ class Snapshots:
         }
 
     async def status(self, _query: Mapping[str, str]) -> StatusShape:
-        """Return how this node stands."""
         parts = self._parts
         health = parts.readiness.check()
         counts = parts.lookup.counts()
@@ -218,16 +216,15 @@ class Snapshots:
         }
 
     async def settings(self, _query: Mapping[str, str]) -> dict[str, str]:
-        """Return the settings with which this node runs, as texts; of secrets they name only the files."""
+        """Return the effective settings as strings. Secrets appear only as file names."""
         config = self._parts.config
         return {field.name: str(getattr(config, field.name)) for field in fields(config)}
 
     async def findings(self, _query: Mapping[str, str]) -> FindingsShape:
-        """Return what all checks find."""
         return {"node": self._parts.config.node_name, "findings": self._findings()}
 
     async def examine(self, query: Mapping[str, str]) -> FindingsShape:
-        """Return the same after a closer look. It sends requests, so only the admin socket has it."""
+        """Rerun the active checks first. They send requests, so only the admin socket offers this."""
         await self._parts.gossip.check_connectivity()
         return await self.findings(query)
 
@@ -248,9 +245,9 @@ class Snapshots:
         }
 
     async def activity(self, _query: Mapping[str, str]) -> ActivityShape:
-        """Return what moves, as far as this node takes part in it or owns its record."""
-        ways = {(one["digest"], one["target"]): one for one in self._moving()}
-        moving = sorted(ways.values(), key=lambda one: one["digest"])
+        """Return the transfers that this node takes part in or has granted a lease for."""
+        by_target = {(one["digest"], one["target"]): one for one in self._transfers()}
+        moving = sorted(by_target.values(), key=lambda one: one["digest"])
         upstream, peers = self._parts.reports.arrivals.upstream_and_peers()
         uptime = round(trio.current_time() - self._started_at, 1)
         return {
@@ -261,35 +258,33 @@ class Snapshots:
         }
 
     async def images(self, _query: Mapping[str, str]) -> ImagesShape:
-        """Return the images that are whole here, the newest first, and on how many nodes they are."""
-        async with self._looking:
+        """Return this node's complete images, newest first, with their holder counts."""
+        async with self._images_lock:
             if trio.current_time() >= self._images_until:
                 tags = sorted(self._parts.store.tags().values(), key=lambda one: one.updated_at, reverse=True)
                 self._images = {
-                    "images": await self._look(tags[:MAX_SHOWN]),
+                    "images": await self._describe_images(tags[:MAX_SHOWN]),
                     "more": max(0, len(tags) - MAX_SHOWN),
                 }
                 self._images_until = trio.current_time() + IMAGES_INTERVAL
             return self._images
 
-    # -- what moves ---------------------------------------------------------------------------
-
-    def _moving(self) -> Iterator[MovingShape]:
+    def _transfers(self) -> Iterator[MovingShape]:
         parts = self._parts
         own, fetches = parts.config.node_name, parts.lookup.fetches
-        # As an owner, this node hears what others fetch; of itself it knows more.
+        # Leases come first, so that the more precise local entries below replace them.
         for view in fetches.node.owner.views(trio.current_time()):
             try:
                 digest = str(unpack_key_untrusted(view.key))
             except DecodeError:
                 continue
-            yield _moving(digest, "registry", "", view.holder, view.offset, view.total)
+            yield _transfer(digest, "registry", "", view.holder, view.offset, view.total)
         for text, readers in parts.transfer_server.readers().items():
             served = Digest.parse(text)
             growing = parts.store.partials().get(served)
             total = parts.store.blobs().get(served, 0) if growing is None else growing.total
             for reader in readers:
-                yield _moving(text, "node", own, reader, None, total)
+                yield _transfer(text, "node", own, reader, None, total)
         sources = {one.digest: one for one in fetches.node.downloads.arriving()}
         for blob, status in parts.store.partials().items():
             known = sources.get(blob)
@@ -297,27 +292,25 @@ class Snapshots:
             origin = "registry" if known is not None and known.is_fetched else "waiting"
             if parent or parts.reports.arrivals.is_sent(blob):
                 origin = "node"
-            yield _moving(str(blob), origin, parent, own, status.offset, status.total)
+            yield _transfer(str(blob), origin, parent, own, status.offset, status.total)
 
-    # -- images -------------------------------------------------------------------------------
-
-    async def _look(self, tags: Sequence[TagChanged]) -> list[ImageShape]:
-        async def look(tag: TagChanged) -> ImageShape:
+    async def _describe_images(self, tags: Sequence[TagChanged]) -> list[ImageShape]:
+        async def describe(tag: TagChanged) -> ImageShape:
             view = await self._parts.lookup.survey(tag.name)
             complete = {holder.name for holder in view.holders if holder.is_complete}
             return {
                 "name": str(tag.name),
                 "digest": str(tag.target.digest),
                 "size": await self._size(tag.target.digest),
-                # A tag that may not be shown to others is nevertheless here.
+                # A filtered tag is not advertised, but this node still holds it.
                 "nodes": len(complete | {self._parts.config.node_name}),
                 "has_more": any(len(one.holders) >= MAX_HOLDERS_ANSWERED for one in view.owners),
             }
 
-        return await each(tags, look)
+        return await each(tags, describe)
 
     async def _size(self, root: Digest) -> int:
-        """Return the bytes that an image takes here: of an index, those of its images that are here."""
+        """Return an image's size in bytes. For an index, sum the platforms stored on this node."""
         size = self._sizes.get(root)
         if size is None:
             size, top = 0, await local_manifest(self._parts.store, root)
@@ -331,11 +324,11 @@ class Snapshots:
         return size
 
 
-def _shown(key: PackedKey) -> str:
+def _format_key(key: PackedKey) -> str:
     try:
         return str(unpack_key_untrusted(key))
     except DecodeError:
-        # Of a later release, perhaps: members report what they fetch, and owners need not understand it.
+        # Possibly a key type of a later release. Owners track keys without interpreting them.
         return key.hex()
 
 
@@ -372,15 +365,15 @@ def _tenths(seconds: float | None) -> float | None:
     return None if seconds is None else round(seconds, 1) + 0.0  # 0.0 in place of -0.0
 
 
-def _moving(
+def _transfer(
     digest: str, origin: str, source: str, target: str, offset: int | None, total: int
 ) -> MovingShape:
     return MovingShape(digest=digest, origin=origin, source=source, target=target, offset=offset, total=total)
 
 
 async def each(items: Sequence[_Item], work: Callable[[_Item], Awaitable[_Result]]) -> list[_Result]:
-    """Return what `work` makes of each item, in their order; it works on some at a time."""
-    limiter = trio.CapacityLimiter(ASKED_AT_ONCE)
+    """Apply `work` to the items with bounded concurrency, and return the results in order."""
+    limiter = trio.CapacityLimiter(MAX_CONCURRENT_LOOKUPS)
     results: dict[int, _Result] = {}
 
     async def do(number: int, item: _Item) -> None:

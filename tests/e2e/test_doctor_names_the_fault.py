@@ -273,7 +273,7 @@ def test_a_user_who_may_not_ask_the_node_is_told_who_may(lab: Lab) -> None:
     a.wait_ready()
     os.chown(a.directory / "state", 1, 1)
 
-    with pytest.raises(CommandError, match="be root, or the user that the node runs as"):
+    with pytest.raises(CommandError, match="run as root, or as the node's user"):
         a.namespace.run(*NO_RIGHT, str(PROGRAM), "doctor", *a.arguments())
 
 

@@ -1,4 +1,4 @@
-"""The CLI's side of the admin socket: small, synchronous, and helpful when nobody answers."""
+"""The CLI's synchronous client for the admin socket."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from urllib.parse import urlencode
 from spegel_gossip.errors import SpegelGossipError
 
 TIMEOUT = 35.0
-"""Seconds; a little more than the node itself allows for an answer."""
+"""Seconds; slightly longer than the server's own timeout."""
 
-MAX_ANSWER_BYTES = 64 * 1024 * 1024
-"""A cluster of thousands of members takes a few; more is not from a node."""
+MAX_RESPONSE_BYTES = 64 * 1024 * 1024
+"""Well above the largest response, a full list of the cluster's images."""
 
-_REMEDY = "is the node running? Start it, or give --admin-socket or --state-dir as it was given them"
+_REMEDY = "is the node running? Start it, or pass the same --admin-socket or --state-dir as to `run`"
 
 
 class AdminError(SpegelGossipError):
-    """The running node did not give what was asked; the message says what to do."""
+    """A request to the running node failed."""
 
 
 class NodeAwayError(AdminError):
-    """No node listens there: it does not run, or has another admin socket."""
+    """The node is not running, or uses another admin socket."""
 
 
 def has_listener(path: Path) -> bool:
-    """Return whether a process listens at `path`, however busy it is.
+    """Return whether a process listens at `path`, even if its backlog is full.
 
     Raises:
-        PermissionError: this user may not find out.
+        PermissionError: this user may not connect.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
@@ -65,19 +65,19 @@ class _UnixConnection(http.client.HTTPConnection):
 def ask_node(
     path: Path, route: str, query: Mapping[str, str] | None = None, *, timeout: float = TIMEOUT
 ) -> Any:  # noqa: ANN401 - JSON
-    """Return what the node that listens at `path` answers to one question, within some seconds.
+    """Send a GET request to the node at `path`, and return the decoded JSON.
 
     Raises:
-        AdminError: nobody answers there, or the answer is an error.
+        AdminError: no response, or an error response.
     """
     return _exchange(path, "GET", f"{route}?{urlencode(query)}" if query else route, None, timeout)
 
 
 def tell_node(path: Path, route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
-    """Have the node that listens at `path` do something, and return what it says of the outcome.
+    """Send a POST request to the node at `path`, and return the decoded JSON.
 
     Raises:
-        AdminError: nobody answers there, or the answer is an error.
+        AdminError: no response, or an error response.
     """
     return _exchange(path, "POST", route, json.dumps(arguments).encode(), TIMEOUT)
 
@@ -87,22 +87,20 @@ def _exchange(path: Path, method: str, target: str, content: bytes | None, timeo
     try:
         connection.request(method, target, body=content)
         response = connection.getresponse()
-        body = response.read(MAX_ANSWER_BYTES + 1)
+        body = response.read(MAX_RESPONSE_BYTES + 1)
     except FileNotFoundError as exc:
         raise NodeAwayError(f"{path} does not exist: {_REMEDY}") from exc
     except ConnectionRefusedError as exc:
-        raise NodeAwayError(f"nobody listens at {path}: {_REMEDY}") from exc
+        raise NodeAwayError(f"no process is listening at {path}: {_REMEDY}") from exc
     except PermissionError as exc:
-        raise AdminError(
-            f"{path} may not be opened by this user: be root, or the user that the node runs as"
-        ) from exc
+        raise AdminError(f"permission denied for {path}: run as root, or as the node's user") from exc
     except TimeoutError as exc:
         raise AdminError(
-            f"the node at {path} did not answer within {timeout:.0f} s: "
-            "look whether its process is stopped or has no processor time, and see its log"
+            f"the node at {path} did not respond within {timeout:.0f} s: check whether its process is "
+            "stopped or starved of CPU, and see its log"
         ) from exc
     except (OSError, http.client.HTTPException) as exc:
-        raise AdminError(f"the node at {path} broke off ({exc}): {_REMEDY}") from exc
+        raise AdminError(f"the connection to the node at {path} failed ({exc}): {_REMEDY}") from exc
     finally:
         connection.close()
     return _value(path, response.status, body)
@@ -110,9 +108,9 @@ def _exchange(path: Path, method: str, target: str, content: bytes | None, timeo
 
 def _value(path: Path, status: int, body: bytes) -> Any:  # noqa: ANN401 - JSON
     try:
-        value = json.loads(body[:MAX_ANSWER_BYTES])
+        value = json.loads(body[:MAX_RESPONSE_BYTES])
     except ValueError as exc:
-        raise AdminError(f"what answers at {path} is not a node: its answer is not JSON") from exc
+        raise AdminError(f"the server at {path} is not a node: its response is not JSON") from exc
     if status == http.client.OK:
         return value
     message = value.get("error") if isinstance(value, dict) else None

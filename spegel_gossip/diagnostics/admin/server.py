@@ -1,7 +1,7 @@
-"""HTTP/1.1 on a Unix socket: how the CLI asks the running node.
+"""The admin API for the CLI: HTTP/1.1 on a Unix socket.
 
-The mode of the socket's file is the only access control, which is why it is a Unix socket and not a port. The
-file is never taken from a node that lives.
+The socket's file mode is the only access control, which is why this is not a TCP port. A running node's
+socket is never replaced.
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ REQUESTS = Counter(
 )
 
 Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
-"""Gives what JSON can say of some part of the node; the query comes as the argument."""
+"""Handles a GET: takes the query parameters and returns a JSON-serializable value."""
 
 Command = Callable[[Mapping[str, str]], Awaitable[object]]
-"""Changes something, and gives what JSON can say of the outcome; takes the request's JSON object."""
+"""Handles a POST: takes the request's JSON object and returns a JSON-serializable result."""
 
 LIMITS = Limits(max_connections=32)
 MAX_BODY_BYTES = 64 * 1024
-"""Of a command; a keyring file has as much at most."""
+"""The largest request body, which equals the largest keyring file."""
 
 ANSWER_TIMEOUT = 30.0
-"""Seconds for making the answer; a lookup asks other nodes."""
+"""Seconds for a handler, including its requests to other nodes."""
 
-_Answer = tuple[int, object, dict[str, str]]
-"""Status, what its JSON says, and more headers."""
+_Response = tuple[int, object, dict[str, str]]
+"""Status, JSON body and extra headers."""
 
 
 class ArgumentError(SpegelGossipError, ValueError):
-    """What came with a command is not what it wants."""
+    """A command's arguments are invalid."""
 
 
 class AdminServer:
-    """The one owner of the admin socket."""
+    """Owns the admin socket, and routes GET to snapshots and POST to commands."""
 
     def __init__(
         self,
@@ -63,15 +63,14 @@ class AdminServer:
         snapshots: Mapping[str, Snapshot],
         commands: Mapping[str, Command] = MappingProxyType({}),
     ) -> None:
-        """Take where to listen, and by path what to answer to GET, and what to do for POST."""
         self._path = path
         self._routes = {"GET": snapshots, "POST": commands}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, then take the socket's file away.
+        """Serve until cancelled, then remove the socket file.
 
         Raises:
-            ConfigError: the socket cannot be had; before `task_status` is started.
+            ConfigError: the socket cannot be created; raised before the task reports that it started.
         """
         listener = listen_at(self._path)
         try:
@@ -80,7 +79,7 @@ class AdminServer:
             self._path.unlink(missing_ok=True)
 
     async def _serve(self, exchange: Exchange) -> None:
-        answer: _Answer = 504, _error("that took too long: the node's log says why"), {}
+        answer: _Response = 504, _error("the request timed out; see the node's log"), {}
         body = await exchange.read_body(MAX_BODY_BYTES)
         with trio.move_on_after(ANSWER_TIMEOUT):
             answer = await self._answer(exchange.request, body)
@@ -89,19 +88,19 @@ class AdminServer:
         headers = {"Content-Type": "application/json", **headers}
         await exchange.answer(status, headers, json.dumps(value).encode())
 
-    async def _answer(self, request: Request, body: bytes) -> _Answer:
+    async def _answer(self, request: Request, body: bytes) -> _Response:
         path, method = request.path, "GET" if request.method == "HEAD" else request.method
         allowed = [name for name, routes in self._routes.items() if path in routes]
         if not allowed:
-            return 404, _error(f"nothing at {path!r}: is the CLI of another release?"), {}
+            return 404, _error(f"unknown route {path!r}: do the CLI and the node run the same release?"), {}
         if method not in allowed:
             allow = ", ".join(allowed)
-            return 405, _error(f"only {allow} is answered"), {"Allow": allow}
+            return 405, _error(f"method not allowed; use {allow}"), {"Allow": allow}
         try:
             arguments = request.query() if method == "GET" else _arguments_untrusted(body)
             return 200, await self._routes[method][path](arguments), {}
         except SpegelGossipError as exc:
-            # Names that break a grammar are ValueErrors too; the rest could not find out.
+            # Invalid input is a ValueError. Any other error means that the data is unavailable.
             return 400 if isinstance(exc, ValueError) else 503, _error(str(exc)), {}
 
 
@@ -118,9 +117,9 @@ def _arguments_untrusted(body: bytes) -> dict[str, str]:
     try:
         arguments = json.loads(body or b"{}")
     except (ValueError, RecursionError) as exc:
-        raise ArgumentError("a command wants a JSON object") from exc
+        raise ArgumentError("the request body must be a JSON object") from exc
     if not isinstance(arguments, dict) or not all(isinstance(one, str) for one in arguments.values()):
-        raise ArgumentError("a command wants a JSON object of strings")
+        raise ArgumentError("the request body must be a JSON object of strings")
     return arguments
 
 
@@ -129,36 +128,36 @@ _BACKLOG = 16
 
 
 def listen_at(path: Path) -> socket.socket:
-    """Return a listening, non-blocking socket at `path`; what a dead node left there is replaced.
+    """Return a non-blocking listener at `path`, replacing a stale socket file.
 
     Raises:
-        ConfigError: a living node has it, something else is there, or it cannot be made.
+        ConfigError: the path is in use, is not a socket, or cannot be created.
     """
     try:
-        _clear(path)
+        _remove_stale_socket(path)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     except OSError as exc:
-        raise _cannot(path, exc) from exc
+        raise _listen_error(path, exc) from exc
     try:
         listener.setblocking(False)
         listener.bind(os.fspath(path))
-        # Before listen(), so that there is no instant at which others could connect.
+        # Restrict the mode before listen(), so that other users can never connect.
         path.chmod(_OWNER_ONLY)
         listener.listen(_BACKLOG)
     except OSError as exc:
         listener.close()
-        raise _cannot(path, exc) from exc
+        raise _listen_error(path, exc) from exc
     return listener
 
 
-def _cannot(path: Path, error: OSError) -> ConfigError:
+def _listen_error(path: Path, error: OSError) -> ConfigError:
     return ConfigError(
         f"--admin-socket: cannot listen at {path} ({error.strerror or error}): "
         "give a path in a directory that this user may write to"
     )
 
 
-def _clear(path: Path) -> None:
+def _remove_stale_socket(path: Path) -> None:
     try:
         mode = path.lstat().st_mode
     except FileNotFoundError:
@@ -167,7 +166,8 @@ def _clear(path: Path) -> None:
         raise ConfigError(f"--admin-socket: {path} is not a socket: move it away, or give another path")
     if has_listener(path):
         raise ConfigError(
-            f"--admin-socket: a running node answers at {path}: stop it, or give this one its own --state-dir"
+            f"--admin-socket: a running node is listening at {path}: stop it, or give this one its own "
+            "--state-dir"
         )
     path.unlink()
 
@@ -179,7 +179,7 @@ _log_lines: deque[str] = deque(maxlen=MAX_LOG_LINES)
 
 
 def keep_line(_logger: object, _method: str, line: Any) -> Any:  # noqa: ANN401 - what a renderer made
-    """Remember a rendered line for a bug report, and pass it on (structlog's last processor)."""
+    """Keep a rendered log line for support bundles. This is structlog's last processor."""
     _log_lines.append(str(line)[:MAX_LINE_CHARACTERS])
     return line
 

@@ -1,7 +1,7 @@
-"""The JSON that the admin socket answers with: made in `node`, read by the CLI.
+"""The JSON documents of the admin socket.
 
-`--json` prints these as they are, so they are an interface: keys are added, never
-renamed. docs/cli.md lists them.
+`--json` prints them unchanged, so they are a public interface: keys are added, never renamed. docs/cli.md
+lists them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from spegel_gossip.util.findings import Finding
 
 
 class FindingShape(TypedDict):
-    """What a check found."""
+    """The result of a check."""
 
     check: str
     """Its stable name, as in docs/operations.md."""
@@ -22,10 +22,10 @@ class FindingShape(TypedDict):
 
     summary: str
     remedy: str
-    """What to do; empty where all is well."""
+    """Empty if no action is needed."""
 
     age_s: float | None
-    """For how long it has been so; None if nobody knows."""
+    """Seconds since the condition began, if known."""
 
     diff: NotRequired[str]
     """The remedy as a unified diff; usually empty."""
@@ -48,14 +48,14 @@ class FindingsShape(TypedDict):
 
     node: str
     findings: list[FindingShape]
-    """The worst first."""
+    """Most severe first."""
 
 
 class LogShape(TypedDict):
     """GET /log."""
 
     lines: list[str]
-    """The newest last, as they were written."""
+    """Rendered log lines, oldest first."""
 
 
 class MemberShape(TypedDict):
@@ -71,7 +71,7 @@ class MemberShape(TypedDict):
     version: str
     addresses: list[str]
     address: str
-    """The one of them that it is sent to."""
+    """The address currently used to reach the member."""
 
     rtt_ms: float | None
     """Smoothed round trip of direct pings; None before the first."""
@@ -80,25 +80,25 @@ class MemberShape(TypedDict):
     last_probe_age_s: float | None
     last_ack_age_s: float | None
     udp_blocked: bool
-    """It answers over TCP only."""
+    """The member responds over TCP only."""
 
     tcp_blocked: str
-    """How it fails to answer this node over TCP, though it is alive; empty if it does not."""
+    """Why TCP requests to this live member fail; empty if they succeed."""
 
     suspected_by: list[str]
-    """The first accuser in front."""
+    """Earliest accuser first."""
 
     suspicion_left_s: float | None
-    """Until it is held dead, unless it denies it; None if it is not suspected."""
+    """Seconds left to refute the suspicion; None if the member is not suspected."""
 
     clock_offset_s: float | None
-    """By how much its clock is ahead of this node's; None before its first ack."""
+    """Seconds that the member's clock is ahead of this node's; None before its first ack."""
 
     is_self: bool
 
 
 class ConflictShape(TypedDict):
-    """Another process that lives under this node's name."""
+    """Another process that uses this node's name."""
 
     address: str
     boot: int
@@ -110,21 +110,21 @@ class MembersShape(TypedDict):
     cluster: str
     self: str
     local_health: int
-    """Lifeguard's score of this node: 0 is well, 7 is a node that cannot keep up."""
+    """This node's Lifeguard score, from 0 (healthy) to 7 (overloaded)."""
 
     conflicts: list[ConflictShape]
     members: list[MemberShape]
 
 
 class KeyShape(TypedDict):
-    """A cluster key, by what may be shown of it."""
+    """A cluster key, identified by its fingerprint."""
 
     fingerprint: str
     encrypts: bool
 
 
 class KeyringShape(TypedDict):
-    """GET /keyring, and the answer to each change of it."""
+    """GET /keyring, and the response to each keyring command."""
 
     file: str
     keys: list[KeyShape]
@@ -135,7 +135,7 @@ class ShareShape(TypedDict):
 
     name: str
     share: float
-    """Of all keys, how many have it as first owner: 0 to 1."""
+    """The fraction of keys for which the member is the first owner."""
 
     tokens: int
 
@@ -145,11 +145,11 @@ class OwnerShape(TypedDict):
 
     name: str
     young: bool
-    """It joined lately and may not have been told of every holder yet."""
+    """The owner joined recently and may lack some holder records."""
 
 
 class KeyOwnersShape(TypedDict):
-    """Who owns a key, the first owner first."""
+    """A key's owners, in preference order."""
 
     key: str
     owners: list[OwnerShape]
@@ -166,7 +166,7 @@ class RingShape(TypedDict):
 
 
 class HolderShape(TypedDict):
-    """A node that has the bytes."""
+    """A node that stores the content."""
 
     name: str
     zone: str
@@ -181,66 +181,69 @@ class HoldersShape(TypedDict):
 
     key: str
     digest: NotRequired[str]
-    """What a tag names."""
+    """The digest that the tag resolves to."""
+
+    image_size: NotRequired[int]
+    """Bytes of the image's config and layers, added by the CLI. A holder's `size` is that of one blob."""
 
     owners: list[str]
     holders: list[HolderShape]
     named_by: dict[str, list[str]]
-    """By each owner that answered, whom it names as having the whole: they agree but for a moment."""
+    """The complete holders according to each owner that responded. Owners differ only briefly."""
 
 
 class ExplainedLeaseShape(TypedDict):
-    """A node's leave to fetch a blob from the registry, for all."""
+    """A node's lease to fetch a blob from the registry for the cluster."""
 
     holder: str
     offset: int
     total: int
     age: float
-    """Seconds since it was granted, or first heard of."""
+    """Seconds since the lease was granted or first reported."""
 
 
 class LeaseShape(ExplainedLeaseShape):
-    """One that this node gave, as an owner."""
+    """A lease that this node granted as an owner."""
 
     digest: str
     receivers: int
-    """Nodes with an open ingest of the blob, the holder with them."""
+    """Nodes that are downloading the blob, including the lease holder."""
 
 
 class LeaseCountsShape(TypedDict):
-    """What this node did as an owner since its start."""
+    """This node's decisions as an owner since it started."""
 
     granted: int
     stood_in: int
-    """Of these, the ones granted in place of the blob's first owner, which was silent."""
+    """Leases granted on behalf of an unresponsive first owner."""
 
     attached: int
-    """Nodes told to read from one that receives the blob, or has it."""
+    """Requests referred to a peer with a partial or complete copy."""
 
     refused: int
     lost: dict[str, int]
-    """By why: `stalled`, `silent`, `ended`."""
+    """By reason: `stalled`, `silent`, `ended`."""
 
 
 class HeldShape(TypedDict):
-    """Requests of this node's containerd that waited because the owner said so."""
+    """Requests from containerd that waited for an owner to assign a source."""
 
     now: int
     total: int
 
 
 class ArrivedShape(TypedDict):
-    """Bytes that came to this node since its start, by where they came from."""
+    """Bytes received since this node started, by origin."""
 
     upstream: int
     complete: int
-    """From nodes that had the whole blob."""
+    """From peers with a complete copy."""
 
     partial: int
-    """From nodes that were still receiving it."""
+    """From peers that were still downloading the blob."""
 
     saved: int
-    """What the registry did not have to send: the last two together."""
+    """Registry traffic saved: `complete` plus `partial`."""
 
 
 class LeasesShape(TypedDict):
@@ -251,18 +254,18 @@ class LeasesShape(TypedDict):
     """Digests that this node fetches from the registry itself."""
 
     waiting: int
-    """Nodes that wait for this one's word whom to read from."""
+    """Nodes waiting for this owner to assign a source."""
 
     counts: LeaseCountsShape
     held: HeldShape
     yields: int
-    """Answers ended before their first byte, so that another request gets containerd's slot."""
+    """Responses ended before their first byte to free one of containerd's download slots."""
 
     bytes: ArrivedShape
 
 
 class PrefetchNodeShape(TypedDict):
-    """How one node stands with a prefetched image."""
+    """One node's progress in a prefetch."""
 
     name: str
     zone: str
@@ -271,15 +274,15 @@ class PrefetchNodeShape(TypedDict):
 
     here: int
     total: int
-    """Bytes that were to come and that are there; 0 before it is known, and where all was there."""
+    """Bytes to download, of which `here` have arrived; 0 if unknown or if nothing was missing."""
 
     upstream: int
     peers: int
-    """Bytes of them by where they came from; both 0 where its containerd did not ask the mirror."""
+    """Received bytes by origin; both are 0 if containerd bypassed the mirror."""
 
     seconds: float
     problem: str
-    """Empty, or one of `pulling.PullProblem`, in small letters."""
+    """A `pulling.PullProblem` in lower case, or empty."""
 
     detail: str
 
@@ -294,36 +297,36 @@ class PrefetchShape(TypedDict):
 
 
 class MovingShape(TypedDict):
-    """A blob on its way to a node."""
+    """An active blob transfer."""
 
     digest: str
     origin: str
-    """`registry`, `node`, or `waiting` where nobody sends it at the moment."""
+    """`registry`, `node`, or `waiting` if the transfer has no source yet."""
 
     source: str
-    """The node that sends it; empty for none."""
+    """The sending node, if any."""
 
     target: str
-    """The node at which it arrives."""
+    """The receiving node."""
 
     offset: int | None
-    """Bytes that are there; None where only the receiver knows."""
+    """Bytes received; None for an upload."""
 
     total: int
-    """Bytes in all; 0 if unknown."""
+    """The blob's size; 0 if unknown."""
 
 
 class SavedShape(TypedDict):
-    """What came to this node since its start."""
+    """Traffic received since this node started."""
 
     seconds: float
-    """Since then."""
+    """The node's uptime."""
 
     upstream: int
-    """Bytes that the registry sent."""
+    """Bytes from registries."""
 
     peers: int
-    """Bytes that it did not have to send, since other nodes did."""
+    """Bytes from peers."""
 
 
 class ActivityShape(TypedDict):
@@ -331,15 +334,15 @@ class ActivityShape(TypedDict):
 
     moving: list[MovingShape]
     more: int
-    """How many more there are."""
+    """The number of omitted entries."""
 
     saved: SavedShape
     answers: dict[str, int]
-    """What containerd was answered since the start: `local`, `peer`, `miss`, `filtered`, `error`."""
+    """Responses to containerd since the start, by outcome: `local`, `peer`, `miss`, `filtered`, `error`."""
 
 
 class ImageShape(TypedDict):
-    """An image that is whole on this node."""
+    """An image that is complete on this node."""
 
     name: str
     digest: str
@@ -347,10 +350,10 @@ class ImageShape(TypedDict):
     """Bytes of its layers and config; 0 if unknown."""
 
     nodes: int
-    """On how many nodes it is whole, as far as its owners name them."""
+    """Complete holders, according to the directory."""
 
     has_more: bool
-    """An owner had no room to name them all, as in clusters of more than 64."""
+    """An owner truncated its list, which happens above 64 holders."""
 
 
 class ImagesShape(TypedDict):
@@ -360,11 +363,11 @@ class ImagesShape(TypedDict):
     """The newest first."""
 
     more: int
-    """How many more there are."""
+    """The number of omitted entries."""
 
 
 class StoreShape(TypedDict):
-    """How the content store is, and what is in it."""
+    """The content store's availability and contents."""
 
     kind: str
     connected: bool
@@ -386,10 +389,10 @@ class StatusShape(TypedDict):
     uptime_s: float
     store: StoreShape
     members: dict[str, int]
-    """How many in each state."""
+    """Member counts by state."""
 
     records: dict[str, int]
-    """The directory's records here: how many owned, how many advertised."""
+    """Counts of the directory records that this node owns and advertises."""
 
     listen: dict[str, str]
     """Address of each endpoint: registry, peers, status."""
@@ -399,7 +402,7 @@ class StatusShape(TypedDict):
     """Blobs go from disk to socket within the kernel."""
 
     findings: list[FindingShape]
-    """What all checks found, the worst first."""
+    """Most severe first."""
 
 
 class PurgeShape(TypedDict):
@@ -407,11 +410,11 @@ class PurgeShape(TypedDict):
 
     tag: str
     at: float
-    """Up to when observations of the tag count no more, unix seconds."""
+    """Observations of the tag up to this Unix time are discarded."""
 
     members: int
     told: int
-    """Members that have acknowledged it, this node among them; the others are told on."""
+    """Members that acknowledged the purge, including this node. Delivery to the others is retried."""
 
 
 class NamingShape(TypedDict):

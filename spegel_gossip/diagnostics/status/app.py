@@ -1,4 +1,4 @@
-"""The status listener: metrics, readiness, JSON, and a page that stays up to date. It changes nothing."""
+"""The read-only status server: metrics, readiness, the JSON API and the status page."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import base64
 import hashlib
 import json
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from functools import cache
 from importlib.resources import files
 from typing import Final
@@ -26,49 +26,50 @@ from spegel_gossip.util.findings import Finding, Level
 from spegel_gossip.util.health import HealthCheck
 from spegel_gossip.version import __version__
 
-# A series for each counter that says when the process began: `process_start_time_seconds` says it once.
+# Each counter's `_created` series would only repeat `process_start_time_seconds`.
 disable_created_metrics()  # type: ignore[no-untyped-call]
 
-BUILD_INFO = Gauge("spegel_gossip_build_info", "Always 1; the label says which release runs.", ["version"])
+BUILD_INFO = Gauge("spegel_gossip_build_info", "Always 1, labelled with the running version.", ["version"])
 BUILD_INFO.labels(__version__).set(1)
 
 _VALUES = {Level.OK: 0, Level.WARN: 1, Level.FAIL: 2}
 
 INTERVALS: Final = {"status": 1.0, "activity": 1.0, "members": 3.0, "images": 10.0}
-"""Seconds between two looks at each part. The first changes with each look, so that silence means trouble."""
+"""Seconds between snapshots, by event. `status` includes the uptime, so it also serves as a heartbeat."""
 
 MAX_VIEWERS: Final = 16
-"""Pages that are kept up to date at once; the next hears nothing, and comes again."""
+"""Concurrent event streams. Further pages get an empty stream and retry."""
 
 Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
 
 
 class Live:
-    """Tells any number of pages, up to a bound, until the node stops."""
+    """Streams changed snapshots to open pages as server-sent events."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], stopping: trio.Event) -> None:
-        """Take what can be shown, and what ends it: an open page must not hold up the node's end."""
+        """`stopping` ends all streams, so that an open page does not delay shutdown."""
         self._snapshots = {name: snapshots[name] for name in INTERVALS if name in snapshots}
         self._stopping = stopping
         self._viewers = 0
 
-    async def events(self) -> AsyncGenerator[bytes]:
-        """Yield events for one page; none where as many look as may."""
+    async def events(self, names: Container[str] = INTERVALS) -> AsyncGenerator[bytes]:
+        """Yield the named events for one viewer, or nothing if the viewer limit is reached."""
         if self._viewers >= MAX_VIEWERS:
             return
         self._viewers += 1
         sent: dict[str, str] = {}
-        due_at = dict.fromkeys(self._snapshots, trio.current_time())
+        snapshots = {name: one for name, one in self._snapshots.items() if name in names}
+        due_at = dict.fromkeys(snapshots, trio.current_time())
         try:
-            while not self._stopping.is_set():
-                for name, snapshot in self._snapshots.items():
+            while snapshots and not self._stopping.is_set():
+                for name, snapshot in snapshots.items():
                     if due_at[name] > trio.current_time():
                         continue
                     due_at[name] = trio.current_time() + INTERVALS[name]
                     try:
                         text = json.dumps(await snapshot({}), separators=(",", ":"))
                     except SpegelGossipError:
-                        continue  # it could not find out: what the page has is the best there is
+                        continue  # The page keeps its previous data.
                     if sent.get(name) != text:
                         sent[name] = text
                         yield f"event: {name}\ndata: {text}\n\n".encode()
@@ -83,16 +84,15 @@ _INLINE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 @cache
 def page() -> str:
-    """Return the page."""
     return files("spegel_gossip.diagnostics.status").joinpath("page.html").read_text(encoding="utf-8")
 
 
 @cache
 def content_security_policy() -> str:
-    """Return the policy under which a browser runs nothing but the page's own script and style.
+    """Return a policy that allows only the page's own script and style.
 
-    Member names on it come from other nodes; this is the net beneath setting them as
-    text only. Styles set by the script need no permission.
+    The page inserts names from other nodes as text; this is a second line of defence. Styles that the script
+    sets need no permission.
     """
     sources: dict[str, list[str]] = {"script": [], "style": []}
     for kind, text in _INLINE.findall(page()):
@@ -106,7 +106,7 @@ def content_security_policy() -> str:
 
 
 SNAPSHOT_TIMEOUT = 10.0
-"""Seconds for one snapshot: those that ask other nodes take a second at the worst."""
+"""Seconds for one snapshot, including its requests to other nodes."""
 
 _HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 
@@ -118,13 +118,9 @@ def create_status_app(
     registry: CollectorRegistry = REGISTRY,
     stopping: trio.Event | None = None,
 ) -> QuartTrio:
-    """Return the status listener's application.
+    """Create the application, which serves each snapshot at `/api/<name>.json`.
 
-    Args:
-        health: asked anew for each `/readyz`
-        snapshots: by name, what `/api/<name>.json` answers
-        registry: the metrics to export
-        stopping: ends what is sent to open pages
+    Setting `stopping` ends the event streams.
     """
     live = Live(snapshots, trio.Event() if stopping is None else stopping)
     app = QuartTrio(__name__, static_folder=None)
@@ -135,8 +131,8 @@ def create_status_app(
         return response
 
     @app.errorhandler(HTTPException)
-    async def tell(error: HTTPException) -> tuple[Response, int, dict[str, str]]:
-        # Allow comes with a 405, and is the only header of these that says anything.
+    async def render_error(error: HTTPException) -> tuple[Response, int, dict[str, str]]:
+        # Keep only the Allow header of a 405.
         headers = {name: value for name, value in error.get_headers() if name == "Allow"}
         return jsonify(error=error.description or error.name), error.code or 500, headers
 
@@ -153,9 +149,11 @@ def create_status_app(
     add_probes(app, health)
 
     @app.get("/api/live")
-    async def tell_live() -> Response:
-        response = Response(live.events(), content_type="text/event-stream")
-        response.timeout = None  # Quart's own would end it after a minute
+    async def stream_events() -> Response:
+        response = Response(
+            live.events(request.args.getlist("event") or INTERVALS), content_type="text/event-stream"
+        )
+        response.timeout = None  # Quart's default would end the stream after a minute.
         return response
 
     @app.get("/api/<name>.json")
@@ -163,7 +161,7 @@ def create_status_app(
         snapshot = snapshots.get(name)
         if snapshot is None:
             abort(
-                404, description=f"there is no {name[:64]!r} here; there are {', '.join(sorted(snapshots))}"
+                404, description=f"unknown snapshot {name[:64]!r}; available: {', '.join(sorted(snapshots))}"
             )
         return await _take(snapshot, request.args.to_dict())
 
@@ -175,27 +173,26 @@ async def _take(snapshot: Snapshot, query: Mapping[str, str]) -> tuple[Response,
         with trio.fail_after(SNAPSHOT_TIMEOUT):
             return jsonify(await snapshot(query)), 200
     except trio.TooSlowError:
-        return jsonify(error="that took too long: the node's log says why"), 504
+        return jsonify(error="the request timed out; see the node's log"), 504
     except SpegelGossipError as exc:
-        # A name that breaks a grammar is a ValueError too; anything else could not find out.
+        # Invalid input is a ValueError. Any other error means that the data is unavailable.
         return jsonify(error=str(exc)), 400 if isinstance(exc, ValueError) else 503
 
 
 class FindingsCollector(Collector):
-    """Exports the worst that each check found."""
+    """Exports the most severe level of each check."""
 
     def __init__(self, read: Callable[[], Sequence[Finding]]) -> None:
         self._read = read
 
     def describe(self) -> list[Metric]:
-        """Return nothing: the registry then does not ask before the node runs."""
+        """Return nothing, so that registration does not call `collect` before the node runs."""
         return []
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the family."""
         family = GaugeMetricFamily(
             "spegel_gossip_check",
-            "What `spegel-gossip doctor` finds, by check: 0 is well, 1 a warning, 2 a failure.",
+            "Result of each `spegel-gossip doctor` check: 0 ok, 1 warning, 2 failure.",
             labels=["check"],
         )
         worst: dict[str, int] = {}
@@ -207,7 +204,7 @@ class FindingsCollector(Collector):
 
 
 async def export_findings(read: Callable[[], Sequence[Finding]]) -> None:
-    """Have the metrics include the findings until cancelled."""
+    """Export the findings as metrics until cancelled."""
     collector = FindingsCollector(read)
     REGISTRY.register(collector)
     try:

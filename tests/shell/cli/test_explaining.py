@@ -153,7 +153,7 @@ async def test_explain_shows_the_tag_its_conflict_and_what_each_part_would_do(ru
     assert any(f"conflict: {OLD} at node-c, older by 1h6m" in line for line in lines)
     # Whole digests: other commands take them as they stand here.
     assert sum(line.split()[-3:-2] == [NEW] for line in lines) == 3
-    assert f"manifest linux/amd64 {NEW}  2.0 KiB" in lines
+    assert f"manifest linux/amd64 {NEW}  2.0 kB" in lines
     assert "  from local: held here" in lines
     assert "  from node-1, node-2: 6 holders, the first of this zone" in lines
     assert "  from upstream: no member holds it" in lines
@@ -169,7 +169,7 @@ async def test_explain_shows_who_fetches_and_who_reads_from_whom(
     monkeypatch.setitem(EXPLAINED, "parts", [arriving()])
     _, out = await run("explain", "nginx")
     assert out.splitlines()[-3:] == [
-        "  arriving at node-f (z): 3.0 MiB of 8.0 MiB from the registry, lease of 2.0 s",
+        "  arriving at node-f (z): 3.1 MB of 8.4 MB from the registry, lease of 2.0 s",
         "  arriving at node-r (suspect): 0 B from node-f",
         "  2 more wait",
     ]
@@ -186,8 +186,8 @@ async def test_purge_sends_the_full_name_and_says_who_has_heard(
 ) -> None:
     code, out = await run("purge", "nginx")
     assert code == 0
-    assert "docker.io/library/nginx:latest purged: 2 of 3 members have heard it" in out
-    assert "as soon as they can be reached" in out
+    assert "docker.io/library/nginx:latest purged: 2 of 3 members acknowledged" in out
+    assert "once they are reachable" in out
     assert asked == [{"tag": "docker.io/library/nginx:latest"}]
 
 

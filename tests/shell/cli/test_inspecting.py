@@ -246,22 +246,22 @@ async def test_holders_are_shown_with_what_they_have(run: Run) -> None:
     output = await run("holders", "nginx")
 
     assert DIGEST in output.splitlines()[0]
-    assert words(output)[2] == ["node-b", "-", "complete", "1.5", "KiB"]
+    assert words(output)[2] == ["node-b", "-", "complete", "1.5", "kB"]
 
 
 async def test_leases_are_shown_with_how_far_they_are(run: Run) -> None:
     output = await run("leases")
 
-    assert "fetches nothing; 2 questions wait" in output
-    assert words(output)[2] == [DIGEST, "node-b", "1.0", "MiB", "2.0", "MiB", "1.5", "s", "3"]
+    assert "registry: nothing; pending requests: 2" in output
+    assert words(output)[2] == [DIGEST, "node-b", "1.0", "MB", "2.1", "MB", "1.5", "s", "3"]
     assert "4; lost: 1 stalled, 0 silent, 2 ended; refused 0" in output
-    assert "1 now, 7 in all; slots yielded 3" in output
-    assert "3.0 MiB (75 %)" in output
+    assert "1 now, 7 in total; slots yielded 3" in output
+    assert "3.1 MB (75 %)" in output
     assert json.loads(await run("leases", "--json")) == LEASES
 
 
 async def test_nobody_is_said_in_words(run: Run) -> None:
-    assert "nobody holds it" in await run("holders", DIGEST)
+    assert "no node holds it" in await run("holders", DIGEST)
 
 
 async def test_status_says_what_is_wrong(run: Run) -> None:
@@ -272,7 +272,7 @@ async def test_status_says_what_is_wrong(run: Run) -> None:
     assert "the clocks agree" not in output
     assert "not connected (no socket)" in output
     assert "1h2m" in output
-    assert "64.0 MiB" in output
+    assert "67.1 MB" in output
 
 
 async def test_status_of_a_node_that_is_not_ready_fails(tmp_path: Path, nursery: trio.Nursery) -> None:

@@ -82,10 +82,10 @@ async def test_each_node_has_a_line_when_it_ends_and_all_have_a_sum(running: Run
     assert code == 0
     assert running.arguments == {"image": IMAGE, "nodes": "2", "at_once": "7"}
     assert err.splitlines() == [
-        "a: 4.0 MiB in 1.5 s, 4.0 MiB from the registry, 0 B from nodes",
-        "b: 4.0 MiB in 1.5 s, 0 B from the registry, 4.0 MiB from nodes",
+        "a: 4.2 MB in 1.5 s, 4.2 MB from the registry, 0 B from nodes",
+        "b: 4.2 MB in 1.5 s, 0 B from the registry, 4.2 MB from nodes",
     ]
-    assert out == f"{IMAGE}: 2 of 2 nodes have it; 4.0 MiB from the registry, 4.0 MiB from other nodes\n"
+    assert out == f"{IMAGE}: 2 of 2 nodes have it; 4.2 MB from the registry, 4.2 MB from other nodes\n"
 
 
 async def test_a_node_that_fails_is_a_failure_and_says_what_to_do(running: Running, run: Run) -> None:

@@ -74,8 +74,8 @@ def test_what_is_wrong_stands_above_what_moves_and_how_fast() -> None:
 
     assert first.splitlines()[1:3] == [r"\x1b[2Jnode-b answers UDP but not TCP", "  open TCP 29501"]
     assert "/s" not in first
-    assert "20.0 MiB of 40.0 MiB" in second
-    assert "5.0 MiB/s" in second
+    assert "21.0 MB of 41.9 MB" in second
+    assert "5.2 MB/s" in second
     assert "the clocks agree" not in second
 
 

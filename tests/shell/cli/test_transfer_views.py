@@ -27,8 +27,8 @@ def test_the_summary_says_bytes_seconds_and_from_where() -> None:
         play(progress)
 
     assert progress.summary() == (
-        "3.0 MiB in 2.0 s (1.5 MiB/s), 1.0 MiB from a.example, 2.0 MiB from b.example, "
-        "1.0 MiB from an earlier run, 1 of 2 blobs already there"
+        "3.1 MB in 2.0 s (1.6 MB/s), 1.0 MB from a.example, 2.1 MB from b.example, "
+        "1.0 MB from an earlier run, 1 of 2 blobs already there"
     )
     assert progress.unfinished == 0
 
@@ -52,8 +52,8 @@ def test_without_a_terminal_each_blob_is_a_line(capsys: pytest.CaptureFixture[st
     assert captured.out == ""
     assert captured.err.splitlines() == [
         "skipping mirror a.example: it is \\x1b[31mdown",
-        f"layer {LAYER.digest.hex[:12]}: 4.0 MiB from b.example",
-        f"config {CONFIG.digest.hex[:12]}: 1.0 KiB already there",
+        f"layer {LAYER.digest.hex[:12]}: 4.2 MB from b.example",
+        f"config {CONFIG.digest.hex[:12]}: 1.0 kB already there",
     ]
 
 
@@ -67,7 +67,7 @@ def test_on_a_terminal_each_blob_is_a_bar_with_its_source(
 
     shown_text = capsys.readouterr().err
     assert f"layer {LAYER.digest.hex[:12]}" in shown_text
-    assert "4.2/4.2 MB" in shown_text or "4.0/4.0 MiB" in shown_text
+    assert "4.2/4.2 MB" in shown_text
     assert "\x1b[31mdown" not in shown_text
 
 

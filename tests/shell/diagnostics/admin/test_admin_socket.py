@@ -181,7 +181,7 @@ def test_a_left_over_socket_asks_whether_the_node_runs(path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))
 
-    with pytest.raises(AdminError, match="nobody listens"):
+    with pytest.raises(AdminError, match="no process is listening"):
         ask_node(path, "/members")
 
 
