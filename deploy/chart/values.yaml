@@ -97,8 +97,18 @@ spegelGossip:
   keepLayers: null
   # -- The most disk space that kept layers may use, such as 50GiB.
   keepLayersBudget: null
-  # -- Release kept layers when free disk space falls below this, such as 25% or 10GiB.
+  # -- Release kept layers and spare copies when free disk space falls below this, such as 25% or 10GiB.
   minFreeSpace: null
+  # -- Keep every image on at least this many nodes (docs/spares.md).
+  minCopies: null
+  # -- Regular expressions that limit minCopies to matching images.
+  minCopiesMatches: []
+  # -- The most disk space that spare copies may use on a node, such as 50GiB.
+  spareBudget: null
+  # -- How long an image may lack copies before a spare is added, such as 30s.
+  spareDelay: null
+  # -- How long spares outlive the last use of their image, such as 7d.
+  spareTtl: null
   persistence:
     hostPath: /var/lib/spegel-gossip
   # -- Additional arguments for `spegel-gossip run`.

@@ -113,6 +113,10 @@ spec:
       port: 29501
       targetPort: peers-udp
       protocol: UDP
+    - name: peers-tcp
+      port: 29501
+      targetPort: peers-tcp
+      protocol: TCP
 ---
 # Source: spegel-gossip/templates/services.yaml
 apiVersion: v1
@@ -276,10 +280,12 @@ spec:
               hostPort: 29500
               # Reachable only by this node's containerd.
               hostIP: 127.0.0.1
-            # Peers also use TCP on this port. Helm 3 and kubectl apply cannot patch two entries with one number.
             - name: peers-udp
               containerPort: 29501
               protocol: UDP
+            - name: peers-tcp
+              containerPort: 29501
+              protocol: TCP
             - name: status
               containerPort: 29502
               protocol: TCP

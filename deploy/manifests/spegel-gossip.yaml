@@ -59,6 +59,10 @@ spec:
       port: 29501
       targetPort: peers-udp
       protocol: UDP
+    - name: peers-tcp
+      port: 29501
+      targetPort: peers-tcp
+      protocol: TCP
 ---
 # Source: spegel-gossip/templates/services.yaml
 apiVersion: v1
@@ -213,10 +217,12 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
           ports:
-            # Peers also use TCP on this port. Helm 3 and kubectl apply cannot patch two entries with one number.
             - name: peers-udp
               containerPort: 29501
               protocol: UDP
+            - name: peers-tcp
+              containerPort: 29501
+              protocol: TCP
             - name: status
               containerPort: 29502
               protocol: TCP

@@ -229,6 +229,11 @@ def test_only_the_containers_that_manage_the_link_can_write_containerds_director
     ("value", "setting"),
     [
         ("resolvePolicies={.*=registry}", "resolve_policies"),
+        ("minCopies=3", "min_copies"),
+        ("minCopiesMatches={prod}", "min_copies_matches"),
+        ("spareBudget=1GiB", "spare_budget"),
+        ("spareDelay=5m", "spare_delay"),
+        ("spareTtl=1d", "spare_ttl"),
         ("keepLayers=false", "keep_layers"),
         ("keepLayersBudget=50GiB", "keep_layers_budget"),
         ("minFreeSpace=10%", "min_free_space"),

@@ -102,6 +102,10 @@ SERIES = {
         ("spegel_gossip_registry_fallbacks_total", "0+1x300", {**A, "reason": "outage"}),
         ("spegel_gossip_registry_fallbacks_total", "0+1x300", {**B, "reason": "import", "job": "other"}),
     ],
+    "SpegelGossipUnderReplicated": [
+        ("spegel_gossip_under_replicated_images", "2x300", A),
+        ("spegel_gossip_under_replicated_images", "0x300", B),
+    ],
     "SpegelGossipSlow": [
         ("spegel_gossip_loop_lateness_seconds_bucket", "0+9x300", {**A, "le": "0.5"}),
         ("spegel_gossip_loop_lateness_seconds_bucket", "0+20x300", {**A, "le": "2"}),

@@ -195,3 +195,14 @@ groups:
             Tags may be stale, and pull credentials are not checked. `spegel-gossip doctor` names the registry. If it is up,
             allow the mirror's pods to reach it.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#registry
+      - alert: SpegelGossipUnderReplicated
+        expr: spegel_gossip_under_replicated_images > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} images on {{ $labels.node }} have fewer copies than minCopies."
+          description: >-
+            Losing a node during a registry outage could make them unavailable. `spegel-gossip images --at-risk` lists them.
+            Free disk space on other nodes, or raise spegelGossip.spareBudget.
+          runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#copies

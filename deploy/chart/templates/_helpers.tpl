@@ -99,6 +99,15 @@ scopeSelector:
 {{- end }}
 {{- end }}
 
+{{/*
+The protocols for which the peer port is declared. Peers always use both, whatever is declared.
+Helm 3 and kubectl apply merge port lists by number, so they can neither add two entries with one number nor remove just one
+of them. The default port therefore keeps the two entries that existing releases have, and any other port gets one.
+*/}}
+{{- define "spegel-gossip.peerProtocols" -}}
+UDP{{ if eq (int .Values.service.router.port) 29501 }} TCP{{ end }}
+{{- end }}
+
 {{- define "spegel-gossip.nodeEnv" -}}
 - name: NODE_NAME
   valueFrom:

@@ -147,11 +147,13 @@ spec:
             {{- if kindIs "bool" $settings.keepLayers }}
             - --{{ if not $settings.keepLayers }}no-{{ end }}keep-layers
             {{- end }}
-            {{- with $settings.keepLayersBudget }}
-            - {{ printf "--keep-layers-budget=%s" . | quote }}
+            {{- range $name := list "keepLayersBudget" "minFreeSpace" "minCopies" "spareBudget" "spareDelay" "spareTtl" }}
+            {{- with get $settings $name }}
+            - {{ printf "--%s=%v" (kebabcase $name) . | quote }}
             {{- end }}
-            {{- with $settings.minFreeSpace }}
-            - {{ printf "--min-free-space=%s" . | quote }}
+            {{- end }}
+            {{- range $settings.minCopiesMatches }}
+            - {{ printf "--min-copies-match=%s" (include "spegel-gossip.literal" .) | quote }}
             {{- end }}
             {{- with $settings.logLevel }}
             - {{ printf "--log-level=%s" . | quote }}
@@ -199,10 +201,11 @@ spec:
               # Reachable only by this node's containerd.
               hostIP: 127.0.0.1
             {{- end }}
-            # Peers also use TCP on this port. Helm 3 and kubectl apply cannot patch two entries with one number.
-            - name: peers-udp
-              containerPort: {{ .Values.service.router.port }}
-              protocol: UDP
+            {{- range include "spegel-gossip.peerProtocols" . | splitList " " }}
+            - name: peers-{{ lower . }}
+              containerPort: {{ $.Values.service.router.port }}
+              protocol: {{ . }}
+            {{- end }}
             - name: status
               containerPort: {{ .Values.service.metrics.port }}
               protocol: TCP

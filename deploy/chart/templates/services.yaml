@@ -18,10 +18,12 @@ spec:
     {{- include "spegel-gossip.selectorLabels" . | nindent 4 }}
   ports:
     # Used only for SRV records. Peers connect to each other directly, over UDP and TCP.
-    - name: peers-udp
-      port: {{ .Values.service.router.port }}
-      targetPort: peers-udp
-      protocol: UDP
+    {{- range include "spegel-gossip.peerProtocols" . | splitList " " }}
+    - name: peers-{{ lower . }}
+      port: {{ $.Values.service.router.port }}
+      targetPort: peers-{{ lower . }}
+      protocol: {{ . }}
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service

@@ -25,7 +25,7 @@ spec:
     - name: doctor
       image: {{ include "spegel-gossip.image" . | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
-      args: [status]
+      args: [doctor, --cluster]
       env:
         - name: SPEGEL_GOSSIP_STATE_DIR
           value: {{ $stateDir | quote }}
