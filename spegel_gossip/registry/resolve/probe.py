@@ -37,6 +37,12 @@ MIN_SILENCE: Final = 1.8
 NEXT_ENDPOINT_AFTER: Final = 1.0
 """Seconds after which the remaining endpoints are tried without waiting for the current one."""
 
+MAX_LOOP_LAG: Final = 1.0
+"""Seconds for which this process may stall during a probe without invalidating a failure."""
+
+LAG_SAMPLE_INTERVAL: Final = 0.1
+ATTEMPTS_WHEN_STALLED: Final = 2
+
 MAX_REDIRECTS: Final = 5
 MAX_TOKEN_BYTES: Final = 256 * 1024
 
@@ -103,6 +109,18 @@ class Prober:
         self._proxies = proxies
 
     async def probe(self, name: Reference) -> ProbeResult:
+        """Repeat a probe that failed while this process was frozen or starved: it proves no outage."""
+        for _ in range(ATTEMPTS_WHEN_STALLED):
+            stalled = trio.Event()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_detect_stall, stalled)
+                result = await self._probe_once(name)
+                nursery.cancel_scope.cancel()
+            if not (result.outcome.is_failure and stalled.is_set()):
+                return result
+        return ProbeResult(Outcome.INCONCLUSIVE, "the mirror stalled during the probe")
+
+    async def _probe_once(self, name: Reference) -> ProbeResult:
         try:
             probes = await trio.to_thread.run_sync(self._prepare, name, abandon_on_cancel=True)
         except (OSError, ValueError) as exc:
@@ -231,6 +249,14 @@ class _EndpointProbe:
                 ssl_context=self._tls, proxy=None if proxy is None else _proxy(proxy)
             )
         return self._pools[proxy]
+
+
+async def _detect_stall(stalled: trio.Event) -> None:
+    while not stalled.is_set():
+        due_at = trio.current_time() + LAG_SAMPLE_INTERVAL
+        await trio.sleep_until(due_at)
+        if trio.current_time() - due_at > MAX_LOOP_LAG:
+            stalled.set()
 
 
 def _proxy(url: str) -> httpcore.Proxy:

@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import pytest
 import trio
+import trio.testing
 
 from lab.ports import free_port
 from shell.net.wire.certificates import Authority
@@ -147,15 +148,33 @@ async def test_a_connection_that_closes_during_the_handshake_is_an_outage(serve)
 
 
 async def test_a_silent_registry_is_down_and_a_slow_one_is_not(serve, mock_clock):
+    async def wait(seconds):
+        for _ in range(2 * seconds):
+            await trio.testing.wait_all_tasks_blocked()
+            mock_clock.jump(0.5)
+
     async def late():
-        mock_clock.jump(2)
+        await wait(2)
         return CHALLENGE
 
     async def never():
-        mock_clock.jump(3)
+        await wait(3)
         await trio.sleep_forever()
 
     url, _ = await serve(never, late, never)
 
     assert (await probe(url)).outcome is Outcome.FAILED
     assert (await probe(url)).outcome is Outcome.INCONCLUSIVE
+
+
+@pytest.mark.parametrize(("freezes", "outcome"), [(1, Outcome.FOUND), (2, Outcome.INCONCLUSIVE)])
+async def test_a_frozen_mirror_does_not_take_its_own_silence_for_an_outage(
+    serve, mock_clock, freezes, outcome
+):
+    async def freeze():
+        mock_clock.jump(3.5)
+        await trio.sleep_forever()
+
+    url, _ = await serve(*[freeze] * freezes, response(200))
+
+    assert (await probe(url)).outcome is outcome
