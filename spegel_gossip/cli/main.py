@@ -1,10 +1,7 @@
-"""The command group, and what a failure looks like to a person or a script.
+"""The command group, error reporting and exit codes.
 
-Exit codes: 0 done, 1 a failure that this project foresaw, 2 a setting or an argument
-is wrong and nothing was started. Commands are imported when they are called: a
-person who asks for `version` does not wait for an event loop to be imported.
-
-`spegel-gossip version`.
+The exit code is 0 on success, 1 on an expected failure, and 2 if a setting or argument is invalid and nothing
+was started. Commands are imported on demand, so that simple ones such as `version` start quickly.
 """
 
 from __future__ import annotations
@@ -26,27 +23,27 @@ PROGRAM: Final = "spegel-gossip"
 FAILED: Final = 1
 WRONG_SETTING: Final = 2
 BROKEN_PIPE: Final = 141
-"""128 + SIGPIPE: what a shell reports of a program that wrote to a pipe nobody reads."""
+"""128 + SIGPIPE, as a shell reports for a write to a closed pipe."""
 
 INTERRUPTED: Final = 130
 """128 + SIGINT."""
 
 
 class Command:
-    """What the help text says of a command, so that it imports none."""
+    """A command's help entry, kept here so that listing the commands imports none of them."""
 
     def __init__(self, module: str, summary: str, *examples: str) -> None:
         self.module = module
-        """The module of this package whose function of the command's name it is."""
+        """The module in this package that defines the command."""
         self.summary = summary
         self.examples = examples
-        """What people type most, below the help of the command."""
+        """Example invocations, shown at the end of the command's help."""
 
 
 COMMANDS: Final = {
     "run": Command(
         "run",
-        "Run the node: the mirror, its membership and its share of the directory.",
+        "Run the mirror on this node and join the cluster.",
         "run --cluster-key-file /etc/spegel-gossip/key --seed node-1 --write-hosts",
         "run --config /etc/spegel-gossip.toml",
     ),
@@ -90,7 +87,7 @@ COMMANDS: Final = {
     ),
     "prefetch": Command(
         "prefetch",
-        "Have nodes pull an image before anything needs it.",
+        "Pull an image onto nodes in advance.",
         "prefetch ghcr.io/team/app:v2",
         "prefetch nginx:1.27 --nodes zone",
     ),
@@ -114,7 +111,7 @@ COMMANDS: Final = {
     ),
     "gc": Command(
         "layouts",
-        "Remove from an image layout what no image of it needs.",
+        "Remove unreferenced blobs from an image layout.",
         "gc images",
         "gc /srv/images --grace 0",
     ),
@@ -139,11 +136,13 @@ COMMANDS: Final = {
     ),
     "demo": Command(
         "demo.command",
-        "Run a whole cluster on this machine, and see what it does.",
+        "Run a demo cluster on this machine.",
         "demo",
         "demo --nodes 8 --keep",
     ),
-    "keyring": Command("keyring", "Make cluster keys.", "keyring new --output key", "keyring list"),
+    "keyring": Command(
+        "keyring", "Generate and rotate cluster keys.", "keyring new --output key", "keyring list"
+    ),
     "version": Command("main", "Print the version.", "version"),
 }
 """In the order of the help text."""
@@ -157,12 +156,12 @@ class LazyGroup(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - the same
-        """Import and return the command; None if there is no such."""
+        """Import and return a command, or None if the name is unknown."""
         if (listed := COMMANDS.get(cmd_name)) is None:
             return None
         module = importlib.import_module(f"spegel_gossip.cli.{listed.module}")
         command: click.Command = getattr(module, cmd_name)
-        # \b keeps click from filling the lines.
+        # \b stops click from rewrapping the lines.
         lines = "\n".join(f"  {PROGRAM} {example}" for example in listed.examples)
         command.epilog = f"\b\nExamples:\n{lines}"
         return command
@@ -181,7 +180,7 @@ class LazyGroup(click.Group):
 )
 @click.version_option(__version__, message="%(version)s")
 def cli() -> None:
-    """A peer-to-peer image mirror for Kubernetes nodes: what one node has, all have."""
+    """A peer-to-peer image mirror for Kubernetes nodes."""
 
 
 def main() -> None:
@@ -194,7 +193,7 @@ def run_cli(arguments: Sequence[str]) -> int:
     """Run one command and return the exit code; failures end as one sentence on stderr."""
     try:
         code = cli.main(list(arguments), prog_name=PROGRAM, standalone_mode=False)
-        # A pipe that nobody reads shows here, not at the interpreter's end.
+        # Detect a closed pipe here rather than at interpreter exit.
         sys.stdout.flush()
     except click.exceptions.NoArgsIsHelpError as exc:
         exc.show()
@@ -211,13 +210,13 @@ def run_cli(arguments: Sequence[str]) -> int:
         _drop_output()
         return BROKEN_PIPE
     except PermissionError as exc:
-        # Of a path that a person gave: one cannot even look whether it is there.
-        return _fail(f"{exc}: be a user who may do that, or name another place", FAILED)
+        # Even checking whether a user-supplied path exists can raise this.
+        return _fail(f"{exc}: run as a user with permission, or use another path", FAILED)
     except OSError as exc:
-        # A full disk, as a rule: that of a path, or the one behind `>`.
+        # Usually a full disk, under a given path or under redirected output.
         _drop_output()
         return _fail(
-            f"{exc.filename or 'the output'} cannot be used ({exc.strerror or exc}): look at its disk", FAILED
+            f"{exc.filename or 'the output'} cannot be used ({exc.strerror or exc}): check its disk", FAILED
         )
     except (KeyboardInterrupt, click.Abort):
         return INTERRUPTED
@@ -225,18 +224,18 @@ def run_cli(arguments: Sequence[str]) -> int:
 
 
 def _drop_output() -> None:
-    """Throw away what is buffered still: it would be written at exit, and fail again, loudly."""
+    """Discard buffered output, which would otherwise fail again at exit with a traceback."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _usage(error: click.UsageError) -> str:
     command = error.ctx.command_path if error.ctx is not None else PROGRAM
     message = error.format_message().rstrip(".")
-    return f"{message[:1].lower()}{message[1:]}; `{command} --help` lists what there is"
+    return f"{message[:1].lower()}{message[1:]}; see `{command} --help`"
 
 
 def _fail(message: str, code: int) -> int:
-    # One line, whatever a file name or a library's message brought along.
+    # File names and library messages may contain newlines.
     say(f"{PROGRAM}: {' '.join(message.split())}", err=True)
     return code
 

@@ -1,9 +1,8 @@
-"""Every setting of a node: its type, its one default, and what an operator is told about it.
+"""All node settings, with their types, defaults and help texts.
 
-`NodeConfig` is the single source. A field is a flag of `run`, an environment
-variable, a key of the TOML file and a row of docs/configuration.md; `SETTINGS` is
-read off the fields, and `cli/settings.py` reads the three sources by it. Whatever is
-wrong is a `ConfigError` before anything starts.
+Each field of `NodeConfig` defines a flag of `run`, an environment variable, a TOML key and a row of
+docs/configuration.md. `cli/settings.py` reads the three sources. An invalid setting raises `ConfigError`
+before anything starts.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ _EVERYWHERE: Final = frozenset({"::", "0.0.0.0"})  # noqa: S104 - compared, not 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """What one node is told, checked; `check_surroundings` then looks at the machine."""
+    """A node's validated settings. `check_surroundings` checks the files that they refer to."""
 
     node_name: str = field(
         default_factory=socket.gethostname,
@@ -53,7 +52,7 @@ class NodeConfig:
                 "node-name",
                 values.parse_node_name,
                 "NAME",
-                "This node's name, unique in the cluster: the Kubernetes node's name.",
+                "This node's name, which must be unique in the cluster. Use the Kubernetes node name.",
                 default_text="the host name",
             )
         },
@@ -62,29 +61,29 @@ class NodeConfig:
         "advertise-address",
         values.parse_advertise_address,
         "IP",
-        "The address by which the other nodes reach this one.",
+        "The IP address that other nodes use to reach this one.",
         default=None,
-        default_text="by the routes to the seeds",
+        default_text="detected from the routes to the seeds",
     )
     registry_listen: Address = setting.about(
         "registry-listen",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "Where containerd finds its mirror; keep it on loopback.",
+        "Address of the registry endpoint for containerd. Keep it on loopback.",
         default=Address("127.0.0.1", 29500),
     )
     peer_listen: Address = setting.about(
         "peer-listen",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "Where the other nodes reach this one, UDP and TCP alike; [::] takes IPv4 too.",
+        "Address for UDP and TCP traffic from other nodes. [::] also accepts IPv4.",
         default=Address("::", 29501),
     )
     status_listen: Address = setting.about(
         "status-listen",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "Where metrics and readiness are served, read only.",
+        "Address of the read-only status page, metrics and health checks.",
         default=Address("127.0.0.1", 29502),
     )
     status_loopback: bool = setting.about(
@@ -98,7 +97,7 @@ class NodeConfig:
         "admin-socket",
         values.parse_socket_path,
         "PATH",
-        "The Unix socket by which the other commands talk to the running node.",
+        "The Unix socket that other commands use to reach the running node.",
         default=None,
         default_text="admin.sock in the state directory",
     )
@@ -106,23 +105,23 @@ class NodeConfig:
         "state-dir",
         values.parse_path,
         "DIR",
-        "What must survive a restart: the boot number, the remembered members, when tags were seen. "
-        "Made if its parent exists.",
+        "Directory for state that survives restarts, such as known members and tag resolutions. Created if "
+        "its parent exists.",
         default=Path("/var/lib/spegel-gossip"),
     )
     cluster_name: str = setting.about(
         "cluster-name",
         values.parse_label,
         "NAME",
-        "The cluster this node belongs to; nodes of other clusters are not listened to.",
+        "The cluster's name. Nodes with a different name are rejected.",
         default="spegel-gossip",
     )
     cluster_key_file: Path | None = setting.about(
         "cluster-key-file",
         values.parse_path,
         "FILE",
-        "The cluster's keys, one a line, as `spegel-gossip keyring new` prints them; "
-        "the first encrypts, all decrypt.",
+        "File with the cluster keys from `spegel-gossip keyring new`, one per line. The first key "
+        "encrypts, and all keys decrypt.",
         default=None,
         default_text="none: required unless `--plaintext`",
     )
@@ -130,15 +129,15 @@ class NodeConfig:
         "plaintext",
         None,
         "",
-        "Run without a cluster key: whoever reaches the peer port is believed. With "
-        "`--cluster-key-file` as well, both ways are understood: a stage between the two.",
+        "Accept unauthenticated traffic from anyone who can reach the peer port. Combined with "
+        "`--cluster-key-file`, it accepts both kinds of traffic, for migration.",
         default=False,
     )
     seeds: tuple[SeedAddress, ...] = setting.about(
         "seed",
         values.parse_seeds,
         "HOST[:PORT]",
-        "A member to join through; without a port, the port of `--peer-listen`.",
+        "An existing node to join through. The port defaults to that of `--peer-listen`.",
         default=(),
         is_many=True,
         default_text="none: a cluster of one",
@@ -147,8 +146,7 @@ class NodeConfig:
         "seed-dns",
         values.parse_seed_dns,
         "NAME",
-        "A DNS name all of whose addresses are members to join through; "
-        "`_peers-udp._udp.NAME` for SRV records.",
+        "A DNS name that resolves to nodes to join through. Use `_peers-udp._udp.NAME` for SRV records.",
         default=None,
         default_text="none",
     )
@@ -156,16 +154,16 @@ class NodeConfig:
         "discovery",
         values.one_of(Discovery),
         "static|dns|kubernetes",
-        "Where seeds come from: `--seed` alone, or `--seed-dns` or `--kubernetes-service` too.",
+        "How to find seeds: only from `--seed`, or also from `--seed-dns` or `--kubernetes-service`.",
         default=None,
-        default_text="what the settings given are for, else static",
+        default_text="inferred from those settings, else static",
     )
     kubernetes_service: str | None = setting.about(
         "kubernetes-service",
         values.parse_kubernetes_service,
         "[NAMESPACE/]NAME",
-        "A Service all of whose EndpointSlices' addresses are members to join through; "
-        "the API server is asked with the pod's ServiceAccount.",
+        "A Service whose EndpointSlices list nodes to join through. They are read from the API server with "
+        "the pod's ServiceAccount.",
         default=None,
         default_text="none",
     )
@@ -173,7 +171,7 @@ class NodeConfig:
         "zone",
         values.parse_zone,
         "ZONE",
-        "The topology zone of this node; holders of the same zone are asked first.",
+        "This node's topology zone. Peers in the same zone are preferred.",
         default="",
         default_text="none",
     )
@@ -188,14 +186,14 @@ class NodeConfig:
         "store",
         values.one_of(Store),
         "containerd|layout",
-        "Whose content this node shares: containerd's, or that of an OCI image layout, a directory.",
+        "The content to share: containerd's, or an OCI image layout directory.",
         default=Store.CONTAINERD,
     )
     containerd_address: Path = setting.about(
         "containerd-address",
         values.parse_socket_path,
         "PATH",
-        "containerd's socket; it may come and go.",
+        "containerd's socket. It need not exist at startup.",
         default=_CONTAINERD.address,
     )
     containerd_namespace: str = setting.about(
@@ -279,7 +277,7 @@ class NodeConfig:
         "layout-root",
         values.parse_path,
         "DIR",
-        "The image layout that is shared with `--store layout`. Made if its parent exists.",
+        "The image layout to share with `--store layout`. Created if its parent exists.",
         default=None,
         default_text="layout in the state directory",
     )
@@ -287,7 +285,7 @@ class NodeConfig:
         "mirror-registry",
         values.parse_registry_urls,
         "URL",
-        "A registry to be a mirror of.",
+        "A registry to mirror.",
         default=(),
         is_many=True,
         default_text="none: all registries",
@@ -296,15 +294,14 @@ class NodeConfig:
         "default-registry",
         values.parse_default_registry,
         "HOST",
-        "The registry meant by a request that names none.",
+        "The registry assumed for requests without an `ns` parameter.",
         default=DOCKER_HUB,
     )
     registry_filters: tuple[re.Pattern[str], ...] = setting.about(
         "registry-filter",
         values.parse_registry_filters,
         "REGEX",
-        "Images whose `registry/repository[:tag]` it matches, at any place, are neither served nor "
-        "advertised.",
+        "Do not serve or advertise images whose `registry/repository[:tag]` contains a match.",
         default=(),
         is_many=True,
         default_text="none",
@@ -334,7 +331,7 @@ class NodeConfig:
         "repository-scope",
         None,
         "",
-        "Serve a digest under a repository only if an image of that repository on this node reaches it.",
+        "Serve a digest under a repository only if an image of that repository on this node references it.",
         default=False,
     )
     hosts_dir: ConfigPath = setting.about(
@@ -348,8 +345,8 @@ class NodeConfig:
         "mirror-address",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "This mirror's address in `hosts.toml`, where containerd reaches it at another one than "
-        "`--registry-listen`: behind a `hostPort`.",
+        "The address to write to `hosts.toml`, if containerd cannot use that of `--registry-listen`, as "
+        "behind a `hostPort`.",
         default=None,
         default_text="the address of `--registry-listen`",
     )
@@ -357,7 +354,8 @@ class NodeConfig:
         "write-hosts",
         None,
         "",
-        "Write `hosts.toml` so that containerd uses this mirror, and again where others write it anew.",
+        "Add this mirror to containerd's `hosts.toml` files, and restore it if another program overwrites "
+        "them.",
         default=False,
         has_negative=True,
     )
@@ -365,8 +363,8 @@ class NodeConfig:
         "swarm",
         None,
         "",
-        "One node of the cluster fetches a blob from the registry, the others read it from there as it "
-        "arrives. Without, each node that asks before the first one is done goes to the registry itself.",
+        "Let one node fetch each blob from the registry while the others stream it from that node. If "
+        "disabled, every node uses the registry until a complete copy exists.",
         default=True,
         has_negative=True,
     )
@@ -374,24 +372,23 @@ class NodeConfig:
         "max-uploads",
         values.parse_count,
         "COUNT",
-        "How many blobs are sent to other nodes at the same time; whoever asks for one more is told "
-        "to go elsewhere.",
+        "Maximum number of concurrent blob uploads to other nodes. Further requests must use another source.",
         default=_TRANSFER.max_uploads,
     )
     max_partial_uploads: int = setting.about(
         "max-partial-uploads",
         values.parse_count,
         "COUNT",
-        "How many blobs that still arrive here are sent on at the same time; whoever asks for one "
-        "more is named other nodes.",
+        "Maximum number of concurrent uploads of blobs that this node is still downloading. Further "
+        "requests are referred to other nodes.",
         default=_TRANSFER.max_partial_uploads,
     )
     upload_limit: int | None = setting.about(
         "upload-limit",
         values.parse_size,
         "SIZE",
-        "Bytes a second for all uploads to other nodes together: `100MiB`. Each upload has 64KiB at "
-        "least, so that a lower limit than 16MiB allows fewer than 256 of them.",
+        "Total upload bandwidth to other nodes in bytes per second, such as `100MiB`. Each upload gets at "
+        "least 64KiB, so a limit below 16MiB allows fewer than 256 uploads.",
         default=_TRANSFER.upload_rate,
         default_text="none",
     )
@@ -399,25 +396,25 @@ class NodeConfig:
         "drop-cache-above",
         values.parse_size,
         "SIZE",
-        "Blobs of this size and more leave the page cache once they were sent, for nodes whose "
-        "workloads need the memory: `1GiB`.",
+        "Evict blobs of at least this size, such as `1GiB`, from the page cache after sending them, to "
+        "leave the memory to workloads.",
         default=None,
-        default_text="none: what was sent stays cached",
+        default_text="none: blobs stay cached",
     )
     peer_tls_cert: Path | None = setting.about(
         "peer-tls-cert",
         values.parse_path,
         "FILE",
-        "This node's certificate (PEM), for TLS between the nodes. All three or none, on all nodes or "
-        "on none; read again when they change.",
+        "This node's PEM certificate, for TLS between nodes. Set all three TLS files on all nodes, or "
+        "none. They are reloaded when they change.",
         default=None,
-        default_text="none: signed requests, blob bytes in clear",
+        default_text="none: requests are signed, blobs are not encrypted",
     )
     peer_tls_key: Path | None = setting.about(
         "peer-tls-key",
         values.parse_path,
         "FILE",
-        "The key of `--peer-tls-cert` (PEM).",
+        "The PEM private key for `--peer-tls-cert`.",
         default=None,
         default_text="none",
     )
@@ -425,7 +422,7 @@ class NodeConfig:
         "peer-tls-ca",
         values.parse_path,
         "FILE",
-        "The authority whose certificates the other nodes must show (PEM).",
+        "The PEM CA certificate that other nodes' certificates are verified against.",
         default=None,
         default_text="none",
     )
@@ -434,14 +431,14 @@ class NodeConfig:
         "log-level",
         values.parse_log_level,
         "debug|info|warning|error",
-        "The least important lines that are logged.",
+        "Minimum level of log messages.",
         default=LogLevel.INFO,
     )
     log_format: LogFormat = setting.about(
         "log-format",
         values.parse_log_format,
         "json|console",
-        "One JSON object a line, or text for people.",
+        "Log format: one JSON object per line, or human-readable text.",
         default=LogFormat.JSON,
     )
 
@@ -460,16 +457,16 @@ class NodeConfig:
                 "--status-listen": self.status_listen,
             }
         )
-        # Neither need have been given: the host's name and the state directory decide them.
+        # Validate the defaults too, since they derive from the host name and the state directory.
         values.named("--node-name", values.parse_node_name, self.node_name)
         values.named("--admin-socket", values.parse_socket_path, str(self.admin_socket_path))
 
     @property
     def peer_tls(self) -> TlsFiles | None:
-        """The files of TLS between the nodes; None for none.
+        """The peer TLS files, or None if TLS is off.
 
         Raises:
-            ConfigError: some of the three were given, and not all.
+            ConfigError: only some of the three files are set.
         """
         files = (self.peer_tls_cert, self.peer_tls_key, self.peer_tls_ca)
         if files == (None, None, None):
@@ -477,16 +474,17 @@ class NodeConfig:
         certificate, key, authority = files
         if certificate is None or key is None or authority is None:
             raise ConfigError(
-                "--peer-tls-cert, --peer-tls-key and --peer-tls-ca belong together: give all three, or none"
+                "--peer-tls-cert, --peer-tls-key and --peer-tls-ca must be used together: set all three, "
+                "or none"
             )
-        # Only here: it brings trio and the log along, which take longer to import than all the rest.
+        # Imported late: it loads trio and structlog, which are slow to import.
         from spegel_gossip.net.wire.tls import TlsFiles
 
         return TlsFiles(certificate, key, authority)
 
     @property
     def admin_socket_path(self) -> Path:
-        """Where the admin socket is, given or not."""
+        """The configured admin socket, or the default in the state directory."""
         return admin_socket_path(self.admin_socket, self.state_dir)
 
     @property
@@ -498,17 +496,17 @@ class NodeConfig:
 
     @property
     def mirror(self) -> Address:
-        """Where containerd finds this mirror, given or not."""
+        """The address at which containerd reaches this mirror."""
         return self.mirror_address or self.registry_listen
 
     @property
     def layout_root_path(self) -> Path:
-        """Where the image layout is, given or not."""
+        """The configured layout directory, or the default in the state directory."""
         return self.layout_root or self.state_dir / "layout"
 
     @property
     def seed_source(self) -> Discovery:
-        """Where seeds come from, given or not."""
+        """The discovery method, configured or inferred."""
         if self.discovery is not None:
             return self.discovery
         if self.kubernetes_service is not None:
@@ -517,7 +515,6 @@ class NodeConfig:
 
     @property
     def content_filter(self) -> ContentFilter:
-        """What is served and advertised at all."""
         return ContentFilter(self.registry_filters, frozenset(url.host for url in self.mirror_registries))
 
     def copies_wanted(self, name: Reference) -> int:
@@ -532,7 +529,7 @@ class NodeConfig:
 SETTINGS: Final[dict[str, Setting]] = {
     item.name: item.metadata[setting.KEY] for item in dataclasses.fields(NodeConfig)
 }
-"""By name of the field, in the order of the help text."""
+"""Settings by field name, in help order."""
 
 
 def default_of(name: str) -> object:
@@ -542,7 +539,7 @@ def default_of(name: str) -> object:
 
 
 def admin_socket_path(admin_socket: Path | None, state_dir: Path) -> Path:
-    """Return where the admin socket is when `admin_socket` may not have been given."""
+    """Return `admin_socket`, or the default path in the state directory."""
     return admin_socket or state_dir / "admin.sock"
 
 
@@ -556,31 +553,23 @@ def _check_min_copies(count: int, store: Store) -> None:
 
 
 def _check_key_choice(key_file: Path | None, *, is_plaintext: bool) -> None:
-    """Refuse to run unsealed unless that was asked for.
-
-    Raises:
-        ConfigError: there is neither a key nor `--plaintext`.
-    """
+    """Require either a cluster key or an explicit `--plaintext`."""
     if key_file is None and not is_plaintext:
         raise ConfigError(
-            "--cluster-key-file is missing: make a key with `spegel-gossip keyring new` and give the same "
-            "file to every node, or give --plaintext to trust whoever reaches the peer port"
+            "--cluster-key-file is missing: generate a key with `spegel-gossip keyring new` and use the "
+            "same file on every node, or set --plaintext to trust anyone who can reach the peer port"
         )
 
 
 def _check_discovery(source: Discovery, seed_dns: str | None, service: str | None) -> None:
-    """Refuse a source of seeds without what it asks for, and settings that no source uses.
-
-    Raises:
-        ConfigError: one is missing, or too many.
-    """
+    """Reject discovery settings that the chosen method lacks or would ignore."""
     if source is Discovery.DNS and seed_dns is None:
-        raise ConfigError("--discovery dns needs --seed-dns: give the DNS name whose addresses are members")
+        raise ConfigError("--discovery dns needs --seed-dns: set it to a DNS name that resolves to the nodes")
     if source is Discovery.KUBERNETES and service is None:
         raise ConfigError(
-            "--discovery kubernetes needs --kubernetes-service: give the Service whose endpoints are members"
+            "--discovery kubernetes needs --kubernetes-service: set it to the Service that selects the nodes"
         )
-    # With kubernetes, DNS may be asked as well: two ways in are better than one.
+    # Kubernetes discovery may be combined with DNS, for redundancy.
     if source is Discovery.STATIC and seed_dns is not None:
         raise ConfigError("--seed-dns contradicts --discovery static: leave one of them out")
     if source is not Discovery.KUBERNETES and service is not None:
@@ -588,12 +577,8 @@ def _check_discovery(source: Discovery, seed_dns: str | None, service: str | Non
 
 
 def _check_ports(listeners: Mapping[str, Address]) -> None:
-    """Refuse listeners that would take each other's port.
-
-    Raises:
-        ConfigError: two of them would.
-    """
+    """Reject listeners whose ports conflict."""
     for (other_flag, other), (flag, address) in itertools.combinations(listeners.items(), 2):
         is_everywhere = bool(_EVERYWHERE & {address.host, other.host})
         if address.port == other.port and (is_everywhere or address.host == other.host):
-            raise ConfigError(f"{flag} {address} takes the port of {other_flag} {other}: give another port")
+            raise ConfigError(f"{flag} {address} conflicts with {other_flag} {other}: choose another port")

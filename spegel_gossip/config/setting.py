@@ -1,4 +1,4 @@
-"""What an operator is told about one field of the configuration."""
+"""The metadata that turns a configuration field into a setting."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
 KEY: Final = "setting"
-"""Under which a dataclass field's metadata holds its `Setting`."""
+"""The key of the `Setting` in a dataclass field's metadata."""
 
 _Value = TypeVar("_Value")
 
@@ -16,31 +16,30 @@ _ENVIRONMENT_PREFIX: Final = "SPEGEL_GOSSIP_"
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """How one field of `NodeConfig` is given, and shown, to an operator."""
+    """The flag, parser and help text of one `NodeConfig` field."""
 
     flag: str
     """The flag without its dashes; also the key of the TOML file."""
 
     parse: Callable[[Any], object] | None
-    """From text, or from a list of texts if `is_many`; None for a switch."""
+    """Parses a string, or a list of strings if `is_many`. None for a boolean flag."""
 
     metavar: str
     help: str
     is_many: bool = False
     has_negative: bool = False
-    """A switch that can also be turned off, by `--no-`."""
+    """Whether a boolean flag also has a `--no-` form."""
 
     default_text: str = ""
-    """What the default is in words, where its value would say nothing."""
+    """Describes the default in the help, where its value would be uninformative."""
 
     @property
     def is_switch(self) -> bool:
-        """Whether it is on or off rather than a text."""
+        """Whether this is a boolean flag."""
         return self.parse is None
 
     @property
     def envvar(self) -> str:
-        """The environment variable that gives it."""
         return _ENVIRONMENT_PREFIX + self.flag.upper().replace("-", "_")
 
 
@@ -55,6 +54,6 @@ def about(
     has_negative: bool = False,
     default_text: str = "",
 ) -> _Value:
-    """Return a dataclass field that has a default, and says all this of itself."""
+    """Return a dataclass field with a default and a `Setting` in its metadata."""
     about_it = Setting(flag, parse, metavar, text, is_many, has_negative, default_text)
     return field(default=default, metadata={KEY: about_it})

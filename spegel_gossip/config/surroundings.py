@@ -1,4 +1,4 @@
-"""The machine around a configuration: files and directories that must be there at the start."""
+"""Startup checks of the files and directories that the settings refer to."""
 
 from __future__ import annotations
 
@@ -14,17 +14,13 @@ _STATE_DIR_MODE = 0o700
 
 
 def check_surroundings(config: NodeConfig, *, makes_state_dir: bool = True) -> None:
-    """Look at the files and directories that the configuration names; make the state directory.
+    """Check the configured paths, and create the state directory if `makes_state_dir` is set.
 
-    containerd's socket may be absent, and so may its default root: containerd may
-    come later, and blobs can be read through it. A root that was given must be there.
-
-    Args:
-        config: of the node
-        makes_state_dir: false to look only, and to change nothing
+    containerd's socket and default root may be missing: containerd may start later, and blobs can be read
+    through its API. An explicitly configured root must exist.
 
     Raises:
-        ConfigError: if one of them is missing, unusable or malformed.
+        ConfigError: a path is missing, unusable or malformed.
     """
     if config.cluster_key_file is not None:
         load_keyring(config.cluster_key_file)
@@ -39,14 +35,14 @@ def check_surroundings(config: NodeConfig, *, makes_state_dir: bool = True) -> N
     if config.store is Store.LAYOUT and config.layout_root_path.parent != to_come:
         _check_layout_root(config.layout_root_path)
     if config.write_hosts:
-        # Of a list, containerd passes over what is not there.
+        # containerd skips missing directories in a list.
         directories = config.hosts_dir.directories
         for directory in [one for one in directories if _is_there("--hosts-dir", one)] or directories[:1]:
             _check_dir("--hosts-dir", directory, os.W_OK | os.X_OK)
 
 
 def _check_state_dir(path: Path) -> None:
-    # Only the last step is made: a missing parent is a typing error or a volume that is not mounted.
+    # Do not create parents: a missing parent means a typo or an unmounted volume.
     _check_dir("--state-dir", path if _is_there("--state-dir", path) else path.parent, os.W_OK | os.X_OK)
 
 
@@ -55,7 +51,7 @@ def _make_state_dir(path: Path) -> None:
         path.mkdir(mode=_STATE_DIR_MODE, exist_ok=True)
     except OSError as exc:
         raise ConfigError(
-            f"--state-dir: cannot make {path} ({exc.strerror}): give a directory that this user may write to"
+            f"--state-dir: cannot create {path} ({exc.strerror}): use a directory that this user can write to"
         ) from exc
 
 
@@ -70,12 +66,12 @@ def _check_dir(flag: str, path: Path, wanted: int) -> None:
     is_there = _is_there(flag, path)
     if not path.is_dir():
         problem = "is not a directory" if is_there else "does not exist"
-        raise ConfigError(f"{flag}: {path} {problem}: make or mount it, or give another directory")
+        raise ConfigError(f"{flag}: {path} {problem}: create or mount it, or use another directory")
     if not os.access(path, wanted):
         what = "written to" if wanted & os.W_OK else "entered"
         raise ConfigError(
-            f"{flag}: {path} cannot be {what} by this user: change its permissions or its mount, "
-            "or give another directory"
+            f"{flag}: {path} cannot be {what} by this user: change its permissions or its mount, or use "
+            "another directory"
         )
 
 
@@ -83,8 +79,8 @@ def _is_there(flag: str, path: Path) -> bool:
     try:
         return path.exists()
     except OSError as exc:
-        # Something above it cannot be entered: an ordinary user, and a directory of root's.
+        # A parent directory is not searchable, typically because it belongs to root.
         raise ConfigError(
-            f"{flag}: {path} cannot be looked at ({exc.strerror}): run as a user who may, "
-            "or give another directory"
+            f"{flag}: cannot access {path} ({exc.strerror}): run as a user with permission, or use another "
+            "directory"
         ) from exc

@@ -1,8 +1,7 @@
-"""Values that settings have, and how an operator writes them.
+"""Value types and parsers for settings.
 
-Each parser takes the text of a flag, a variable or a TOML string and returns a
-checked value, or raises a `ConfigError` that says what to write instead; who calls
-it adds which setting it was.
+Each parser takes the text of a flag, variable or TOML string. It returns a validated value, or raises a
+`ConfigError` that shows the expected form. The caller adds the setting's name.
 """
 
 from __future__ import annotations
@@ -34,13 +33,13 @@ _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 _LABEL = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 _HOST_PART = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _HOST = re.compile(rf"(?=.{{1,253}}\Z)(?!_){_HOST_PART}(?:\.{_HOST_PART})*")
-"""A name that DNS can have: between two dots stand 1 to 63 characters (RFC 1035, section 2.3.4)."""
+"""A DNS name, with labels of 1 to 63 characters (RFC 1035, section 2.3.4)."""
 
 _NAMESPACE = re.compile(r"(?=.{1,76}\Z)[A-Za-z0-9]+(?:[._-][A-Za-z0-9]+)*")
 """containerd's own grammar (identifiers.Validate) and its length."""
 
 _SRV_PREFIX = re.compile(r"\A_[A-Za-z0-9-]{1,62}\._(?:udp|tcp)\.")
-"""Of the name of SRV records (RFC 2782)."""
+"""The `_service._protocol.` prefix of an SRV name (RFC 2782)."""
 
 _SERVICE = re.compile(r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?/)?[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 """Kubernetes' DNS labels."""
@@ -65,8 +64,6 @@ class Store(StrEnum):
 
 
 class LogLevel(StrEnum):
-    """The least important lines that are logged."""
-
     DEBUG = "debug"
     INFO = "info"
     WARNING = "warning"
@@ -74,33 +71,27 @@ class LogLevel(StrEnum):
 
 
 class LogFormat(StrEnum):
-    """How a line of the log is written."""
-
     JSON = "json"
     CONSOLE = "console"
 
 
 @dataclass(frozen=True, slots=True)
 class SeedAddress:
-    """Where a member may be found to join through: a name or an IP address."""
+    """The host name or IP address, and optional port, of a node to join through."""
 
     host: str
     port: int | None = None
-    """None: our own peer port, which the whole cluster has in common."""
+    """None means the same peer port as this node's."""
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse `HOST`, `HOST:PORT`, `[V6]:PORT` or a bare IPv6 address.
-
-        Raises:
-            ConfigError: if it is none of these.
-        """
+        """Parse `HOST`, `HOST:PORT`, `[V6]:PORT` or a bare IPv6 address."""
         if text.count(":") > 1 and not text.startswith("["):
             host, port_text = text, ""
         else:
             host, port_text = _split_port(text)
             if text.endswith(":"):
-                raise ConfigError(f"{text!r} ends before its port: {_SEED_FORM}")
+                raise ConfigError(f"{text!r} has an empty port: {_SEED_FORM}")
         if ":" in host or host.replace(".", "").isdigit():
             try:
                 host = str(ipaddress.ip_address(host))
@@ -130,23 +121,19 @@ def _port(text: str) -> int:
     if not (
         text.isascii() and text.isdigit() and len(text) <= len(str(MAX_PORT)) and 0 < int(text) <= MAX_PORT
     ):
-        raise ConfigError(f"{text!r} is not a port: give a number from 1 to {MAX_PORT}")
+        raise ConfigError(f"{text!r} is not a port: use a number from 1 to {MAX_PORT}")
     return int(text)
 
 
 def _ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     if "%" in text:
-        # A scope means something on this machine only, and addresses travel.
+        # An IPv6 scope is local to this machine, but addresses are sent to peers.
         raise ValueError("an address with a scope")
     return ipaddress.ip_address(text)
 
 
 def parse_listen_address(text: str) -> Address:
-    """Parse `ADDRESS:PORT`, the address an IP: a name could mean several.
-
-    Raises:
-        ConfigError: if it is no such thing.
-    """
+    """Parse `IP:PORT`. Host names are rejected, because they may resolve to several addresses."""
     host, port = _split_port(text)
     if not host or not port or (text.count(":") > 1 and not text.startswith("[")):
         raise ConfigError(
@@ -159,20 +146,16 @@ def parse_listen_address(text: str) -> Address:
 
 
 def parse_advertise_address(text: str) -> str:
-    """Parse an IP address that others can reach; return its usual form.
-
-    Raises:
-        ConfigError: if it is no such thing.
-    """
+    """Parse and normalise an IP address that other nodes can reach."""
     try:
         address = _ip(text)
     except ValueError as exc:
         raise ConfigError(
-            f"{text!r} is not an IP address: give the address by which the other nodes reach this one, "
-            "without a port, or leave it out to have it found"
+            f"{text!r} is not an IP address: specify this node's address without a port, or omit the "
+            "setting to detect it"
         ) from exc
     if address.is_unspecified or address.is_multicast or (address.version == 6 and address.is_link_local):
-        raise ConfigError(f"{text} cannot be reached by other nodes: give this node's own address")
+        raise ConfigError(f"{text} cannot be reached by other nodes: use this node's own address")
     return str(address)
 
 
@@ -195,75 +178,54 @@ parse_namespace = _matching(_NAMESPACE, "a containerd namespace such as k8s.io")
 
 
 def parse_zone(text: str) -> str:
-    """Parse a zone; empty is none."""
+    """Parse a zone name, which may be empty."""
     return parse_label(text) if text else text
 
 
 def parse_seed_dns(text: str) -> str:
-    """Parse a DNS name.
-
-    Raises:
-        ConfigError: if it is no such thing.
-    """
     if _HOST.fullmatch(_SRV_PREFIX.sub("", text.removesuffix("."))) is None:
         raise ConfigError(
-            f"{text!r} is not a DNS name: give a name whose addresses are members, without a port"
+            f"{text!r} is not a DNS name: use a name that resolves to the nodes, without a port"
         )
     return text
 
 
 def parse_kubernetes_service(text: str) -> str:
-    """Parse `NAME` or `NAMESPACE/NAME` of a Kubernetes Service.
-
-    Raises:
-        ConfigError: if it is neither.
-    """
+    """Parse a Kubernetes Service's `NAME` or `NAMESPACE/NAME`."""
     if _SERVICE.fullmatch(text) is None:
         raise ConfigError(
-            f"{text!r} is no name of a Service: write NAME, or NAMESPACE/NAME if it is in another namespace"
+            f"{text!r} is not a Service name: write NAME, or NAMESPACE/NAME if it is in another namespace"
         )
     return text
 
 
 def parse_default_registry(text: str) -> str:
-    """Parse a registry; return its one name.
-
-    Raises:
-        ConfigError: if it is no such thing.
-    """
+    """Parse and normalise a registry name."""
     try:
         return normalize_registry(text)
     except InvalidReferenceError as exc:
-        raise ConfigError(f"{text!r} is not a registry: give a host name such as {DOCKER_HUB}") from exc
+        raise ConfigError(f"{text!r} is not a registry: use a host name such as {DOCKER_HUB}") from exc
 
 
 def parse_path(text: str) -> Path:
-    """Parse a path; return it absolute, so that no later step depends on the working directory.
-
-    Raises:
-        ConfigError: if it is no such thing.
-    """
+    """Return an absolute path, so that nothing later depends on the working directory."""
     if not text or "\0" in text:
-        raise ConfigError("the path is empty: give one, or leave the setting out")
+        raise ConfigError("the path is empty: specify one, or omit the setting")
     return Path(text).absolute()
 
 
 def parse_socket_path(text: str) -> Path:
-    """Parse the path of a Unix socket, `unix://` before it or not, as containerd users write it.
-
-    Raises:
-        ConfigError: if it is no such thing.
-    """
+    """Parse a Unix socket path with an optional `unix://` prefix."""
     path = parse_path(text.removeprefix("unix://"))
     if len(os.fsencode(path)) > MAX_SOCKET_PATH:
         raise ConfigError(
-            f"{path} is longer than the {MAX_SOCKET_PATH} bytes of a Unix socket: give a shorter path"
+            f"{path} exceeds the {MAX_SOCKET_PATH} bytes allowed for a Unix socket: use a shorter path"
         )
     return path
 
 
 def one_of(choices: type[StrEnum], **synonyms: StrEnum) -> Callable[[str], StrEnum]:
-    """Return a parser of the values of an enum, in capitals or not, and of other words for them."""
+    """Return a case-insensitive parser for an enum's values and their synonyms."""
 
     def parse(text: str) -> StrEnum:
         word = text.lower()
@@ -286,28 +248,24 @@ parse_log_level = one_of(
     critical=LogLevel.ERROR,
     fatal=LogLevel.ERROR,
 )
-"""With the words of other programs whose configuration people bring along."""
+"""Also accepts other programs' level names, to ease migration."""
 
 parse_log_format = one_of(LogFormat, text=LogFormat.CONSOLE)
 
 
 def named(where: str, parse: Callable[[Any], T], raw: object) -> T:
-    """Return what `parse` makes of `raw`; its error then says `where` it came from.
-
-    Raises:
-        ConfigError: as `parse` does.
-    """
+    """Call `parse(raw)`, and prefix any `ConfigError` with `where`."""
     try:
         return parse(raw)
     except ConfigError as exc:
-        # Parsers that belong to another part of the project name the flag themselves.
+        # Some parsers in other packages already include the flag.
         flag = where.partition(" ")[0]
         problem = str(exc).removeprefix(flag).lstrip(": ")
         raise ConfigError(f"{where}: {problem}") from exc
 
 
 def each(parse: Callable[[str], T]) -> Callable[[Sequence[str]], tuple[T, ...]]:
-    """Return a parser of lists from one of single values."""
+    """Turn a parser of single values into a parser of lists."""
     return lambda texts: tuple(parse(text) for text in texts)
 
 
@@ -317,23 +275,15 @@ parse_tag_policies = TagPolicies.parse
 
 
 def parse_registry_filters(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
-    """Compile the expressions of what to keep out.
-
-    Raises:
-        ConfigError: if one does not compile.
-    """
+    """Compile the regular expressions that exclude images."""
     return ContentFilter.make(texts).patterns
 
 
 def parse_size(text: str) -> int:
-    """Read a number of bytes: `1000000`, `64MiB`, `1G`. KB and KiB are both 1,024.
-
-    Raises:
-        ConfigError: it is none.
-    """
+    """Parse a byte count such as `1000000`, `64MiB` or `1G`. KB and KiB both mean 1,024."""
     match = _SIZE.fullmatch(text.strip())
     if match is None or int(match[1]) < 1:
-        raise ConfigError(f"{text[:80]!r} is no size: write it as 64MiB or 1GiB")
+        raise ConfigError(f"{text[:80]!r} is not a size: write it as 64MiB or 1GiB")
     unit = (match[2] or "b")[0].lower()
     return int(match[1]) * _FACTORS[unit]
 
@@ -377,11 +327,7 @@ def parse_image_patterns(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
 
 
 def parse_count(text: str) -> int:
-    """Read a positive whole number.
-
-    Raises:
-        ConfigError: it is none.
-    """
+    """Parse a positive integer."""
     if re.fullmatch(r"[0-9]{1,6}", text) is None or int(text) < 1:
-        raise ConfigError(f"{text[:80]!r} is no number from 1 to 999999")
+        raise ConfigError(f"{text[:80]!r} is not a number from 1 to 999999")
     return int(text)

@@ -1,10 +1,14 @@
-"""The node: builds every part, introduces the rooms to each other, and owns the long-lived nursery.
+"""Builds, connects and runs a node's components. This package owns the long-lived nursery.
 
-lifecycle    one life: start, signal, leave, drain, end
-assembly     builds the parts, the chosen content store among them
-listeners    the sockets for clients of this machine
-advertising  the addresses and the zone that others are told
-commands     what it does on an operator's word
+lifecycle     startup, signals and graceful shutdown
+assembly      builds the components
+listeners     binds the registry and status ports
+advertising   chooses the addresses and zone to advertise
+commands      handlers for `keyring`, `purge` and `prefetch`
+resolution    wiring for name resolution
+storage       wiring for kept layers
+spares        wiring for spare copies
+cluster_view  wiring for cluster-wide reports
 """
 
 from spegel_gossip.node.lifecycle import run_node

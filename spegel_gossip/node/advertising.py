@@ -1,12 +1,10 @@
-"""Where the others find this node: its addresses, and its zone.
+"""Chooses the addresses and the zone that this node advertises.
 
-The addresses are given, or found by the routes to the seeds. They are looked at again with
-every look for seeds, because the first may come too early: a name server is slow while a
-cluster starts, and a machine may start before its network.
+Unless configured, the addresses are derived from the routes to the seeds. They are checked again on every
+seed lookup, because DNS can be slow while a cluster starts and a machine can boot before its network.
 
-The kernel's routing table knows: connecting a datagram socket sends nothing but
-picks the source address that packets to that destination would carry. A site without
-a default route has routes to its own networks.
+Connecting a UDP socket sends nothing, but makes the kernel choose the source address for that destination.
+Without a default route, the directly connected networks are used.
 """
 
 from __future__ import annotations
@@ -29,9 +27,8 @@ from spegel_gossip.util.findings import Check, Finding
 
 log = structlog.get_logger(__name__)
 
-FIRST_LOOK = 1.0
-"""Seconds that the seeds have before this node starts with those that were found; names that do not
-resolve yet must not hold it up."""
+INITIAL_SEED_TIMEOUT = 1.0
+"""Seconds to wait for seed resolution at startup, so that slow DNS does not delay the node."""
 
 _ANYWHERE = ("192.0.2.1", "2001:db8::1")
 """Documentation addresses (RFC 5737, RFC 3849): they follow the default route."""
@@ -39,7 +36,7 @@ _ANYWHERE = ("192.0.2.1", "2001:db8::1")
 _ANY_PORT = 9
 
 MAX_ROUTES = 64
-"""Seeds to which the routes are asked: a DNS name may have thousands, and all are looked at every minute."""
+"""Maximum number of seeds whose route is checked. A DNS name may resolve to thousands."""
 
 _INTERFACES = Path("/sys/class/net")
 
@@ -57,7 +54,7 @@ def source_address(destination: str) -> str | None:
 
 
 class Advertising:
-    """Looks for seeds, and sees with each look what this node should advertise."""
+    """Resolves seeds, and updates the advertised addresses after each lookup."""
 
     def __init__(
         self,
@@ -69,9 +66,9 @@ class Advertising:
         members: Callable[[], Sequence[Address]] = tuple,
         source_towards: Callable[[str], str | None] = source_address,
     ) -> None:
-        """Advertise nothing before `start`; afterwards `on_change` is told of other addresses.
+        """After `start`, `on_change` is called whenever the addresses change.
 
-        The first node of a cluster has no seeds, but is joined by others: then `members` counts for them.
+        A cluster's first node has no seeds, so it uses the routes to `members` instead.
         """
         self._given = config.advertise_address
         self._bound_host = config.peer_listen.host
@@ -84,44 +81,44 @@ class Advertising:
         self._problem = ""
 
     async def start(self) -> tuple[Address, ...]:
-        """Return what to advertise at first; within `FIRST_LOOK`."""
+        """Return the initial addresses, within `INITIAL_SEED_TIMEOUT` seconds."""
         given = self._given
         if given is not None and not ipaddress.ip_address(given).is_loopback:
             self._addresses = (Address.make(given, self._port),)
         else:
-            self._addresses = self._choose(await self._seeds(within=FIRST_LOOK))
+            self._addresses = self._choose(await self._seeds(within=INITIAL_SEED_TIMEOUT))
         return self._addresses
 
     def seed_failures(self) -> list[SeedFailure]:
-        """Return which settings for seeds gave none when last asked, and why."""
+        """Return the seed sources that failed on their last lookup, with the reasons."""
         return [
             SeedFailure(source, problem, _remedy(source)) for source, problem in self._seeds.failures.items()
         ]
 
     def findings(self) -> Iterator[Finding]:
-        """Yield which settings for seeds gave none when last asked, for a node that was found by others."""
+        """Yield a finding for each failing seed source, for a node that has joined anyway."""
         for source, problem in self._seeds.failures.items():
             check = Check.API_SERVER if _asks_kubernetes(source) else Check.SEEDS
             yield check.warn(
-                f"{source} gives no seed ({problem}); this node goes on with the members it knows",
+                f"{source} returned no seeds ({problem}); continuing with the known members",
                 _remedy(source),
             )
 
     async def find_seeds(self) -> Sequence[Address]:
-        """Return the seeds, and tell of addresses that changed."""
+        """Resolve the seeds, and report any change of this node's addresses."""
         seeds = await self._seeds()
         try:
             addresses = self._choose(seeds or self._members())
         except ConfigError as exc:
-            # Refused at the start; now there may be transfers under way, and the network may come back.
+            # This is fatal only at startup. Now transfers may be running, and the network may recover.
             if not self._problem:
                 self._problem = str(exc)
-                log.warning("others may not reach this node", problem=self._problem)
+                log.warning("other nodes may be unable to reach this node", problem=self._problem)
             return seeds
         self._problem = ""
-        # A machine whose network is down for a moment has loopback left: nothing to tell anybody.
+        # During a brief network outage only loopback remains. Do not advertise that.
         if addresses != self._addresses and not _is_loopback(addresses):
-            log.info("other addresses are advertised", addresses=[str(one) for one in addresses])
+            log.info("advertised addresses changed", addresses=[str(one) for one in addresses])
             self._addresses = addresses
             self._on_change(addresses)
         return seeds
@@ -145,7 +142,7 @@ def _asks_kubernetes(source: str) -> bool:
 
 def _remedy(source: str) -> str:
     if _asks_kubernetes(source):
-        return "let this node reach the API server, or find seeds by --seed-dns, which needs none"
+        return "allow this node to reach the API server, or use --seed-dns instead"
     return f"correct {source}, or the DNS of this machine"
 
 
@@ -154,9 +151,9 @@ def _is_loopback(addresses: Sequence[Address]) -> bool:
 
 
 def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFACES) -> list[str]:
-    """Return an address in each network that this machine is part of, the likeliest to have others first.
+    """Return an address in each directly connected network, those most likely to have peers first.
 
-    `routes` and `routes_v6` are what `/proc/net/route` and `/proc/net/ipv6_route` say.
+    `routes` and `routes_v6` are the contents of `/proc/net/route` and `/proc/net/ipv6_route`.
     """
     networks: list[tuple[str, ipaddress.IPv4Network | ipaddress.IPv6Network]] = []
     for line in routes.splitlines()[1:]:
@@ -172,14 +169,14 @@ def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFAC
     found = [
         (_rank(interfaces / name), net)
         for name, net in networks
-        # The default routes lead everywhere, and the rest nowhere else.
+        # Skip default routes, and routes that cannot lead to a peer.
         if net.prefixlen and name != "lo" and not (net.is_link_local or net.is_multicast)
     ]
     return [str(next(iter(net.hosts()))) for _, net in sorted(found, key=lambda one: one[0])]
 
 
 def _rank(interface: Path) -> int:
-    """Cards first, and bridges last: behind them are this machine's own containers."""
+    """Rank physical interfaces first and bridges last, since bridges lead to local containers."""
     return 0 if (interface / "device").exists() else 2 if (interface / "bridge").exists() else 1
 
 
@@ -187,7 +184,7 @@ def _read(path: str) -> str:
     try:
         return Path(path).read_text()
     except OSError:
-        return ""  # a kernel without that family
+        return ""  # the kernel lacks this address family
 
 
 def own_addresses(
@@ -198,31 +195,29 @@ def own_addresses(
     held: Sequence[Address] = (),
     source_towards: Callable[[str], str | None] = source_address,
 ) -> tuple[Address, ...]:
-    """Return the addresses under which the other members can reach this node.
+    """Return the addresses at which other members can reach this node.
 
-    A socket bound to one address has that one. Otherwise the routes to the seeds
-    decide, then what was advertised before and is ours still, then the default routes of
-    both families, then the networks that this machine is part of, then loopback (a node that
-    has no network yet is a cluster of one).
+    A socket bound to a specific address uses that address. Otherwise the order of preference is: routes to
+    the seeds, previously advertised addresses that are still local, default routes, connected networks, and
+    finally loopback, which makes a node without a network a cluster of one.
 
-    `held` is what was advertised until now. Where several addresses lead to seeds, the one of these stays,
-    and one of a family of which no seed was found stays as well: a name server that leaves out some
-    seeds, or gives them in another order, changes nothing.
+    `held` are the addresses advertised so far. They win ties, and are kept for a family that has no seed, so
+    that a partial or reordered DNS response changes nothing.
 
     Raises:
-        ConfigError: only loopback is left, while the seeds are not on loopback.
+        ConfigError: only loopback is available, but the seeds are not on loopback.
     """
     if not ipaddress.ip_address(bound_host).is_unspecified:
         check_reachable(bound_host, seeds, why="--peer-listen: this node listens on loopback only")
         return (Address.make(bound_host, port),)
 
     def sources_towards(hosts: Iterable[str]) -> list[str]:
-        # Nothing listens at a v6 address of a socket that is bound to 0.0.0.0, though that may lead there.
+        # A socket bound to 0.0.0.0 does not listen on IPv6 addresses.
         served = [host for host in hosts if ":" in bound_host or ":" not in host]
         return _usable(map(source_towards, served[:MAX_ROUTES]))
 
     towards_seeds = sources_towards(seed.host for seed in seeds)
-    # The kernel reaches an address of this machine from itself.
+    # An address is local if the kernel picks it as the source for reaching it.
     still_ours = [one.host for one in held if _is_routable(one.host) and source_towards(one.host) == one.host]
     confirmed = [host for host in still_ours if host in towards_seeds]
     usable = (
@@ -241,10 +236,7 @@ def own_addresses(
 
 
 def check_reachable(host: str, seeds: Sequence[Address], *, why: str) -> None:
-    """Refuse a loopback address under which nobody else would reach this node.
-
-    A cluster on one machine has seeds on loopback, and its members are there too.
-    """
+    """Reject a loopback address, unless the seeds are on loopback too."""
     if ipaddress.ip_address(host).is_loopback and any(
         not ipaddress.ip_address(seed.host).is_loopback for seed in seeds
     ):
@@ -255,7 +247,7 @@ def check_reachable(host: str, seeds: Sequence[Address], *, why: str) -> None:
 
 
 def _usable(hosts: Iterable[str | None]) -> list[str]:
-    """Return what has a meaning on other machines or is loopback, each once, in order."""
+    """Return the distinct routable or loopback addresses, in order."""
     known = dict.fromkeys(host for host in hosts if host is not None)
     return [host for host in known if not ipaddress.ip_address(host).is_link_local]
 
@@ -265,17 +257,17 @@ def _is_routable(host: str) -> bool:
 
 
 async def with_zone(config: NodeConfig) -> NodeConfig:
-    """Return the configuration with the zone of this Kubernetes node, if it is to be asked for and has one.
+    """Return the configuration with the Kubernetes node's zone, if zone detection is enabled.
 
-    Without an answer the node runs without a zone: it then prefers nobody.
+    If the API server does not respond, the node runs without a zone preference.
     """
     if config.zone or not config.zone_from_node:
         return config
-    # The client takes more memory than everything else here: only for those who chose it.
+    # Imported on demand: the Kubernetes client uses more memory than the rest of the node.
     from spegel_gossip.membership.discovery.kubernetes import read_node_zone
 
     try:
         return dataclasses.replace(config, zone=parse_zone(await read_node_zone(config.node_name)))
     except (DiscoveryError, ConfigError) as exc:
-        log.warning("going on without a zone", problem=str(exc))
+        log.warning("cannot read the node's zone; continuing without one", problem=str(exc))
         return config

@@ -1,4 +1,4 @@
-"""Builds the parts of a node in the order in which they need each other."""
+"""Builds a node's components in dependency order."""
 
 from __future__ import annotations
 
@@ -79,11 +79,10 @@ class Parts(InspectedParts):
 
 
 async def build(config: NodeConfig, stack: ExitStack) -> Parts:
-    """Bind the sockets and build every part; what must be closed goes onto `stack`.
+    """Bind the sockets and build all components, registering their cleanup on `stack`.
 
     Raises:
-        ConfigError: an address cannot be had, or no address can be advertised,
-            or the image layout cannot be used.
+        ConfigError: an address cannot be bound or advertised, or the image layout is unusable.
     """
     peers = open_peer_sockets(config.peer_listen.host, config.peer_listen.port)
     stack.callback(peers.close)
@@ -145,7 +144,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         config=LookupConfig(
             state_dir=config.state_dir,
             advertises_reached_only=config.content_filter.is_set,
-            # `pull` takes an answer without a byte for a mirror that failed.
+            # `pull` treats an empty response as a mirror failure.
             can_yield=config.store is Store.CONTAINERD,
         ),
     )
@@ -208,7 +207,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     diagnosis = Diagnosis()
     diagnosis.add(gossip.findings)
     diagnosis.add(readiness.findings)
-    # Alone, a node has them among the reasons for it.
+    # Until the node has joined, the readiness check reports these failures.
     diagnosis.add(lambda: advertising.findings() if gossip.has_reached_seed else ())
     diagnosis.add(fetcher.findings)
     diagnosis.add(resolver.upstreams.findings)
@@ -246,7 +245,7 @@ def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> lis
     elif config.seed_dns is not None:
         sources.append(NamedSeeds("--seed-dns", config.seed_dns, peer_port))
     if config.kubernetes_service is not None:
-        # The client takes more memory than everything else here: only for those who chose it.
+        # Imported on demand: the Kubernetes client uses more memory than the rest of the node.
         from spegel_gossip.membership.discovery.kubernetes import KubernetesSeeds
 
         sources.append(KubernetesSeeds(config.kubernetes_service, port=peer_port, rng=rng))
@@ -254,19 +253,19 @@ def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> lis
 
 
 def _names_all(config: NodeConfig) -> bool:
-    """Return whether a setting stands for all nodes: it would name the remembered ones, were they there."""
+    """Return whether discovery lists every node, so that remembered members add nothing."""
     return bool(config.seed_dns or config.kubernetes_service)
 
 
 def _needs_seed(config: NodeConfig, gossip: Gossip, advertising: Advertising) -> bool:
-    """Return whether the settings name another node: the first of a cluster is its own seed."""
+    """Return whether the seeds include another node. A cluster's first node may be its own seed."""
     if gossip.is_only_seed and not advertising.seed_failures():
         return False
     return _names_all(config) or bool(config.seeds)
 
 
 async def _has(store: ContentStore, digest: Digest) -> bool:
-    """Return whether a blob is really here; a store that cannot be asked keeps what it told before."""
+    """Return whether the store has a blob. If the store is unavailable, assume that it still does."""
     try:
         await store.size(digest)
     except ContentNotFoundError:
@@ -280,11 +279,10 @@ def _concerns(config: NodeConfig, record: MemberRecord) -> list[str]:
     if not config.plaintext:
         return []
     addresses = ", ".join(str(address) for address in record.addresses)
-    return [f"plaintext: whoever reaches {addresses} is believed; {plaintext_remedy(config)}"]
+    return [f"plaintext: anyone who can reach {addresses} is trusted; {plaintext_remedy(config)}"]
 
 
 def make_puller(config: NodeConfig, store: ContentStore) -> ImagePuller:
-    """Return what has that store pull an image."""
     if isinstance(store, ContainerdStore):
         return DiagnosingPuller(store.puller, make_prober(config).probe)
     address = config.mirror
@@ -294,7 +292,7 @@ def make_puller(config: NodeConfig, store: ContentStore) -> ImagePuller:
 
 
 def follow_configuration(config: NodeConfig, store: ContentStore) -> ConfigurationFollower | None:
-    """Return what tells whether containerd reads our hosts.toml; None where there is no containerd."""
+    """Return the monitor of containerd's registry configuration, or None for a layout store."""
     if not isinstance(store, ContainerdStore):
         return None
     registries = {url.host for url in config.mirror_registries}
@@ -315,9 +313,9 @@ async def is_part(store: ContentStore, digest: Digest) -> bool:
 
 
 async def make_store(config: NodeConfig, *, on_wrong_blob: Callable[[Digest], None]) -> ContentStore:
-    """Build the store that the configuration names; an image layout that is not there is made.
+    """Build the configured store, creating the image layout if necessary.
 
-    `on_wrong_blob` is told of a blob that arrived with wrong bytes and was thrown away.
+    `on_wrong_blob` is called when a downloaded blob is discarded as corrupt.
     """
     match config.store:
         case Store.CONTAINERD:

@@ -1,6 +1,6 @@
-"""What the running node does on an operator's word: changes its keyring, purges tags, has images pulled.
+"""Handlers for the admin commands that change state: `keyring`, `purge` and `prefetch`.
 
-What is raised here the admin server answers with.
+The admin server turns their exceptions into error responses.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ class KeyringControl:
     """Shows and changes the keyring of a running node."""
 
     def __init__(self, path: Path | None, credentials: Credentials) -> None:
-        """Take the keyring file, None in plaintext mode, and what uses its keys."""
+        """`path` is None in plaintext mode."""
         self._file = None if path is None else KeyringFile(path)
         self._credentials = credentials
 
     def commands(self) -> dict[str, Command]:
-        """Return what is done for POST, by path."""
+        """Return the POST handlers by path."""
         arguments = {"add": "key", "use": "fingerprint", "remove": "fingerprint"}
         return {f"/keyring/{verb}": partial(self._change, verb, name) for verb, name in arguments.items()}
 
@@ -54,7 +54,7 @@ class KeyringControl:
         return self._shape(file, keyring)
 
     async def _change(self, verb: str, name: str, arguments: Mapping[str, str]) -> KeyringShape:
-        """Add a key, or have one that is known by its fingerprint encrypt or be forgotten."""
+        """Add a key, or use or remove one by its fingerprint."""
         file = self._need_file()
         change = {"add": file.add, "use": file.use, "remove": file.remove}[verb]
         keyring = await trio.to_thread.run_sync(change, arguments.get(name, ""))
@@ -80,19 +80,18 @@ class KeyringControl:
 
 
 async def purge(lookup: Lookup, arguments: Mapping[str, str]) -> PurgeShape:
-    """Have the cluster forget what `tag` names."""
+    """Purge the tag in the `tag` argument from the whole cluster."""
     name = parse_key(arguments.get("tag", ""))
     if not isinstance(name, TagName):
-        raise InvalidReferenceError(str(name), "a digest always names the same: only tags are purged")
+        raise InvalidReferenceError(str(name), "a digest is immutable: only tags are purged")
     view = await lookup.purge(name)
     return {"tag": str(view.name), "at": view.at, "members": view.members, "told": view.told}
 
 
 class Prefetching:
-    """This node's part in prefetches: as one that is asked, and as one that asks."""
+    """Coordinates the prefetches started on this node, and serves pull requests from other nodes."""
 
     def __init__(self, parts: Parts) -> None:
-        """Take the parts, and answer members from now on."""
         self._parts = parts
 
         def may_pull(image: Reference) -> bool:
@@ -111,17 +110,16 @@ class Prefetching:
         parts.peer_server.route(PULL_PATH, self.jobs.serve)
 
     async def run(self) -> None:
-        """Pull, and have others pull, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.jobs.run)
             nursery.start_soon(self._campaigns.run)
 
     async def begin(self, arguments: Mapping[str, str]) -> PrefetchShape:
-        """Have the nodes in `nodes` pull `image`, `at_once` of them at a time."""
+        """Start pulling `image` on `nodes`, on at most `at_once` of them at a time."""
         image = Reference.parse(arguments.get("image", ""))
         at_once = arguments.get("at_once", str(MAX_AT_ONCE))
         if not (at_once.isascii() and at_once.isdigit()) or int(at_once) < 1:
-            raise ArgumentError(f"at_once {at_once[:40]!r}: give a number from 1")
+            raise ArgumentError(f"at_once {at_once[:40]!r}: must be a positive integer")
         members = [
             Peer(member.name, member.record.zone, member.record.addresses)
             for member in self._parts.gossip.members()
@@ -132,11 +130,11 @@ class Prefetching:
         return _campaign_shape(self._need(id_.hex()))
 
     async def show(self, query: Mapping[str, str]) -> PrefetchShape:
-        """Return how the one in `id` stands; whoever stops looking ends it."""
+        """Return the status of prefetch `id`. A prefetch is cancelled if it is not polled."""
         return _campaign_shape(self._need(query.get("id", "")))
 
     async def stop(self, arguments: Mapping[str, str]) -> PrefetchShape:
-        """End the one in `id`."""
+        """Cancel prefetch `id`."""
         campaign = self._need(arguments.get("id", ""))
         self._campaigns.stop(campaign.request.id)
         await trio.lowlevel.checkpoint()
@@ -146,9 +144,9 @@ class Prefetching:
         try:
             campaign = self._campaigns.get(bytes.fromhex(text))
         except ValueError as exc:
-            raise ArgumentError("an id is hexadecimal") from exc
+            raise ArgumentError("a prefetch id must be hexadecimal") from exc
         if campaign is None:
-            raise ArgumentError(f"no prefetch {text[:64]!r} is known here: it ended a while ago")
+            raise ArgumentError(f"unknown prefetch {text[:64]!r}: it may have ended")
         return campaign
 
 

@@ -1,4 +1,4 @@
-"""One life of the node: start everything, wait for a signal, leave the cluster, drain, end."""
+"""The node's lifecycle: start, wait for a signal, leave the cluster, drain and exit."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ from spegel_gossip.version import __version__
 log = structlog.get_logger(__name__)
 
 DRAIN_TIMEOUT = 25.0
-"""Seconds that transfers under way get after SIGTERM, below Kubernetes' 30 s of grace."""
+"""Seconds for active transfers to finish after SIGTERM, within Kubernetes' 30 s grace period."""
 
 
 async def run_node(config: NodeConfig) -> None:
-    """Run a node until SIGTERM or SIGINT; a second one ends it without draining.
+    """Run a node until SIGTERM or SIGINT. A second signal skips draining.
 
     Raises:
-        ConfigError: an address, socket or file cannot be had; nothing was started.
+        ConfigError: an address, socket or file is unusable.
     """
     allow_many_connections()
     if config.write_hosts:
@@ -58,7 +58,7 @@ async def run_node(config: NodeConfig) -> None:
         stopping = trio.Event()
         async with trio.open_nursery() as nursery:
             status = await _start(parts, stopping, nursery)
-            # Modules are no garbage. Looking at them again in every full collection holds the loop for 30 ms.
+            # Exclude startup objects from later collections, which would block the event loop for 30 ms.
             gc.collect()
             gc.freeze()
             log.info(
@@ -75,13 +75,13 @@ async def run_node(config: NodeConfig) -> None:
                     break
                 log.info("stopping", signal=signal.Signals(number).name)
                 stopping.set()
-                nursery.start_soon(_wind_up, parts, status, nursery.cancel_scope)
+                nursery.start_soon(_shut_down, parts, status, nursery.cancel_scope)
             nursery.cancel_scope.cancel()
         log.info("node stopped", node=config.node_name)
 
 
 async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> list[HttpServer]:
-    """Start everything; returns what serves the status page."""
+    """Start all components and return the status servers."""
     config = parts.config
     checks = NodeChecks(config, parts.store, lambda: parts.gossip.status().local_health)
     parts.diagnosis.add(checks.findings)
@@ -114,7 +114,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
             "/purge": partial(purge, parts.lookup),
         },
     )
-    # First what can fail on the operator's account, then what others are told of.
+    # Start what can fail through misconfiguration before announcing this node to peers.
     await nursery.start(admin.run)
     nursery.start_soon(run_lateness_probe, checks.froze)
     nursery.start_soon(export_findings, parts.diagnosis.findings)
@@ -158,7 +158,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     for server in status[1:]:
         await nursery.start(server.run)
     await nursery.start(parts.registry.run)
-    # The registry answers by now; and who finds the node ready finds containerd asking it.
+    # Write hosts.toml after the registry endpoint is up, and before reporting ready.
     if config.write_hosts:
         keeper = HostsKeeper(_hosts_config(config))
         await nursery.start(_keep_hosts, keeper, stopping)
@@ -187,9 +187,9 @@ def _withdraw_if_port_taken(config: NodeConfig) -> None:
 async def _keep_hosts(
     keeper: HostsKeeper, stopping: trio.Event, *, task_status: trio.TaskStatus[None]
 ) -> None:
-    """Keep our lines in hosts.toml until the node is told to stop.
+    """Keep the mirror in hosts.toml until shutdown begins.
 
-    Who uninstalls takes them out while the last transfers end. They would come back and stay.
+    An uninstall removes the entry while transfers drain, and it must not be restored then.
     """
     async with trio.open_nursery() as nursery:
         await nursery.start(keeper.run)
@@ -203,8 +203,8 @@ async def _on_content(listeners: Sequence[Emit], event: ContentEvent) -> None:
         await listener(event)
 
 
-async def _wind_up(parts: Parts, status: list[HttpServer], everything: trio.CancelScope) -> None:
-    """Tell the others that we go, let transfers end, and end the rest."""
+async def _shut_down(parts: Parts, status: list[HttpServer], everything: trio.CancelScope) -> None:
+    """Leave the cluster, drain active transfers and cancel the remaining tasks."""
     parts.readiness.stopping()
     with trio.move_on_after(DRAIN_TIMEOUT):
         async with trio.open_nursery() as draining:

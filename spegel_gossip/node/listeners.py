@@ -1,4 +1,4 @@
-"""The HTTP listeners of this node's own clients, bound before anything is started."""
+"""Binds the registry and status ports before any component starts."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ from spegel_gossip.swim.address import Address
 log = structlog.get_logger(__name__)
 
 _BACKLOG = 4096
-"""Connections that the kernel keeps for us: a crowd that comes at once must not cost others a second try."""
+"""A large accept queue, so that a burst of connections causes no SYN retransmissions."""
 
 MAX_FILES = 65_536
 
 _REMEDIES = {
-    errno.EADDRINUSE: "stop what listens there (an old node?) or choose another port",
+    errno.EADDRINUSE: "stop the process that uses it (an old node?) or choose another port",
     errno.EADDRNOTAVAIL: "use an address of this node",
     errno.EACCES: "choose a port above 1023",
 }
 
 
 def listen(flag: str, address: Address) -> socket.socket:
-    """Return a listening, non-blocking socket at `address`; `flag` is what the operator set it with.
+    """Return a non-blocking listening socket.
 
     Raises:
-        ConfigError: the address cannot be had; says why and what to do.
+        ConfigError: the address cannot be bound. The message names `flag`.
     """
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    # `::` is for IPv4 too, unless the kernel has no IPv6: then the socket says so.
+    # Make `::` dual-stack. Without IPv6 support, the bind reports the error.
     takes_both = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
     try:
         listener = socket.create_server(
@@ -65,7 +65,7 @@ def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
 
 
 def allow_many_connections() -> None:
-    """Let this process open as many files as it may: all ports together have more than 1,024 places."""
+    """Raise the open-file limit, since the ports together allow more than 1,024 connections."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_FILES)
     if soft != resource.RLIM_INFINITY and soft < wanted:

@@ -81,7 +81,7 @@ def test_nodes_are_ready_and_pull_from_each_other_while_dns_and_the_api_server_a
 
         assert b.containerd.wrong_digests(image.digests) == []
         dns, api_server = [
-            one for one in a.admin("/findings")["findings"] if "gives no seed" in one["summary"]
+            one for one in a.admin("/findings")["findings"] if "returned no seeds" in one["summary"]
         ]
         assert (api_server["check"], dns["check"]) == ("api-server", "seeds")
         assert ("API server" in api_server["remedy"], "DNS" in dns["remedy"]) == (True, True)

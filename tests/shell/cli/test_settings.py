@@ -135,7 +135,7 @@ def test_a_file_is_read_however_windows_saved_it(toml: Path) -> None:
         ("plaintext = 2", r"--plaintext .*'2' is neither true nor false"),
         ("seed = [1]", r"--seed .*'1' is not an IP address"),
         ("seed = [['a']]", r"--seed .*must be a string in quotes, not an array"),
-        ("max-uploads = 12.8", r"--max-uploads .*'12.8' is no number from 1 to 999999"),
+        ("max-uploads = 12.8", r"--max-uploads .*'12.8' is not a number from 1 to 999999"),
         (".".join("a" * 16_000) + " = 1", r"--config: .*node.toml is nested more than 16 deep in line 1"),
         ("max-uploads = " + "[" * 600 + "]" * 600, r"--config: .*nested more than 16 deep in line 1"),
         ("max-uploads = " + "1" * 5000, r"--config: .*a word of 5000 characters"),

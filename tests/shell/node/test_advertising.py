@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.discovery.seeds import DiscoveryError, NamedSeeds, Seeds
-from spegel_gossip.node.advertising import FIRST_LOOK, Advertising
+from spegel_gossip.node.advertising import INITIAL_SEED_TIMEOUT, Advertising
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check
 
@@ -85,7 +85,7 @@ async def test_a_slow_name_server_takes_no_static_seed_with_it(
     started_at = trio.current_time()
 
     assert await node.start() == ["10.0.0.5"]
-    assert trio.current_time() - started_at == FIRST_LOOK
+    assert trio.current_time() - started_at == INITIAL_SEED_TIMEOUT
 
 
 async def test_an_address_chosen_without_seeds_is_corrected_once_they_are_found(

@@ -51,7 +51,7 @@ FILES: dict[str, Any] = {f"peer_tls_{name}": Path(f"/{name}") for name in ("cert
 def test_tls_between_nodes_takes_all_its_files_or_none(missing: str) -> None:
     given = {name: path for name, path in FILES.items() if name != missing}
 
-    with pytest.raises(ConfigError, match="belong together"):
+    with pytest.raises(ConfigError, match="used together"):
         NodeConfig(plaintext=True, **given)
     assert NodeConfig(plaintext=True).peer_tls is None
     assert NodeConfig(plaintext=True, **FILES).peer_tls is not None
