@@ -47,7 +47,7 @@ def generate(root: Path) -> None:
     """Write the stubs of every proto under `root`.
 
     Raises:
-        RuntimeError: if protoc finds fault with a file; it has told stderr which.
+        RuntimeError: protoc rejected a file, and printed the details to stderr.
     """
     from grpc_tools import protoc  # build dependency: absent where only this module is read
 

@@ -1,21 +1,21 @@
-# Sourced by the scripts beside it: a virtual environment, system packages, clear words.
+# Sourced by the other scripts: sets up the virtual environment, installs system packages and prints messages.
 # Plain sh. Sets $root (the checkout) and $venv, and leaves the caller in $root.
 
 set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
 venv="$root/.venv"
 cd "$root"
-# The tests start the program hundreds of times: what Python compiled is kept, also where the environment says otherwise.
+# Always cache bytecode, because the tests start the program hundreds of times.
 unset PYTHONDONTWRITEBYTECODE
 
 say() { printf '\033[1m==>\033[0m %s\n' "$*"; }
 fail() { printf '%s: %s\n' "$(basename "$0")" "$*" >&2; exit 1; }
 
-# again COMMAND...: tries it up to three times, a moment apart. For what comes from the network, which fails now and then.
+# again COMMAND...: runs a command that needs the network, with up to three attempts.
 again() {
     for again_in in 5 15; do
         "$@" && return 0
-        say "failed, and tried again in $again_in s: $*" >&2
+        say "failed; retrying in $again_in s: $*" >&2
         sleep "$again_in"
     done
     "$@"
@@ -23,7 +23,7 @@ again() {
 
 is_root() { [ "$(id -u)" -eq 0 ]; }
 
-# need_packages PROGRAM=PACKAGE...: installs what is missing as root on Debian, else names it.
+# need_packages PROGRAM=PACKAGE...: installs missing packages as root on Debian, and otherwise lists them and fails.
 need_packages() {
     missing=""
     for pair in "$@"; do
@@ -41,19 +41,19 @@ need_packages() {
     again apt_install --no-install-recommends $missing || fail "apt-get install$missing failed; run it by hand to see why."
 }
 
-# need_lab [PROGRAM=PACKAGE...]: what nodes in network namespaces need, and root; procps, util-linux and friends are on every Debian.
+# need_lab [PROGRAM=PACKAGE...]: requires root and the packages for nodes in network namespaces. Assumes procps and util-linux.
 need_lab() {
     is_root || fail "network namespaces need root. Run: sudo $0"
     need_packages containerd=containerd runc=runc docker-registry=docker-registry skopeo=skopeo ip=iproute2 iptables=iptables "$@"
 }
 
-# apt_install OPTION-OR-PACKAGE...: from lists that are fetched anew, because old ones name files that are gone.
+# apt_install OPTION-OR-PACKAGE...: updates the package lists first, because stale ones refer to deleted files.
 apt_install() {
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >/dev/null
 }
 
-# ensure_venv [run]: the checkout installed in $venv, with its development tools unless it is only run;
-# quick when nothing changed.
+# ensure_venv [run]: installs the checkout into $venv, with the development tools unless `run` is given.
+# Returns quickly if nothing has changed.
 ensure_venv() {
     wanted=${1:-dev}
     python=${PYTHON:-python3}
@@ -73,7 +73,7 @@ ensure_venv() {
     inputs=$(cat pyproject.toml hatch_build.py spegel_gossip/version.py spegel_gossip/stores/containerd/protos/*.proto | cksum)
     state="$root $inputs"
     have=$(cat "$stamp" 2>/dev/null || true)
-    # What has the tools can be run too, and keeps them up to date whoever asks.
+    # An environment that has the development tools keeps them up to date, even for `run`.
     [ -n "$have" ] && [ "${have% run}" = "$have" ] && wanted=dev
     [ "$wanted" = dev ] || state="$state run"
     [ "$have" != "$state" ] || return 0

@@ -1,34 +1,34 @@
 # Sourced after common.sh by the scripts that build programs from Go modules into .tools/. They share Go's own build
-# cache, and may run side by side: what one builds, another waits for.
+# cache and can run concurrently: a lock per program prevents duplicate builds.
 
 # missing FILE: whether this program has yet to be built; waits while another script builds it.
 missing() {
     [ ! -x "$1" ] || return 1
     mkdir -p "$root/.tools"
-    # Held by this script until it asks for the next one, or ends.
+    # The lock is held until this script checks the next program or exits.
     exec 9>"$root/.tools/.$(basename "$(dirname "$1")").lock"
     flock 9
     [ ! -x "$1" ] || return 1
     need_go
 }
 
-# need_go: Go 1.26 or later in PATH, or the end with a sentence.
+# need_go: fails unless Go 1.26 or later is in PATH.
 need_go() {
     command -v go >/dev/null 2>&1 || fail "not run: needs Go >= 1.26, and there is no go in PATH (https://go.dev/dl/)."
     go_minor=$(go env GOVERSION | sed -n 's/^go1\.\([0-9]*\).*/\1/p')
     [ "${go_minor:-0}" -ge 26 ] || fail "not run: needs Go >= 1.26, this is $(go env GOVERSION) (https://go.dev/dl/)."
 }
 
-# go_build TARGET LDFLAGS PACKAGE@VERSION...: builds each package into the directory TARGET, whole or not at all.
-# In a module of its own, so that it gets the dependencies it was released with. A directory instead of PACKAGE@VERSION holds
-# a program of ours, which is built against the modules named before it.
+# go_build TARGET LDFLAGS PACKAGE@VERSION...: builds the packages into the directory TARGET, atomically.
+# A temporary module gives them the dependency versions of their release. An argument can also be a directory with
+# one of our programs, which is built against the modules listed before it.
 go_build() (
     target=$1 ldflags=$2
     shift 2
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
     trap 'exit 130' INT TERM
-    # local: the toolchain at hand, never one that the module asks to be downloaded.
+    # local: use the installed toolchain and never download another.
     export GOTOOLCHAIN=local CGO_ENABLED=0
     printf 'module tools\n\ngo 1.26\n' >"$work/go.mod"
     modules="" packages=""
@@ -49,7 +49,7 @@ go_build() (
     mv "$work/bin" "$target"
 )
 
-# go_get_and_build: what go_build does in its module.
+# go_get_and_build: the part of go_build that runs inside the temporary module.
 go_get_and_build() {
     # shellcheck disable=SC2086 # lists of words
     (cd "$work" && go get -tool $modules && go build -trimpath -buildvcs=false -ldflags "-s -w $ldflags" -o bin/ $packages)
