@@ -4,6 +4,7 @@ main       the command list, error reporting and exit codes
 run        starts the node; logging and signal handling for all commands
 inspect    queries a running node: `status`, `members`, `ring`, `holders`, `leases`, `explain`, `purge`
 top        live activity
+explain    where a pull would get each blob
 doctor     diagnoses problems
 cluster    `images`, and the output of `doctor --cluster`
 prefetch   makes nodes pull an image

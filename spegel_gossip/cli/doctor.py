@@ -19,7 +19,7 @@ from spegel_gossip.diagnostics.admin.client import AdminError, NodeAwayError, as
 from spegel_gossip.diagnostics.admin.shapes import ExplainShape, FindingShape, FindingsShape, finding_shape
 from spegel_gossip.diagnostics.cluster.shapes import HealthShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.oci.reference import without_transport
+from spegel_gossip.oci.reference import Reference, without_transport
 from spegel_gossip.util.findings import Check, Finding, Level, in_order
 
 _LOCATION_FLAGS = ("config", "admin_socket", "state_dir")
@@ -101,28 +101,30 @@ def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> Findi
 
 
 def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Finding]:
-    # Only here: most who call this command want to know of the node.
-    from spegel_gossip.diagnostics.doctor.image import MB, image_findings, missing_bytes
+    # Imported here to keep plain `doctor` fast.
+    from spegel_gossip.diagnostics.doctor.image import MB, RegistryReport, image_findings, missing_bytes
     from spegel_gossip.diagnostics.doctor.machine import full_disk
 
     explained: ExplainShape = ask_node(socket, "/explain", {"image": without_transport(image)})
     settings = ask_node(socket, "/settings")
 
-    def ask() -> tuple[str, str]:
-        from spegel_gossip.diagnostics.doctor.upstream import ask_registry
+    def check(method: str) -> RegistryReport:
+        from spegel_gossip.diagnostics.doctor.upstream import check_registry
 
-        return ask_registry(explained, settings)
+        if "tag" not in explained and "@" not in image:
+            return RegistryReport()  # a bare digest names no registry
+        return check_registry(Reference.parse(explained["image"]), settings, method)
 
-    found = list(image_findings(explained, told, machine=platform.machine(), ask_registry=ask))
+    found = list(image_findings(explained, told, machine=platform.machine(), check_registry=check))
     yield from found
     missing, limit = missing_bytes(explained), settings.get("upload_limit", "None")
     if limit != "None" and not missing and all(one.level is Level.OK for one in found):
-        # Who is sent here by a node that pulls slowly from this one wants to know.
+        # `doctor` on a node that pulls slowly from this one sends the operator here.
         yield Finding(
             check=Check.IMAGE,
             level=Level.OK,
-            summary=f"this node sends all others together {int(limit) / MB:.1f} MB a second at most",
-            remedy="raise --upload-limit if they pull slowly from here",
+            summary=f"uploads from this node are limited to {int(limit) / MB:.1f} MB/s in total",
+            remedy="raise --upload-limit if peers pull slowly from it",
         )
     full = full_disk(Path(settings["containerd_root"]), missing)
     if full is not None and full.remedy not in told:

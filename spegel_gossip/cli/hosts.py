@@ -107,13 +107,13 @@ def hosts_config(flags: Mapping[str, object]) -> HostsConfig:
 def _link(address: Path, config: HostsConfig) -> None:
     """Create the `config_path` link if this containerd needs it."""
     # Imported here because grpc is slow to import.
-    from spegel_gossip.stores.containerd.hosts_check import ask
+    from spegel_gossip.stores.containerd.hosts_check import read_configuration
     from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
 
     if (trouble := socket_trouble(address)) is not None:
         raise LinkError(f"--link needs a running containerd: {trouble}")
     with closing(ContainerdService(ContainerdConfig(address=address))) as service:
-        configuration = ask(service, address, config.hosts_dir.directories)
+        configuration = read_configuration(service, address, config.hosts_dir.directories)
     known = configuration.known if configuration and configuration.has_cri else None
     first = config.hosts_dir.first
     if known and known.link_target == first and create_link(known.config_path, node_root(first)):

@@ -22,11 +22,6 @@ from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
 from spegel_gossip.diagnostics.admin.client import AdminError, ask_node, tell_node
 from spegel_gossip.diagnostics.admin.shapes import (
-    ExplainedHolderShape,
-    ExplainedOwnerShape,
-    ExplainedPartShape,
-    ExplainedTagShape,
-    ExplainShape,
     HoldersShape,
     LeasesShape,
     MemberShape,
@@ -46,7 +41,6 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 SHOWN_CLOCK_OFFSET = 5.0
 """The smallest clock offset that `members` reports, in seconds."""
 
-_SHOWN_HOLDERS = 4
 _SIZE_ATTEMPTS = 3
 _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}
 
@@ -291,89 +285,6 @@ def _facts_of_leases(answer: LeasesShape) -> dict[str, str]:
         f"{human_bytes(arrived['partial'])} from partial copies",
         "traffic saved": f"{human_bytes(arrived['saved'])}{share}",
     }
-
-
-@click.command("explain")
-@click.argument("image", metavar="IMAGE|DIGEST")
-@inspecting
-def explain(image: str, as_json: bool, **flags: object) -> None:
-    """Show what a pull of IMAGE on this node would do now, for its tag and each of its blobs, and why."""
-    key_argument(image)
-    answer: ExplainShape = ask(flags, "/explain", {"image": without_transport(image)})
-    if as_json:
-        print_json(answer)
-        return
-    say(f"a pull of {answer['image']} on {answer['node']}")
-    if "tag" in answer:
-        _print_tag(answer["tag"])
-    for part in answer["parts"]:
-        say()
-        _print_part(part, is_as_tag="tag" in answer and part["decision"] == answer["tag"]["decision"])
-
-
-def _print_part(part: ExplainedPartShape, *, is_as_tag: bool) -> None:
-    """Print the whole digest, since other commands want it so; then from where, and who has and knows it."""
-    decision = part["decision"]
-    name = f"{part['role']} {part['platform']}".strip()
-    size = f"  {human_bytes(part['size'])}" if part["size"] else ""
-    say(f"{name} {part['digest']}{size}")
-    source = _some(decision["members"]) if decision["members"] else decision["source"]
-    say(f"  from {source}: {'as the tag' if is_as_tag else decision['why']}")
-    if decision.get("remedy") and not is_as_tag:
-        say(f"  {decision['remedy']}")
-    holders = _some([_holder(one) for one in part["holders"] if one["kind"] == "complete"])
-    owners = ", ".join(_owner(owner) for owner in part["owners"]) or "nobody"
-    say(f"  holders {holders}; owners {owners}")
-    ages = {lease["holder"]: lease["age"] for lease in part["leases"]}
-    for one in part["partials"]:
-        has = human_bytes(one["offset"]) + (f" of {human_bytes(one['total'])}" if one["total"] else "")
-        reads_from = one["reads_from"] or "nobody now"
-        if one["name"] in ages:
-            reads_from = f"the registry, lease of {ages[one['name']]:.1f} s"
-        say(f"  arriving at {_node(one['name'], one['zone'], one['state'])}: {has} from {reads_from}")
-    if part["waiting"]:
-        say(f"  {part['waiting']} more wait")
-
-
-def _print_tag(tag: ExplainedTagShape) -> None:
-    decision = tag["decision"]
-    say(f"tag {tag['name']} -> {tag['digest'] or 'unknown'}")
-    say(f"  from {decision['source']}: {decision['why']}")
-    if decision.get("remedy"):
-        say(f"  {decision['remedy']}")
-    say(f"  owners {', '.join(_owner(owner) for owner in tag['owners']) or 'nobody'}")
-    if tag["purged_at"]:
-        say("  purged: observations from before that count no more")
-    for naming in tag["namings"] if len(tag["namings"]) > 1 else ():
-        newest = max(one["observed_at"] for one in tag["namings"])
-        behind = human_seconds(newest - naming["observed_at"]) if naming["observed_at"] else "unknown age"
-        when = "the newest" if naming["observed_at"] == newest else f"older by {behind}"
-        say(f"  conflict: {naming['digest']} at {_some(naming['holders'])}, {when}")
-
-
-def _owner(owner: ExplainedOwnerShape) -> str:
-    notes = [] if owner["state"] == "alive" else [owner["state"]]
-    if not owner["answered"]:
-        notes.append("silent")
-    else:
-        notes += (["young"] if owner["young"] else []) + ([] if owner["agrees"] else ["other ring"])
-        notes += [f"doubts {name}" for name in owner["hidden"]]
-    return owner["name"] + (f" ({'; '.join(notes)})" if notes else "")
-
-
-def _holder(holder: ExplainedHolderShape) -> str:
-    blocked = ["not reached over TCP"] if holder.get("trouble") else []
-    return _node(holder["name"], holder["zone"], holder["state"], *blocked)
-
-
-def _node(name: str, zone: str, state: str, *more: str) -> str:
-    notes = [*([zone] if zone else []), *([] if state == "alive" else [state]), *more]
-    return name + (f" ({', '.join(notes)})" if notes else "")
-
-
-def _some(names: list[str]) -> str:
-    shown = ", ".join(names[:_SHOWN_HOLDERS])
-    return f"{shown} and {len(names) - _SHOWN_HOLDERS} more" if len(names) > _SHOWN_HOLDERS else shown or "-"
 
 
 @click.command("purge")

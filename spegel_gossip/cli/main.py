@@ -80,7 +80,7 @@ COMMANDS: Final = {
     ),
     "leases": Command("inspect", "Show the fetch leases that this node has granted or holds.", "leases"),
     "explain": Command(
-        "inspect",
+        "explain",
         "Show what a pull of an image would do on this node, and why.",
         "explain nginx:1.27",
         "explain ghcr.io/team/app:v1 --json",

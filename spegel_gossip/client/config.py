@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
 
@@ -58,6 +59,11 @@ class ClientConfig:
 
     chunk_bytes: int = 16 * MIB
     """Chunk size for chunked uploads, unless the registry announces a larger minimum."""
+
+    ca_files: tuple[Path, ...] = ()
+    """Additional certificate authorities, trusted for every server."""
+
+    skip_verify: bool = False
 
     def __post_init__(self) -> None:
         if min(self.blobs_at_once, self.attempts, self.attempts_to_connect, self.chunk_bytes) < 1:

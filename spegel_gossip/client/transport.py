@@ -80,7 +80,10 @@ class Clients:
         return self._others[way]
 
     def _new_client_for(self, proxy: str | None, folders: Sequence[Path]) -> httpx.AsyncClient:
-        context = checked_tls_context(folders)
+        config = self.config
+        context = (
+            unchecked_tls_context() if config.skip_verify else checked_tls_context(folders, config.ca_files)
+        )
         if proxy is None:
             return _new_client(self.config, context)
         try:

@@ -44,7 +44,7 @@ def folders_of(host: str, parents: Sequence[str] = FOLDERS) -> tuple[Path, ...]:
     return tuple(folder for folder in found if os.path.isdir(folder))  # noqa: PTH112
 
 
-def checked_tls_context(folders: Sequence[Path] = ()) -> ssl.SSLContext:
+def checked_tls_context(folders: Sequence[Path] = (), ca_files: Sequence[Path] = ()) -> ssl.SSLContext:
     """Return a verifying TLS context that also uses the certificates in `folders`.
 
     Raises:
@@ -61,6 +61,8 @@ def checked_tls_context(folders: Sequence[Path] = ()) -> ssl.SSLContext:
         import certifi
 
         context.load_verify_locations(certifi.where())
+    for path in ca_files:
+        _load(context, path)
     for folder in folders:
         for path in sorted(folder.glob("*.crt")):
             _load(context, path)

@@ -2,6 +2,9 @@
 
 inspected   the components that diagnostics read
 checks      readiness, and checks that span components
+pull_log    failed pulls, and pulls that bypassed the mirror
+mirror_use  whether the runtime uses the mirror, and why not
+pull_errors the cause of a failed prefetch
 snapshots   the node's state as JSON
 explaining  what a pull of an image would do, and why
 cluster     the state of all members: `doctor --cluster`, `images` and roll-outs

@@ -1,10 +1,7 @@
-"""Whether this node is ready to be containerd's mirror, and what is wrong with it, seen from above.
+"""Readiness, and the health checks that belong to no single component.
 
-Alone is ready: a cluster of one is a whole cluster, and a node that waited for others
-to become ready could never be the first. containerd being down is no reason either,
-as long as what it held can be read from disk.
-
-Rooms that judge themselves add their own findings.
+A node without peers is ready, because otherwise the first node of a cluster never would be. A node whose
+containerd is down stays ready while the content is readable on disk.
 """
 
 from __future__ import annotations
@@ -18,58 +15,56 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import machine
-from spegel_gossip.hosts.files import why_unasked
+from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.gossip.joining import SeedFailure
-from spegel_gossip.registry.mirror import LastPulls
-from spegel_gossip.stores.containerd.hosts_check import ConfigurationFollower
+from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.util.findings import Check, Finding, Level, some_of
 from spegel_gossip.util.health import Health
 
-SEED_PATIENCE = 1.0
-"""Seconds after the start for which a seed is waited for before the node is ready without one."""
+SEED_TIMEOUT = 1.0
+"""Seconds after startup to wait for a seed before reporting ready without one."""
 
 MAX_REMEDIES = 3
-"""Seeds for which a finding says what to do."""
+"""Seeds whose remedy is shown."""
 
 POOR_HEALTH = 3
-"""Lifeguard's score above which this node is starved, and not just late once."""
+"""Lifeguard score above which this node is considered overloaded."""
 
-FREEZE_MEMORY = 900.0
-"""Seconds for which a node that was held up says so."""
+STALL_WARNING_INTERVAL = 900.0
+"""Seconds for which a stall of this process is reported."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Readiness:
-    """Judges the node's health from its parts' state, each time it is asked."""
+    """Computes the node's readiness from the current state of its components."""
 
     store: ContentStore
     needs_seed: Callable[[], bool]
-    """Whether the settings name anybody else."""
+    """Whether the settings name another node."""
 
     has_company: Callable[[], bool]
     """Whether a seed was reached, or another member is known."""
 
     remembered: Sequence[str]
-    """Where others were before this node was restarted, if the settings do not name all."""
+    """Member addresses from before the restart. Empty if discovery lists all nodes."""
 
     seed_failures: Callable[[], Sequence[SeedFailure]]
     concerns: Sequence[str]
-    """What was found wrong at the start and does not mend itself."""
+    """Permanent warnings, determined at startup."""
 
     _listening_at: float | None = field(default=None, init=False)
     _is_stopping: bool = field(default=False, init=False)
 
     def listening(self, now: float) -> None:
-        """Note that every listener is open."""
+        """Record that all listeners are open."""
         self._listening_at = now
 
     def stopping(self) -> None:
-        """Note that the node is on its way out: containerd should go elsewhere."""
+        """Record that the node is shutting down."""
         self._is_stopping = True
 
     def check(self) -> Health:
-        """Return the health at this moment."""
         if self._is_stopping:
             return Health(is_ready=False, reasons=("shutting down",))
         if self._listening_at is None:
@@ -80,22 +75,21 @@ class Readiness:
         if availability.reason:
             reasons.append(availability.reason)
             is_ready = availability.is_readable
-        loneliness = self._loneliness()
-        if loneliness is not None:
-            if trio.current_time() < self._listening_at + SEED_PATIENCE:
+        isolation = self._isolation()
+        if isolation is not None:
+            if trio.current_time() < self._listening_at + SEED_TIMEOUT:
                 is_ready = False
-            reasons.append(f"{loneliness.summary}: this node serves what it has and goes on trying")
+            reasons.append(f"{isolation.summary}: serving local content and retrying")
         return Health(is_ready=is_ready, reasons=(*reasons, *self.concerns))
 
     def findings(self) -> Iterator[Finding]:
-        """Yield how it stands with the seeds."""
         summary = (
-            "another node was found" if self.has_company() else "this node is alone: no seed names another"
+            "joined the cluster" if self.has_company() else "this node is alone: no other seed is configured"
         )
-        yield self._loneliness() or Check.SEEDS.ok(summary)
+        yield self._isolation() or Check.SEEDS.ok(summary)
 
-    def _loneliness(self) -> Finding | None:
-        """Return who should be there and is not; None where all is well."""
+    def _isolation(self) -> Finding | None:
+        """Return a finding if this node expects peers and has found none."""
         if self.has_company():
             return None
         if self.needs_seed():
@@ -104,80 +98,51 @@ class Readiness:
             remedies = list(dict.fromkeys(one.remedy for one in failures[:MAX_REMEDIES]))
             return Check.SEEDS.fail(
                 f"no seed reached ({some_of(reasons)})" if reasons else "no seed reached yet",
-                "; ".join(remedies) or "wait a moment, or look whether the seeds run",
+                "; ".join(remedies) or "wait a moment, or check that the seeds are running",
+                cause="no seed reached",
             )
         if not self.remembered:
             return None
         return Check.SEEDS.warn(
-            f"this node is alone: nobody answers at {some_of(self.remembered)}, where others were",
-            "look whether they run; if they were taken away for good, do nothing",
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class MirrorUse:
-    """Whether containerd asks this mirror."""
-
-    _config: NodeConfig
-    _configuration: ConfigurationFollower
-
-    def findings(self) -> Iterator[Finding]:
-        """Yield what is so for all registries."""
-        found = list(self._configuration.findings())
-        yield from found
-        if self._config.write_hosts or any(one.check is Check.HOSTS_READ for one in found):
-            return
-        # A few small files: those who change them want to see at once that it helped.
-        if (unasked := why_unasked(self._configuration.directories, self._config.mirror)) is not None:
-            yield unasked
-
-    @property
-    def keeps_layers(self) -> bool:
-        """Whether a layer that came is still here."""
-        found = self._configuration.findings()
-        return not any(one.check is Check.LAYERS_KEPT and one.level is Level.FAIL for one in found)
-
-    async def obstacle(self, registry: str) -> Finding | None:
-        """Return why containerd does not ask for images of a registry; None if it does, or nobody knows."""
-        for finding in self.findings():
-            if finding.check is Check.HOSTS_READ and finding.level is not Level.OK:
-                return finding
-        directories = self._configuration.directories
-        return await trio.to_thread.run_sync(why_unasked, directories, self._config.mirror, registry)
-
-
-def unanswered(pulls: LastPulls, store: ContentStore) -> Iterator[Finding]:
-    """Yield which images containerd wanted, and got from nowhere."""
-    # Of an image that is here, containerd asks no more than what its tag names.
-    names = [str(name) for name in pulls.unanswered() if name not in store.tags()]
-    if names:
-        yield Check.IMAGE.warn(
-            f"containerd asked for {some_of(names)} in vain",
-            f"`spegel-gossip doctor {names[0]}` says what the registry answers",
+            f"this node is alone: its former peers at {some_of(self.remembered)} do not respond",
+            "check that they are running; if they were removed, do nothing",
+            cause="former peers do not respond",
         )
 
 
 class NodeChecks:
-    """The checks that no single room can make."""
+    """Checks of the process, its files and its content store."""
 
     def __init__(self, config: NodeConfig, store: ContentStore, local_health: Callable[[], int]) -> None:
-        """Take the settings, what this node holds, and Lifeguard's score of it at any moment."""
         self._config = config
         self._store = store
         self._local_health = local_health
-        self._froze_at = -FREEZE_MEMORY
+        self._froze_at = -STALL_WARNING_INTERVAL
         self._froze_for = 0.0
 
     def froze(self, seconds: float) -> None:
-        """Take in that this process was not run for a while."""
+        """Record that this process stalled."""
         self._froze_at, self._froze_for = trio.current_time(), seconds
 
     def findings(self) -> Iterator[Finding]:
-        """Return what is so now."""
         yield self._content()
         yield machine.state_dir(self._config.state_dir)
         yield self._node()
         yield self._plaintext()
+        yield from self._key_file()
+
+    def _key_file(self) -> Iterator[Finding]:
+        if (path := self._config.cluster_key_file) is None:
+            return
+        try:
+            load_keyring(path)
+        except ConfigError as exc:
+            yield Check.SETTINGS.fail(
+                f"this node cannot restart: {str(exc).partition('; ')[0]}",
+                "restore the file from another node, or the Secret; a new key would isolate this node",
+            )
+        else:
+            yield Check.SETTINGS.ok("the cluster key file is valid")
 
     def _content(self) -> Finding:
         kind = "containerd" if self._config.store is Store.CONTAINERD else "the image layout"
@@ -188,36 +153,37 @@ class NodeChecks:
             ):
                 return full
             name = f"{kind} {availability.version}".strip()
-            return Check.CONTAINERD.ok(f"{name} answers, and its content can be read")
+            return Check.CONTAINERD.ok(f"{name} responds, and its content is readable")
         level = Level.WARN if availability.is_connected and availability.is_readable else Level.FAIL
         return machine.complaint(Check.CONTAINERD, availability.reason, level=level)
 
     def _node(self) -> Finding:
         age = trio.current_time() - self._froze_at
-        if age < FREEZE_MEMORY:
+        if age < STALL_WARNING_INTERVAL:
             return Check.NODE.warn(
-                f"this process was not run for {self._froze_for:.0f} s, {age:.0f} s ago; "
-                "others may take it for dead",
-                "look for a paused machine or container, or one without processor time",
+                f"this process stalled for {self._froze_for:.0f} s, {age:.0f} s ago; peers may consider it "
+                "dead",
+                "check for a paused machine or container, or CPU starvation",
+                cause="the process stalled recently",
             )
         if self._local_health() > POOR_HEALTH:
             return Check.NODE.warn(
-                "this node misses answers that others get",
-                f"give it more processor time ({os.cpu_count()} cores here), or look at its network",
+                "this node misses acks that other members receive",
+                f"give it more CPU (the machine has {os.cpu_count()} cores), or check its network",
             )
-        return Check.NODE.ok("the node runs, and on time")
+        return Check.NODE.ok("the node is running and responsive")
 
     def _plaintext(self) -> Finding:
         if not self._config.plaintext:
-            return Check.PLAINTEXT.ok("peers need the cluster's key")
+            return Check.PLAINTEXT.ok("peers authenticate with the cluster key")
         return Check.PLAINTEXT.warn(
-            "whoever reaches the peer port is believed, because of --plaintext",
+            "the peer port accepts unauthenticated traffic (--plaintext)",
             plaintext_remedy(self._config),
         )
 
 
 def plaintext_remedy(config: NodeConfig) -> str:
-    """Return the next step of a node that runs in plaintext towards a cluster with a key."""
+    """Return the next step in the migration from plaintext to a cluster key."""
     if config.cluster_key_file is None:
         return "give --cluster-key-file to all nodes"
-    return "once all nodes have the key, take --plaintext away from them"
+    return "once all nodes have the key, remove --plaintext"

@@ -1,6 +1,6 @@
-"""What a pull of an image on this node would do now, blob by blob, and why.
+"""Explains what a pull of an image on this node would do, and how the last one went.
 
-It takes the steps of a pull, and repeats the reason that each gives. No rule is written here.
+The decisions come from the components that make them during a pull. Nothing here contacts a registry.
 """
 
 from __future__ import annotations
@@ -25,8 +25,10 @@ from spegel_gossip.diagnostics.admin.shapes import (
     ExplainShape,
     PullShape,
 )
-from spegel_gossip.diagnostics.checks import MirrorUse
+from spegel_gossip.diagnostics.doctor.image import summarize
 from spegel_gossip.diagnostics.inspected import InspectedParts
+from spegel_gossip.diagnostics.mirror_use import MirrorUse
+from spegel_gossip.diagnostics.pull_log import STALL_TIMEOUT, Attempt, PullLog
 from spegel_gossip.diagnostics.snapshots import each
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.digest import Digest
@@ -36,45 +38,32 @@ from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.registry.answers import TagLeftToUpstreamError
 from spegel_gossip.registry.manifests import Observation, Tags
-from spegel_gossip.registry.mirror import UNANSWERED_IS_NEWS
+from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.rules import KeptOutError, check_name
-from spegel_gossip.routing.interface import NoHolderError, Purpose, RoutingError, parse_key
-from spegel_gossip.routing.lookup.views import HolderView, KeyView
+from spegel_gossip.routing.interface import NoHolderError, RoutingError, parse_key
+from spegel_gossip.routing.lookup.views import HolderView, KeyView, preview
 from spegel_gossip.stores.content import local_manifest
 from spegel_gossip.util.findings import Check, some_of
 
 MAX_PARTS: Final = 256
-"""Blobs that are explained of one image; the largest images have half as many."""
+"""Blobs explained per image. The largest images have half as many."""
 
 MAX_PLATFORMS: Final = 4
-"""Images of an index that are looked into where none is for this machine."""
-
-QUIET_AFTER: Final = 30.0
-"""Seconds without a byte after which a pull is said to have stopped: containerd writes a MiB at a time."""
+"""Platforms shown for an index that has none for this machine."""
 
 _PULLED: Final = ("config", "layer")
 
 
-def left_to_upstream(why: str, remedy: str = "") -> DecisionShape:
-    """Return that a pull goes to the registry, and what to change if that is not wanted."""
+def from_registry(why: str, remedy: str = "") -> DecisionShape:
+    """Return the decision to use the registry. A remedy marks it as avoidable."""
     decision: DecisionShape = {"source": "upstream", "members": [], "why": why}
     if remedy:
         decision["remedy"] = remedy
     return decision
 
 
-def _unanswered(age: float) -> DecisionShape:
-    decision = left_to_upstream(
-        f"containerd asked for it {age:.0f} s ago, and nothing has come",
-        "ask `doctor` about the image: it asks the registry",
-    )
-    return {**decision, "unanswered": round(age, 3)}
-
-
 @dataclass(frozen=True, slots=True)
 class _ImagePart:
-    """A blob of the image, and what it is in it."""
-
     role: str
     digest: Digest
     size: int = 0
@@ -82,76 +71,66 @@ class _ImagePart:
 
 
 class Explainer:
-    """Explains images."""
-
-    def __init__(self, parts: InspectedParts, use: MirrorUse | None) -> None:
-        """Take the running parts, and who knows whether containerd asks the mirror, if there is one."""
+    def __init__(self, parts: InspectedParts, pulls: PullLog, use: MirrorUse | None) -> None:
         self._parts = parts
+        self._pulls = pulls
         self._use = use
         self._tags = Tags(store=parts.store, router=parts.lookup)
 
     async def explain(self, query: Mapping[str, str]) -> ExplainShape:
-        """Return what is known of an image, and what a pull would do."""
         text = query.get("image", "")
         if not text:
-            raise InvalidReferenceError(text, "ask with ?image= and an image's name or a digest")
+            raise InvalidReferenceError(text, "give an image name or a digest as ?image=")
         shape: ExplainShape = {"image": text, "node": self._parts.config.node_name, "parts": []}
         key = parse_key(text)
-        # A digest alone may be of any repository.
-        reference = None if isinstance(key, Digest) and "@" not in text else Reference.parse(text)
-        passed_by = None if reference is None else await self._passed_by(reference.registry)
-        root: Digest | None
-        if isinstance(key, Digest):
-            root = key
-        else:
-            shape["tag"], root = await self._tag(key, passed_by)
+        name = _name_of(text, key)
+        bypass = None if name is None else await self._bypass(name.registry)
+        attempt = None if name is None else self._pulls.attempt(name)
+        root = key if isinstance(key, Digest) else None
+        if isinstance(key, TagName):
+            shape["tag"], root = await self._tag(key, bypass)
+        elif name is not None and self._has_resolver(name):
+            shape["resolution"] = bypass or (await self._resolve(name))[0]
+        if attempt is not None and self._pulls.is_unfinished(attempt):
+            shape["unfinished"] = round(trio.current_time() - attempt.started_at, 3)
+            # The tag may have moved since the cluster last saw it.
+            root = attempt.digest or root
+            if "tag" in shape and attempt.digest is None:
+                shape["tag"]["decision"]["unanswered"] = shape["unfinished"]
         if root is not None:
+            shape["stored"] = root in self._pulls.images.values()
             parts = await self._parts_of(root)
-            shape["parts"] = await self._explain_all(parts, reference, passed_by)
-            # Manifests are looked for to explain an image; containerd alone asks for the rest.
-            wanted = [part.digest for part in parts if part.role in _PULLED]
-            if (pull := self._pull(root, wanted, key)) is not None:
+            shape["parts"] = await self._explain_all(parts, name, bypass)
+            # `explain` itself requests manifests, so only the other blobs are evidence of a pull.
+            blobs = [part.digest for part in parts if part.role in _PULLED]
+            if (pull := self._last_pull(root, blobs, attempt, is_stored=shape["stored"])) is not None:
                 shape["pull"] = pull
+        shape["summary"] = summarize(shape)
         return shape
 
-    async def _passed_by(self, registry: str) -> DecisionShape | None:
-        """Return that containerd does not ask this mirror, if that is so."""
+    async def _bypass(self, registry: str) -> DecisionShape | None:
         obstacle = None if self._use is None else await self._use.obstacle(registry)
-        return None if obstacle is None else left_to_upstream(obstacle.summary, obstacle.remedy)
+        return None if obstacle is None else from_registry(obstacle.summary, obstacle.remedy)
 
-    def _pull(self, root: Digest, digests: Sequence[Digest], key: Digest | TagName) -> PullShape | None:
-        parts, now = self._parts, trio.current_time()
-        arrivals, held, partials = parts.reports.arrivals, parts.store.blobs(), parts.store.partials()
-        pull, swarm = arrivals.last_pull(digests, now), parts.config.swarm
+    def _last_pull(
+        self, root: Digest, blobs: Sequence[Digest], attempt: Attempt | None, *, is_stored: bool
+    ) -> PullShape | None:
+        now, arrivals, held = trio.current_time(), self._parts.reports.arrivals, self._parts.store.blobs()
+        if is_stored and self._use is not None and not self._use.keeps_layers:
+            return None  # the byte counts were discarded with the layers
+        pull = arrivals.last_pull((one for one in blobs if one in held or not is_stored), now)
         if pull is None:
             return None
-        upstream, peers = arrivals.upstream_and_peers(pull.digests)
-        senders = [name for digest in pull.digests for name in parts.fetcher.senders(digest)]
-        # Of what still arrives, the bytes that nobody has counted yet are of whoever sends it now.
-        coming = {one.digest: one for one in parts.lookup.fetches.node.downloads.arriving()}
-        for digest in pull.digests:
-            if (status := partials.get(digest)) is None:
-                continue
-            rest = max(0, status.offset - arrivals.upstream_and_peers([digest])[1])
-            if arrivals.is_sent(digest):
-                peers += rest
-                senders += [coming[digest].parent] if digest in coming else []
-            else:
-                upstream += rest
-        is_whole = all(digest in held for digest in digests)
-        growing = {digest for digest, one in coming.items() if now - one.touched_at < QUIET_AFTER}
-        # Without the swarm nobody takes note of what grows.
-        is_arriving = any(digest in partials for digest in digests if digest in growing or not swarm)
-        if not is_whole and not is_arriving and self._use is not None and not self._use.keeps_layers:
-            return None
-        begun_at, ended_at = pull.begun_at, pull.ended_at if is_whole else now
-        if isinstance(key, TagName) and (asked := parts.registry.last_pulls.get(key)) is not None:
-            # A registry may be slow to say what the tag names.
-            begun_at = min(begun_at, asked.asked_at)
-        unpacked_at = arrivals.unpacked_at(root, now) if is_whole else 0.0
-        state = "arriving" if is_arriving else "stopped"
-        if is_whole:
+        # Only the requested blobs count: containerd skips a layer that it has already unpacked.
+        if all(digest in held for digest in pull.digests):
+            ended_at, unpacked_at = pull.ended_at, arrivals.unpacked_at(root, now)
             state = "unpacking" if unpacked_at == now else "whole"
+        else:
+            ended_at, unpacked_at = now, 0.0
+            state = "arriving" if self._is_growing(pull.digests) else "stopped"
+        # Include the time that the registry took to resolve the name.
+        begun_at = pull.begun_at if attempt is None else min(pull.begun_at, attempt.started_at)
+        upstream, peers, senders = self._received(pull.digests)
         return {
             "state": state,
             "seconds": round(ended_at - begun_at, 3),
@@ -159,25 +138,46 @@ class Explainer:
             "age": round(now - ended_at, 3),
             "upstream": upstream,
             "peers": peers,
-            "senders": [name for name in dict.fromkeys(senders) if name],
+            "senders": senders,
+            "registry_bound": self._pulls.was_registry_bound(pull.digests),
         }
 
+    def _is_growing(self, digests: Sequence[Digest]) -> bool:
+        parts, now = self._parts, trio.current_time()
+        downloads = parts.lookup.fetches.node.downloads.arriving()
+        growing = {one.digest for one in downloads if now - one.touched_at < STALL_TIMEOUT}
+        # Progress is tracked only with the swarm.
+        return any(
+            one in parts.store.partials() for one in digests if one in growing or not parts.config.swarm
+        )
+
+    def _received(self, digests: Sequence[Digest]) -> tuple[int, int, list[str]]:
+        """Return the bytes from the registry, the bytes from peers, and the names of those peers."""
+        parts, arrivals = self._parts, self._parts.reports.arrivals
+        upstream, peers = arrivals.upstream_and_peers(digests)
+        senders = [name for digest in digests for name in parts.fetcher.senders(digest)]
+        parents = {one.digest: one.parent for one in parts.lookup.fetches.node.downloads.arriving()}
+        for digest in digests:
+            if (status := parts.store.partials().get(digest)) is None:
+                continue
+            # Bytes are counted when a stream ends. Attribute the rest to the current source.
+            uncounted = max(0, status.offset - arrivals.upstream_and_peers([digest])[1])
+            if arrivals.is_sent(digest):
+                peers += uncounted
+                senders.append(parents.get(digest, ""))
+            else:
+                upstream += uncounted
+        return upstream, peers, [name for name in dict.fromkeys(senders) if name]
+
     async def _tag(
-        self, name: TagName, passed_by: DecisionShape | None
+        self, name: TagName, bypass: DecisionShape | None
     ) -> tuple[ExplainedTagShape, Digest | None]:
         parts = self._parts
         view = await parts.lookup.survey(name)
-        # What nobody may be answered with is told all the same.
-        known = Observation(Digest.parse(view.digest), view.observed_at) if view.digest else None
-        decision, answer = await self._decide_tag(name, view, passed_by)
-        known = answer or known
-        if known is None and (pull := parts.registry.last_pulls.get(name)) is not None:
-            age = trio.current_time() - pull.asked_at
-            if pull.digest is not None and pull.digest in parts.store.blobs():
-                known = Observation(pull.digest, 0.0)
-            elif passed_by is None and age < UNANSWERED_IS_NEWS:
-                # More than that nobody else has it, this is why the pull failed.
-                decision = _unanswered(age)
+        decision, known = await self._decide_tag(name, view, bypass)
+        # Show the last known digest even if the cluster would not resolve the tag to it.
+        if known is None and view.digest:
+            known = Observation(Digest.parse(view.digest), view.observed_at)
         tag: ExplainedTagShape = {
             "name": str(name),
             "policy": str(parts.config.tag_policies.policy_of(name)),
@@ -195,51 +195,59 @@ class Explainer:
         return tag, None if known is None else known.digest
 
     async def _decide_tag(
-        self, name: TagName, view: KeyView, passed_by: DecisionShape | None
+        self, name: TagName, view: KeyView, bypass: DecisionShape | None
     ) -> tuple[DecisionShape, Observation | None]:
-        """Take the mirror's own steps; return what a pull comes to, and what the tag is answered with."""
-        kept_out = self._kept_out(name.registry, name.repository, name) or passed_by
-        if kept_out is not None:
-            return kept_out, None
+        """Return who resolves a tag, and the digest that the cluster has for it."""
+        excluded = self._exclusion(name.registry, name.repository, name) or bypass
+        if excluded is not None:
+            return excluded.copy(), None
         reference = Reference(name.registry, name.repository, name.tag, None)
-        if self._parts.config.store is Store.CONTAINERD and self._parts.resolver.handles(reference):
-            candidate, is_served, why = await self._parts.resolver.preview(reference)
-            if candidate is not None:
-                known = Observation(candidate.digest, candidate.confirmed_at_ms / 1000)
-                holder = "local" if known.digest in self._parts.store.blobs() else "peer"
-                return {"source": holder if is_served else "upstream", "members": [], "why": why}, known
+        if self._has_resolver(reference):
+            decision, known = await self._resolve(reference)
+            if known is None and not view.digest:
+                return self._not_found(NoHolderError(name), view), None
+            return decision, known
         policy, now = self._parts.config.tag_policies.policy_of(name), time.time()
         try:
             answer = (await self._tags.acceptable(name, policy, now))[0]
         except TagLeftToUpstreamError as exc:
-            remedy = "give a --tag-policy that lets the cluster answer" if policy.is_never else ""
-            return left_to_upstream(exc.why, remedy), None
+            remedy = "give a --tag-policy that lets the cluster resolve it" if policy.is_never else ""
+            return from_registry(exc.why, remedy), None
         except RoutingError as exc:
-            if view.purged_at > 0:
-                return left_to_upstream("it was purged, and nobody has pulled it since"), None
-            return self._not_found(exc, view, "a whole image of this name"), None
+            return self._not_found(exc, view), None
         source = "local" if answer.digest in self._parts.store.blobs() else "peer"
         return {"source": source, "members": [], "why": policy.reason(answer.observed_at, now)}, answer
 
-    def _not_found(self, failure: RoutingError, view: KeyView, what: str = "all of it") -> DecisionShape:
-        """Return that a pull goes to the registry, as the router has no holder to give."""
+    def _has_resolver(self, name: Reference) -> bool:
+        return self._parts.config.store is Store.CONTAINERD and self._parts.resolver.handles(name)
+
+    async def _resolve(self, name: Reference) -> tuple[DecisionShape, Observation | None]:
+        candidate, is_served, why = await self._parts.resolver.preview(name)
+        if candidate is None:
+            return from_registry(why), None
+        holder = "local" if candidate.digest in self._parts.store.blobs() else "peer"
+        known = Observation(candidate.digest, candidate.confirmed_at_ms / 1000)
+        return {"source": holder if is_served else "upstream", "members": [], "why": why}, known
+
+    def _not_found(self, failure: RoutingError, view: KeyView) -> DecisionShape:
+        """Explain why no holder is available."""
+        if view.purged_at > 0:
+            return from_registry("the tag was purged, and no node has pulled it since")
         for holder in view.holders:
             if (trouble := self._parts.gossip.tcp_failure(holder.name)) is not None:
-                why = f"{holder.name} has it and is not reached over TCP: {trouble.fault.value}"
-                return left_to_upstream(why, trouble.remedy())
+                why = f"{holder.name} has it but is unreachable over TCP: {trouble.symptom}"
+                return from_registry(why, trouble.remedy())
         if failure.remedy:
-            return left_to_upstream(str(failure), failure.remedy)
+            return from_registry(str(failure), failure.remedy)
         names = sorted(member.name for member in self._parts.gossip.members() if member.is_live)
         if len(names) == 1:
             for finding in self._parts.diagnosis.findings():
                 if finding.check is Check.SEEDS and finding.remedy:
-                    return left_to_upstream(finding.summary, finding.remedy)
-            return left_to_upstream(
-                "this node knows no other node", "if there are others, give one as --seed"
-            )
+                    return from_registry(finding.summary, finding.remedy)
+            return from_registry("this node knows no other node", "if there are others, give one as --seed")
         if type(failure) is NoHolderError:
-            return left_to_upstream(f"none of {some_of(names)} has {what}")
-        return left_to_upstream(str(failure))
+            return from_registry(f"none of {some_of(names)} has a complete copy")
+        return from_registry(str(failure))
 
     async def _parts_of(self, root: Digest) -> list[_ImagePart]:
         manifest = await self._manifest(root)
@@ -261,11 +269,11 @@ class Explainer:
         try:
             return parse_manifest_untrusted(await self._parts.fetcher.fetch_manifest(digest, may_lease=False))
         except SpegelGossipError:
-            # It is none, nobody has it, or nobody could be asked: the survey says which.
+            # Not a manifest, or not available. The survey shows which.
             return None
 
     async def _explain_all(
-        self, parts: Sequence[_ImagePart], reference: Reference | None, passed_by: DecisionShape | None
+        self, parts: Sequence[_ImagePart], reference: Reference | None, bypass: DecisionShape | None
     ) -> list[ExplainedPartShape]:
         async def explain(part: _ImagePart) -> ExplainedPartShape:
             view = await self._parts.lookup.survey(part.digest)
@@ -279,41 +287,37 @@ class Explainer:
                 "leases": _leases(view),
                 "partials": self._partials(view),
                 "waiting": view.waiting,
-                "decision": await self._decide_blob(part.digest, view, reference, passed_by),
+                "decision": await self._blob_source(part.digest, view, reference, bypass),
             }
 
         return await each(parts, explain)
 
-    async def _decide_blob(
-        self, digest: Digest, view: KeyView, reference: Reference | None, passed_by: DecisionShape | None
+    async def _blob_source(
+        self, digest: Digest, view: KeyView, reference: Reference | None, bypass: DecisionShape | None
     ) -> DecisionShape:
-        """Go the way of a pull: the filters, the store, the owner's word, and whoever has it."""
-        parts, advice = self._parts, view.advice
+        parts = self._parts
         if reference is not None:
-            kept_out = self._kept_out(reference.registry, reference.repository, digest) or passed_by
-            if kept_out is not None:
-                return kept_out
+            excluded = self._exclusion(reference.registry, reference.repository, digest) or bypass
+            if excluded is not None:
+                return excluded
         if digest in parts.store.blobs():
             return {"source": "local", "members": [], "why": "held here"}
-        can_reach = parts.lookup.fetches.can_reach
-        if parts.config.swarm and advice is not None and all(map(can_reach, advice.sources)):
-            source = "peer" if advice.sources else "wait" if advice.must_wait else "upstream"
-            return {"source": source, "members": list(advice.sources), "why": advice.why}
+        advice = view.advice if parts.config.swarm else None
         try:
-            found = await parts.lookup.lookup(digest, Purpose.READ)
+            advice = await preview(digest, advice, parts.lookup, can_reach=parts.lookup.fetches.can_reach)
         except RoutingError as exc:
             return self._not_found(exc, view)
-        names = [peer.name for peer in found.holders]
-        return {"source": "peer", "members": names, "why": "whoever has it is asked, in this order"}
+        source = "peer" if advice.sources else "wait" if advice.must_wait else "upstream"
+        return {"source": source, "members": list(advice.sources), "why": advice.why}
 
-    def _kept_out(self, registry: str, repository: str, reference: Digest | TagName) -> DecisionShape | None:
-        """Return the mirror's refusal of such a request, if it would refuse."""
+    def _exclusion(self, registry: str, repository: str, reference: Digest | TagName) -> DecisionShape | None:
+        """Return the decision for a request that a filter or the repository scope excludes."""
         config = self._parts.config
         scope = self._parts.reach if config.repository_scope else None
         try:
             check_name(registry, repository, reference, filters=config.content_filter, scope=scope)
         except KeptOutError as exc:
-            return left_to_upstream(str(exc), exc.remedy)
+            return from_registry(str(exc), exc.remedy)
         return None
 
     def _owners(self, view: KeyView) -> list[ExplainedOwnerShape]:
@@ -345,14 +349,15 @@ class Explainer:
     def _partials(self, view: KeyView) -> list[ExplainedArrivalShape]:
         return [
             {
-                "name": one.name,
-                "zone": one.zone,
-                "state": self._state_of(one.name),
+                "name": name,
+                "zone": member.record.zone if (member := self._parts.gossip.get(name)) else "",
+                "state": self._state_of(name),
                 "offset": one.offset,
                 "total": one.total,
-                "reads_from": one.reads_from,
+                "reads_from": view.name_of(one.parent) or "",
             }
             for one in view.arrivals
+            if (name := view.name_of(one.holder))
         ]
 
     def _state_of(self, name: str) -> str:
@@ -360,11 +365,23 @@ class Explainer:
         return "unknown" if member is None else member.state.name.lower()
 
 
+def _name_of(text: str, key: Digest | TagName) -> Reference | None:
+    """Return the name that a runtime resolves, where a digest overrides the tag; None for a bare digest."""
+    if isinstance(key, TagName):
+        return Reference(key.registry, key.repository, key.tag, None)
+    return pinned(Reference.parse(text), key) if "@" in text else None
+
+
 def _leases(view: KeyView) -> list[ExplainedLeaseShape]:
     return [
-        {"holder": one.name, "offset": one.offset, "total": one.total, "age": one.lease_age}
+        {
+            "holder": view.name_of(one.holder) or "",
+            "offset": one.offset,
+            "total": one.total,
+            "age": one.lease_age_ms / 1000,
+        }
         for one in view.arrivals
-        if one.lease_age is not None
+        if one.lease_age_ms is not None
     ]
 
 
@@ -375,10 +392,7 @@ def _children(manifest: Manifest) -> list[_ImagePart]:
 
 
 def images_for(machine: str, index: Manifest) -> list[IndexEntry]:
-    """Return the image of an index that a machine would pull, or the first few where none is for it.
-
-    `machine` is what `uname -m` says there.
-    """
+    """Return the entry that a machine (`uname -m`) would pull, or the first few if none matches."""
     images = [entry for entry in index.manifests if not entry.is_attestation]
     try:
         chosen = choose(images, platform_of_machine(machine))

@@ -225,7 +225,9 @@ class Snapshots:
 
     async def examine(self, query: Mapping[str, str]) -> FindingsShape:
         """Rerun the active checks first. They send requests, so only the admin socket offers this."""
-        await self._parts.gossip.check_connectivity()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._parts.diagnosis.refresh)
+            nursery.start_soon(self._parts.gossip.check_connectivity)
         return await self.findings(query)
 
     def _findings(self) -> list[FindingShape]:

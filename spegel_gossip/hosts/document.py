@@ -151,28 +151,6 @@ def hosts_of(content: bytes) -> list[str]:
     return list(_hosts_in(_parsed(_text(content))))
 
 
-@dataclass(frozen=True, slots=True)
-class Upstream:
-    """A server that containerd pulls from, with the path of its CA certificate."""
-
-    url: str
-    authority: str = ""
-
-
-def upstreams_in(content: bytes) -> list[Upstream]:
-    """Return the hosts in a file, followed by its `server` if it has one.
-
-    Raises:
-        UneditableFileError: containerd cannot read it either.
-    """
-    document = _parsed(_text(content))
-    tables = {url: table for url, table in _hosts_in(document).items() if isinstance(table, dict)}
-    if isinstance(server := document.get("server"), str):
-        tables.setdefault(server, document)
-    authorities = {url: table.get("ca", "") for url, table in tables.items()}
-    return [Upstream(url, one if isinstance(one, str) else "") for url, one in authorities.items()]
-
-
 def names_mirror(content: bytes, mirror: str) -> bool:
     """Return whether the file lists the mirror outside our block."""
     return mirror in _hosts_in(_parsed(_strip_block(_text(content), mirror)[0]))

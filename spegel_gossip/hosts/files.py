@@ -6,7 +6,6 @@ import contextlib
 import errno
 import fcntl
 import os
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,19 +13,14 @@ from pathlib import Path
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, observe, recover
 from spegel_gossip.hosts.document import (
-    UneditableFileError,
-    Upstream,
     WantedMirror,
-    hosts_of,
     mirror_url,
-    upstreams_in,
 )
 from spegel_gossip.hosts.plan import (
     Folder,
     HostsEntry,
     RemoveFile,
     Step,
-    deciding_folder,
     describe,
     plan_remove,
     plan_write,
@@ -35,7 +29,6 @@ from spegel_gossip.hosts.plan import (
 )
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
-from spegel_gossip.util.findings import Check, Finding, some_of
 
 FIRST_PAUSE = 0.05
 """Seconds to wait before repairing a file, because other programs rewrite several files in a row."""
@@ -112,64 +105,6 @@ def show_hosts(config: HostsConfig) -> list[HostsEntry]:
     """
     with _translated(config.hosts_dir.first):
         return _described(config, _existing(config.hosts_dir))
-
-
-def why_unasked(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
-    """Return why containerd does not try the mirror first; None if it does or that is unknown. Blocks.
-
-    Args:
-        directories: where containerd looks, in its order
-        mirror: where it finds the mirror
-        registry: the registry to check; by default any
-    """
-    files, url = _deciding_files(directories, registry), mirror_url(mirror)
-    if files is None:
-        return None
-    usual_remedy = remedy = "give --write-hosts, or add the mirror there as the first host"
-    places = some_of([*map(str, directories)])
-    why = f"it looks in {places}, and there is no hosts.toml for {registry or 'any registry'}"
-    for file, folder in files.items():
-        try:
-            first = next(iter(hosts_of(folder.content or b"")), "")
-        except UneditableFileError as exc:
-            reason, _, remedy = str(exc).rpartition(": ")
-            why = f"{file} {reason.removeprefix('it ')}"
-            continue
-        # Unreadable files get the benefit of the doubt. Compare ports, since addresses have many forms.
-        if folder.obstacle or _has_port(first, mirror.port):
-            return None
-        why = f"{file} names {first} first, and not {url}" if first else f"{file} does not name {url}"
-        remedy = usual_remedy
-    return Check.HOSTS_READ.warn(f"containerd is bypassing the mirror: {why}", remedy)
-
-
-def upstreams_of(directories: Sequence[Path], registry: str, mirror_port: int) -> list[Upstream]:
-    """Return the hosts that containerd tries after the mirror; empty for the default. Blocks."""
-    files = _deciding_files(directories, registry) or {}
-    try:
-        found = [one for folder in files.values() for one in upstreams_in(folder.content or b"")]
-    except UneditableFileError:
-        return []
-    # The node's CA file may not be mounted in the pod.
-    seen_here = [one if Path(one.authority).is_file() else Upstream(one.url) for one in found]
-    return [one for one in seen_here if not _has_port(one.url, mirror_port)]
-
-
-def _deciding_files(directories: Sequence[Path], registry: str) -> dict[Path, Folder] | None:
-    """Return the file that applies to a registry, or all files; None if they cannot be read."""
-    there = [directory for directory in directories if directory.is_dir()]
-    try:
-        seen = _observed(there)
-    except (OSError, ConfigError):
-        return None
-    if not there:
-        return None
-    folders = [deciding_folder(registry, there, seen)] if registry else seen
-    return {folder / HOSTS_FILE: seen[folder] for folder in folders if folder in seen}
-
-
-def _has_port(url: str, port: int) -> bool:
-    return re.search(rf":{port}(?:/|\Z)", url) is not None
 
 
 def _observed(directories: Sequence[Path]) -> dict[Path, Folder]:

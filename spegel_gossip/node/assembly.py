@@ -34,12 +34,10 @@ from spegel_gossip.node.listeners import listen, listen_for_status
 from spegel_gossip.node.resolution import make_prober, make_resolver
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.registry.metrics import answers
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.reaching import Reacher
 from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
-from spegel_gossip.stores.containerd.hosts_check import ConfigurationFollower
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.content import (
     ContentNotFoundError,
@@ -289,27 +287,6 @@ def make_puller(config: NodeConfig, store: ContentStore) -> ImagePuller:
     if ipaddress.ip_address(address.host).is_unspecified:
         address = Address("::1" if ":" in address.host else "127.0.0.1", address.port)
     return LayoutPuller(config.layout_root_path, mirror=f"http://{address}")
-
-
-def follow_configuration(config: NodeConfig, store: ContentStore) -> ConfigurationFollower | None:
-    """Return the monitor of containerd's registry configuration, or None for a layout store."""
-    if not isinstance(store, ContainerdStore):
-        return None
-    registries = {url.host for url in config.mirror_registries}
-    return ConfigurationFollower(
-        store.link,
-        config.containerd.address,
-        config.hosts_dir.directories if config.write_hosts else (),
-        keeps_layers=config.keep_layers,
-        requests=lambda: sum(answers().values()),
-        is_mirrored=lambda name: not registries or name.registry in registries,
-        is_part=partial(is_part, store),
-    )
-
-
-async def is_part(store: ContentStore, digest: Digest) -> bool:
-    """Return whether a blob is here and is a config or a layer."""
-    return digest in store.blobs() and await local_manifest(store, digest) is None
 
 
 async def make_store(config: NodeConfig, *, on_wrong_blob: Callable[[Digest], None]) -> ContentStore:

@@ -15,9 +15,10 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.diagnostics.admin.server import AdminServer, show_log
-from spegel_gossip.diagnostics.checks import MirrorUse, NodeChecks, unanswered
+from spegel_gossip.diagnostics.checks import NodeChecks
 from spegel_gossip.diagnostics.doctor.machine import bind_error
 from spegel_gossip.diagnostics.explaining import Explainer
+from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.snapshots import Snapshots
 from spegel_gossip.diagnostics.status.app import create_status_app, export_findings
 from spegel_gossip.errors import ConfigError
@@ -28,9 +29,10 @@ from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.net.splice.lateness import run_lateness_probe
 from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
-from spegel_gossip.node.assembly import Parts, build, follow_configuration
+from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, Prefetching, purge
+from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
 from spegel_gossip.node.listeners import allow_many_connections
 from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.storage import make_retention
@@ -85,11 +87,11 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     config = parts.config
     checks = NodeChecks(config, parts.store, lambda: parts.gossip.status().local_health)
     parts.diagnosis.add(checks.findings)
-    parts.diagnosis.add(lambda: unanswered(parts.registry.last_pulls, parts.store))
+    pulls = make_pull_log(parts)
     configuration = follow_configuration(config, parts.store)
-    use = None if configuration is None else MirrorUse(config, configuration)
+    use = None if configuration is None else MirrorUse(config, configuration, pulls)
     views = Snapshots(parts, started_at=trio.current_time())
-    snapshots = views.by_name() | {"explain": Explainer(parts, use).explain}
+    snapshots = views.by_name() | {"explain": Explainer(parts, pulls, use).explain}
     reporter = Reporter(parts)
     cluster = make_cluster_view(parts, reporter)
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
@@ -124,12 +126,14 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         parts.lookup.on_content,
         parts.reports.on_content,
         prefetching.jobs.on_content,
+        pulls.on_content,
         reporter.on_content,
     ]
     if configuration is not None and use is not None:
-        listeners.append(configuration.on_content)
+        nursery.start_soon(pulls.run)
+        nursery.start_soon(use.run)
         nursery.start_soon(configuration.run)
-        parts.diagnosis.add(use.findings)
+        parts.diagnosis.add(use.findings, refresh=use.refresh)
     if configuration is not None and isinstance(parts.store, ContainerdStore):
         retention = make_retention(config, parts.store, parts.lookup, configuration.may_discard)
         parts.registry.before_blob = retention.protect

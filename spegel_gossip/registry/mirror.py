@@ -8,10 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from itertools import islice
-
-import trio
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.oci.digest import Digest
@@ -51,58 +48,12 @@ MAX_REPEATED = 256
 MAX_REPEATED_BYTES = 16 * 1024
 """Bytes of a manifest whose answer is kept, and of its request's target."""
 
-ANSWER_TIME = 10.0
-"""Seconds for a registry to say what a tag names."""
-
-UNANSWERED_IS_NEWS = 600.0
-"""Seconds for which it is told that it did not: the kubelet tries again every five minutes."""
-
-MAX_PULLED = 256
-"""Repositories of which it is remembered what was asked for last."""
-
 _BY_DIGEST = {
     **dict.fromkeys(AnswerOutcome, "digest"),
     AnswerOutcome.LOCAL: "digest held here",
     AnswerOutcome.PEER: "digest held by another member",
 }
 _API_HEADERS = {"Content-Type": "application/json", "Docker-Distribution-Api-Version": "registry/2.0"}
-
-
-@dataclass(frozen=True, slots=True)
-class LastPull:
-    """What containerd wanted last of a repository."""
-
-    name: TagName
-    asked_at: float
-    digest: Digest | None = None
-    """What the tag names. Who is told by the registry asks for that next; None while nobody has said it."""
-
-
-class LastPulls:
-    """Remembers for each repository how its last pull by a tag began."""
-
-    def __init__(self) -> None:
-        """Know of none."""
-        self._pulls: BoundedTable[tuple[str, str], LastPull] = BoundedTable(MAX_PULLED)
-
-    def asked(self, request: ManifestRequest) -> None:
-        """Take in a request for a manifest."""
-        place = request.registry, request.repository
-        if isinstance(request.reference, TagName):
-            self._pulls[place] = LastPull(request.reference, trio.current_time())
-        elif (pull := self._pulls.get(place)) is not None and pull.digest is None:
-            self._pulls[place] = replace(pull, digest=request.reference)
-
-    def unanswered(self) -> list[TagName]:
-        """Return the tags that containerd asked for lately, and nobody told it what they name."""
-        now = trio.current_time()
-        ages = {pull.name: now - pull.asked_at for pull in self._pulls.values() if pull.digest is None}
-        return [name for name, age in ages.items() if ANSWER_TIME < age < UNANSWERED_IS_NEWS]
-
-    def get(self, name: TagName) -> LastPull | None:
-        """Return the last pull of a repository, if it was of this tag."""
-        pull = self._pulls.get((name.registry, name.repository))
-        return pull if pull is not None and pull.name == name else None
 
 
 class Mirror:
@@ -128,7 +79,6 @@ class Mirror:
         self._reach = reach
         self._resolver = resolver
         self._wall_clock = wall_clock
-        self.last_pulls = LastPulls()
         self.observers: list[Callable[[ManifestRequest | BlobRequest, bool], None]] = []
         """Called with each request that passes the filters, and whether it is a `HEAD`."""
         self._blobs = Blobs(store=store, fetcher=fetcher)
@@ -177,8 +127,6 @@ class Mirror:
         """
         if isinstance(request, ApiRequest):
             return RegistryAnswer(Kind.OTHER, 200, _API_HEADERS, b"{}", AnswerOutcome.LOCAL)
-        if isinstance(request, ManifestRequest) and not client.is_sticky:
-            self.last_pulls.asked(request)
         reference = request.reference if isinstance(request, ManifestRequest) else request.digest
         scope = self._reach if self._config.repository_scope else None
         check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)

@@ -19,7 +19,13 @@ from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.request import ApiRequest, BlobRequest, ManifestRequest, parse_request_untrusted
+from spegel_gossip.oci.request import (
+    ApiRequest,
+    BlobRequest,
+    DistributionRequest,
+    ManifestRequest,
+    parse_request_untrusted,
+)
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.answers import (
     AnswerOutcome,
@@ -93,7 +99,7 @@ class RegistryServer:
             resolver=resolver,
             wall_clock=wall_clock,
         )
-        self.last_pulls = self._mirror.last_pulls
+        self.on_runtime_request: Callable[[DistributionRequest, str], None] = lambda _request, _method: None
         self.observers = self._mirror.observers
         self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
         """Awaited before each response to a runtime's blob request, including a 404."""
@@ -184,6 +190,8 @@ class RegistryServer:
                 client = client.without_ns(has_location=registry is not None)
             asked = parse_request_untrusted(path, registry, default_registry=self._default_registry)
             kind = _KINDS[type(asked)]
+            if client is Client.RUNTIME:
+                self.on_runtime_request(asked, request.method)
             if client is Client.RUNTIME and isinstance(asked, BlobRequest) and self.before_blob is not None:
                 await self.before_blob(asked.digest)
             answer = await self._mirror.answer(

@@ -227,7 +227,7 @@ FAULTS = [
     Fault("a clock a day off", "24 hours ahead of those of the others", "NTP", clock_off),
     Fault("the state's disk is full", "is full", "free some space", disk_full),
     Fault("one name twice", "also uses the name a", "--node-name", one_name_twice),
-    Fault("a node that stood still", "was not run for", "paused machine", frozen),
+    Fault("a node that stood still", "stalled for", "paused machine", frozen),
     Fault("a port taken", f"{MIRROR_PORT} is taken by", "stop that program", port_taken),
 ]
 

@@ -27,6 +27,9 @@ class FindingShape(TypedDict):
     age_s: float | None
     """Seconds since the condition began, if known."""
 
+    cause: NotRequired[str]
+    """The summary without node-specific details; empty if they are the same."""
+
     diff: NotRequired[str]
     """The remedy as a unified diff; usually empty."""
 
@@ -40,6 +43,7 @@ def finding_shape(finding: Finding) -> FindingShape:
         "remedy": finding.remedy,
         "age_s": None if finding.age is None else round(finding.age, 1),
         "diff": finding.diff,
+        "cause": finding.cause,
     }
 
 
@@ -418,18 +422,18 @@ class PurgeShape(TypedDict):
 
 
 class NamingShape(TypedDict):
-    """That a tag names a digest, by what some holders observed."""
+    """A digest to which some holders resolve a tag."""
 
     digest: str
     observed_at: float
-    """Unix seconds; 0 if nobody knows."""
+    """Unix seconds; 0 if unknown."""
 
     holders: list[str]
-    """Some who say so."""
+    """A sample of those holders."""
 
 
 class ExplainedOwnerShape(OwnerShape):
-    """An owner of a key, and what it says now."""
+    """An owner of a key, and its current response."""
 
     state: str
     """`alive`, `suspect`, `dead` or `left`."""
@@ -439,7 +443,7 @@ class ExplainedOwnerShape(OwnerShape):
     """It sees the same owners as this node."""
 
     hidden: list[str]
-    """Holders it names to nobody for a while, as a miss was reported of them."""
+    """Holders that it temporarily withholds after a reported miss."""
 
 
 class ExplainedHolderShape(TypedDict):
@@ -452,10 +456,9 @@ class ExplainedHolderShape(TypedDict):
 
     state: str
     trouble: NotRequired[str]
-    """Why this node does not reach it over TCP; only where it does not."""
+    """Why it is unreachable over TCP. Absent if it is reachable."""
 
     remedy: NotRequired[str]
-    """What to do about that."""
 
 
 class ExplainedArrivalShape(TypedDict):
@@ -466,10 +469,10 @@ class ExplainedArrivalShape(TypedDict):
     state: str
     offset: int
     total: int
-    """Bytes in all; 0 if unknown."""
+    """Total bytes; 0 if unknown."""
 
     reads_from: str
-    """Whose copy it reads; empty where it fetches from the registry, or waits."""
+    """The peer that it reads from; empty if it uses the registry or is waiting."""
 
 
 class DecisionShape(TypedDict):
@@ -479,14 +482,14 @@ class DecisionShape(TypedDict):
     """`local`, `peer`, `wait` or `upstream`."""
 
     members: list[str]
-    """For `peer`: who would be tried, in this order."""
+    """For `peer`: the holders, in the order in which they would be tried."""
 
     why: str
     remedy: NotRequired[str]
-    """What to change if that is not wanted; only where somebody can."""
+    """How to avoid the registry. Absent if that is not possible."""
 
     unanswered: NotRequired[float]
-    """Seconds since containerd asked a registry for a tag of which nothing has come."""
+    """Seconds since containerd tried to resolve the tag without a result."""
 
 
 class ExplainedTagShape(TypedDict):
@@ -495,11 +498,11 @@ class ExplainedTagShape(TypedDict):
     name: str
     policy: str
     digest: str
-    """What it would be answered with, or what it was last seen to name; empty if nobody knows."""
+    """The digest that the cluster last saw for the tag; empty if unknown."""
 
     observed_at: float
     purged_at: float
-    """Up to when observations of it count no more; 0 if it was not purged."""
+    """When the tag was purged, in Unix seconds; 0 if never."""
 
     namings: list[NamingShape]
     """Newest first; more than one is a conflict."""
@@ -522,33 +525,36 @@ class ExplainedPartShape(TypedDict):
     holders: list[ExplainedHolderShape]
     leases: list[ExplainedLeaseShape]
     partials: list[ExplainedArrivalShape]
-    """Those that are furthest first; those with a lease are here too."""
+    """Downloads in progress, including those with a lease. The most advanced come first."""
 
     waiting: int
-    """Nodes that wait to be told whom to read from."""
+    """Nodes waiting for a source."""
 
     decision: DecisionShape
 
 
 class PullShape(TypedDict):
-    """How an image came to this node, or comes."""
+    """The current or latest pull of an image on this node."""
 
     state: str
-    """`whole`, `unpacking`, `arriving`, or `stopped` where parts are missing and none arrives."""
+    """`whole`, `unpacking`, `arriving`, or `stopped` if the download has stalled."""
 
     seconds: float
-    """From its first request to its last byte; where that has not come, until now."""
+    """From the first request to the last byte, or until now."""
 
     unpacking: float
-    """Seconds that containerd still needed after that byte; while it is not done, until now."""
+    """Seconds from the last byte until the image was unpacked, or until now."""
 
     age: float
     """Seconds since that last byte."""
 
     upstream: int
-    """Bytes from the registry; what came some other way is in neither sum."""
+    """Bytes from the registry. Blobs that were not requested from the mirror are not counted."""
 
     peers: int
+    registry_bound: NotRequired[bool]
+    """The pull waited for a blob that no node had, so the senders only relayed the registry."""
+
     senders: list[str]
     """The nodes that sent them."""
 
@@ -558,7 +564,17 @@ class ExplainShape(TypedDict):
 
     image: str
     node: str
+    summary: NotRequired[str]
+    stored: NotRequired[bool]
+    """The store lists the image, even if it lacks some layers."""
+
+    unfinished: NotRequired[float]
+    """Seconds since the start of a pull that has not produced the image."""
+
+    resolution: NotRequired[DecisionShape]
+    """Who resolves a name with a digest."""
+
     tag: NotRequired[ExplainedTagShape]
     parts: list[ExplainedPartShape]
     pull: NotRequired[PullShape]
-    """Only where containerd asked the mirror for parts of it."""
+    """Present only if containerd requested some of its blobs from the mirror."""

@@ -1,1 +1,1 @@
-"""Looks at the machine around a node: the node itself does, and `doctor` where no node runs."""
+"""Checks that the `doctor` command runs in its own process. The node reuses those of `machine`."""

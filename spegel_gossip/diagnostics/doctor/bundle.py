@@ -1,4 +1,4 @@
-"""What goes into a bug report: everything that tells of the fault, and no secret."""
+"""Builds the support bundle for a bug report, with secrets redacted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from spegel_gossip.util.durable import write_new_file
 
 MAX_FILES: Final = 100
 MAX_FILE_BYTES: Final = 1 << 20
-"""Of a longer file, such as a log, the end is taken."""
+"""Only the end of a longer file is included."""
 
 LEFT_OUT: Final = "(left out)"
 
@@ -40,10 +40,10 @@ class BundleError(SpegelGossipError):
 
 
 def write_bundle(path: Path, files: Mapping[str, str]) -> None:
-    """Write texts by name into a new archive that only its owner can read, without secrets.
+    """Redact the texts and write them to a new archive that only its owner can read.
 
     Raises:
-        BundleError: there is such a file, or it cannot be made.
+        BundleError: the file exists or cannot be created.
     """
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as archive:
@@ -58,13 +58,13 @@ def write_bundle(path: Path, files: Mapping[str, str]) -> None:
         raise BundleError(f"--bundle: {path} exists: give the name of a new file") from exc
     except OSError as exc:
         raise BundleError(
-            f"--bundle: cannot write {path} ({exc.strerror}): "
-            "give a file in a directory that can be written, in a pod the state directory"
+            f"--bundle: cannot write {path} ({exc.strerror}): choose a writable directory; in a pod, use "
+            "the state directory"
         ) from exc
 
 
 def without_secrets(text: str) -> str:
-    """Return a text with passwords, tokens and the like left out, whatever its format."""
+    """Redact passwords, tokens and keys from text in any format."""
     for secret in _SECRETS:
         text = secret.sub(rf"\1\2{LEFT_OUT}", text)
     return text
@@ -73,11 +73,9 @@ def without_secrets(text: str) -> str:
 def files_of_machine(
     hosts_dirs: Sequence[Path], *, roots: Sequence[Path] = (Path("/"), NODE_ROOT)
 ) -> Iterator[tuple[str, str]]:
-    """Yield what lies on this machine, by name: containerd's configuration and old logs of ours.
+    """Yield the name and content of containerd's configuration files and of our earlier logs.
 
-    Args:
-        hosts_dirs: where the hosts.toml files stand
-        roots: the machine's own root, wherever a pod may see it
+    `roots` are the paths under which the node's file system may be visible.
     """
     configuration = (
         *(f"{directory.parent}/*.toml".lstrip("/") for directory in hosts_dirs),
@@ -85,7 +83,7 @@ def files_of_machine(
         "etc/containerd/conf.d/*.toml",
         "var/lib/rancher/*/agent/etc/containerd/config.toml",
     )
-    # Old logs last: of many restarts there are more than there is room for.
+    # Logs come last, because after many restarts they exceed the file limit.
     places = [
         *(path for root in roots for pattern in configuration for path in sorted(root.glob(pattern))),
         *(path for directory in hosts_dirs for path in sorted(directory.glob("*/hosts.toml"))),

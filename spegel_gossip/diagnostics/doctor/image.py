@@ -1,9 +1,12 @@
-"""Whether the mirror serves an image, judged by what `explain` says of it."""
+"""The findings of `doctor IMAGE`, derived from the node's `explain` response. No I/O."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Final
 
 from spegel_gossip.diagnostics.admin.shapes import (
     DecisionShape,
@@ -13,86 +16,122 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.platforms import parse_platform, platform_of_machine, runs
-from spegel_gossip.util.findings import Check, Finding, Level, some_of
+from spegel_gossip.util.findings import Check, Finding, some_of
 
-MB = 1_000_000
-SLOW_SECONDS = 10.0
-"""A pull that took less is not complained of."""
+MB: Final = 1_000_000
 
-SLOW_RATE = 2 * MB
-"""Bytes a second below which a pull is called slow."""
+SLOW_SECONDS: Final = 10.0
+SLOW_RATE: Final = 2 * MB
+"""A pull is slow if it takes `SLOW_SECONDS` or more, at fewer bytes per second than this."""
 
-_PLACES = {
-    "local": "from this node",
-    "peer": "from {}",
-    "wait": "from a node that fetches it now",
-    "upstream": "from the registry",
-}
+
+class RegistryStatus(Enum):
+    OK = auto()
+
+    DENIED = auto()
+    """Inconclusive: the runtime may have credentials that `doctor` lacks."""
+
+    NOT_FOUND = auto()
+    FAILING = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class RegistryReport:
+    status: RegistryStatus = RegistryStatus.OK
+    summary: str = ""
+    remedy: str = ""
+
+
+CheckRegistry = Callable[[str], RegistryReport]
+"""Requests the image from its registry with `HEAD` or `GET`. Only `GET` counts against pull limits."""
 
 
 def missing_bytes(explained: ExplainShape) -> int:
-    """Return how much of an image is not on this node."""
+    """Return how much a pull would download."""
+    if explained.get("stored"):
+        return 0
     return sum(part["size"] for part in explained["parts"] if part["decision"]["source"] != "local")
 
 
-AskRegistry = Callable[[], tuple[str, str]]
-"""Returns what its registry says of the image, and what to do if that is no good."""
+def summarize(explained: ExplainShape) -> str:
+    """Return one sentence on where a pull would get the image."""
+    parts, name = explained["parts"], _resolution(explained)
+    if not parts:
+        return "a pull goes to the registry" + (f": {name['why']}" if name else "")
+    counts = Counter(part["decision"]["source"] for part in parts)
+    peers = dict.fromkeys(member for part in parts for member in part["decision"]["members"][:1])
+    if counts["local"] == len(parts):
+        plan = f"all {len(parts)} blobs are on this node" if parts[1:] else "the blob is on this node"
+    elif explained.get("stored"):
+        plan = f"the image is on this node, which can serve {counts['local']} of its {len(parts)} blobs"
+    else:
+        sources = {
+            "local": "this node",
+            "peer": some_of(list(peers)),
+            "wait": "a peer that is still downloading",
+            "upstream": "the registry",
+        }
+        plan = "a pull gets " + ", ".join(
+            f"{count} {'blob' if count == 1 else 'blobs'} from {source}"
+            for kind, source in sources.items()
+            if (count := counts[kind])
+        )
+    if name is None:
+        return plan
+    if name["source"] == "upstream":
+        return f"{plan}; the registry resolves the name"
+    return f"{plan}; the cluster resolves the name ({name['why']})"
 
 
 def image_findings(
     explained: ExplainShape,
-    told: Container[str] = (),
+    known_remedies: Container[str] = (),
     *,
     machine: str = "",
-    ask_registry: AskRegistry = lambda: ("", ""),
+    check_registry: CheckRegistry = lambda _method: RegistryReport(),
 ) -> Iterator[Finding]:
-    """Yield what keeps an image out of the mirror, each cause once; else how it came, or would come.
-
-    Then whoever has it and cannot be reached.
+    """Report why an image bypasses the mirror, how its last pull went, or what the next one would do.
 
     Args:
-        explained: the node's answer
-        told: remedies that are given already; the same fault is not told again
-        machine: what `uname -m` says on this node
-        ask_registry: called if that is where the fault seems to be
+        explained: the node's response
+        known_remedies: those of the node's own findings, which are not repeated
+        machine: the node's `uname -m`
+        check_registry: called only if the outcome depends on the registry
     """
     image = explained["image"]
-    if "tag" in explained and "unanswered" in (decision := explained["tag"]["decision"]):
-        said, remedy = ask_registry()
-        asked = f"containerd asked for {image} {decision['unanswered']:.0f} s ago, and nothing has come"
-        yield Check.IMAGE.warn(f"{asked}: {said}", remedy or "pull it again")
+    if (mismatch := _platform_mismatch(explained, machine)) is not None:
+        yield mismatch
         return
-    if (foreign := _made_for_others(explained, machine)) is not None:
-        yield foreign
-        return
-    decisions = [part["decision"] for part in explained["parts"]]
-    if "tag" in explained:
-        decisions.insert(0, explained["tag"]["decision"])
-    # What keeps the tag out keeps its parts out too, and is said once.
-    causes: dict[str, str] = {}
-    for one in decisions:
-        if one.get("remedy"):
-            causes.setdefault(one["remedy"], one["why"])
-    for remedy, why in causes.items():
-        if remedy not in told:
-            summary = f"{image} comes from the registry: {why}"
-            yield Check.IMAGE.warn(summary, remedy)
-    if not causes:
-        yield (
-            _pulled(explained, explained["pull"], ask_registry)
-            if "pull" in explained
-            else _planned(explained, decisions)
+    is_downloading = "pull" in explained and explained["pull"]["state"] != "whole"
+    if "unfinished" in explained and not is_downloading:
+        report = check_registry("GET")
+        yield Check.IMAGE.warn(
+            f"the pull of {image} is unfinished after {explained['unfinished']:.0f} s: {report.summary}",
+            report.remedy or "if it has failed, pull it again",
         )
-    for holder in _holders(explained):
+        return
+    causes: dict[str, str] = {}
+    for decision in [_resolution(explained), *(part["decision"] for part in explained["parts"])]:
+        if decision and decision.get("remedy"):
+            causes.setdefault(decision["remedy"], decision["why"])
+    for remedy, why in causes.items():
+        if remedy not in known_remedies:
+            yield Check.IMAGE.warn(f"{image} comes from the registry: {why}", remedy)
+    if "pull" in explained:
+        yield _last_pull(explained, explained["pull"], check_registry)
+    elif not causes:
+        yield _next_pull(explained, check_registry)
+    for holder in _complete_holders(explained):
         if "trouble" in holder:
-            yield Check.IMAGE.warn(
-                f"{holder['name']} has {image} and is not reached over TCP: {holder['trouble']}",
-                holder["remedy"],
-            )
+            summary = f"{holder['name']} has {image} but is unreachable over TCP: {holder['trouble']}"
+            yield Check.IMAGE.warn(summary, holder["remedy"])
 
 
-def _made_for_others(explained: ExplainShape, machine: str) -> Finding | None:
-    """Return that an index has no image for this machine, if that is so."""
+def _resolution(explained: ExplainShape) -> DecisionShape | None:
+    return explained["tag"]["decision"] if "tag" in explained else explained.get("resolution")
+
+
+def _platform_mismatch(explained: ExplainShape, machine: str) -> Finding | None:
     offered = [part["platform"] for part in explained["parts"] if part["platform"]]
     try:
         wanted = platform_of_machine(machine)
@@ -101,90 +140,88 @@ def _made_for_others(explained: ExplainShape, machine: str) -> Finding | None:
     except ConfigError:
         return None
     return Check.IMAGE.warn(
-        f"{explained['image']} is made for {some_of(offered)}, and this node is {wanted}",
-        f"push it for {wanted} too, or keep its pods away by the label kubernetes.io/arch",
+        f"{explained['image']} is built for {some_of(offered)}, but this node is {wanted}",
+        f"push it for {wanted} too, or select its nodes by the label kubernetes.io/arch",
     )
 
 
-def _pulled(explained: ExplainShape, pull: PullShape, ask_registry: AskRegistry) -> Finding:
-    """Return how an image came here, and what took long if it did."""
-    seconds, summary = pull["seconds"], _how_it_came(explained["image"], pull)
-    age = pull["age"] if pull["state"] == "whole" else None
+def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRegistry) -> Finding:
+    seconds, state, summary = pull["seconds"], pull["state"], _describe(explained["image"], pull)
+    age = pull["age"] if state == "whole" else None
     is_slow = seconds >= SLOW_SECONDS and pull["upstream"] + pull["peers"] < SLOW_RATE * seconds
     if pull["unpacking"] >= (seconds if is_slow else SLOW_SECONDS):
-        remedy = "look at this node's disk and processor time"
-        return Check.IMAGE.warn(f"unpacking takes long: {summary}", remedy, age=age)
-    is_cut_off = any("trouble" in one for one in _holders(explained))
-    if pull["state"] != "stopped" and (not is_slow or is_cut_off):
-        return Finding(check=Check.IMAGE, level=Level.OK, summary=summary, age=age)
-    slow, remedy = _slowest(explained, pull, ask_registry)
-    if pull["state"] == "stopped":
-        remedy = f"see in `kubectl describe pod` why containerd gave up; if it did not, {remedy}"
-        return Check.IMAGE.warn(f"nothing arrives now: {summary}", remedy)
-    return Check.IMAGE.warn(f"{slow} slow: {summary}", remedy, age=age)
+        return Check.IMAGE.warn(f"unpacking is slow: {summary}", "check this node's disk and CPU", age=age)
+    if any("trouble" in one for one in _complete_holders(explained)):
+        is_slow = False  # the unreachable holder is the cause, and has its own finding
+    is_incomplete = state in {"arriving", "stopped"}
+    is_registry_bound = (
+        pull.get("registry_bound")
+        or pull["upstream"] >= pull["peers"]
+        or any(part["leases"] for part in explained["parts"])
+        or (is_incomplete and _needs_registry(explained))
+    )
+    report = check_registry("GET") if is_registry_bound and (is_slow or is_incomplete) else RegistryReport()
+    if report.status is RegistryStatus.FAILING:
+        return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy, age=age)
+    if state == "stopped":
+        remedy = "see `kubectl describe pod` or containerd's log for the error"
+        return Check.IMAGE.warn(f"the pull has stalled: {summary}", remedy)
+    if not is_slow:
+        return replace(Check.IMAGE.ok(summary), age=age)
+    if is_registry_bound:
+        relay = ", relayed from the registry" if pull["peers"] > pull["upstream"] else ""
+        remedy = "check the network path to it, its rate limits, and containerd's max_concurrent_downloads"
+        return Check.IMAGE.warn(f"the registry is slow: {summary}{relay}", remedy, age=age)
+    return replace(_slow_peers(explained, pull["senders"], summary), age=age)
 
 
-def _slowest(explained: ExplainShape, pull: PullShape, ask_registry: AskRegistry) -> tuple[str, str]:
-    """Return who sent most, and what to do if that was too slow."""
-    # A copy that grows elsewhere is as slow as what it comes from.
-    is_fetched = any(part["leases"] for part in explained["parts"])
-    if is_fetched or pull["upstream"] >= pull["peers"]:
-        said, remedy = ask_registry()
-        if remedy:
-            return "the registry is", f"{said}: {remedy}"
-        return "the registry is", (
-            "look at the line to it, whether it limits what it sends, "
-            "and at containerd's max_concurrent_downloads"
-        )
-    names = some_of(pull["senders"])
+def _slow_peers(explained: ExplainShape, senders: list[str], summary: str) -> Finding:
+    names = some_of(senders)
     others = {one["name"] for part in explained["parts"] for one in part["partials"]} - {explained["node"]}
-    sharing = f", which {some_of(sorted(others))} may share now" if others else ""
-    remedy = f"look at the line to {names}{sharing}, and at what `doctor {explained['image']}` says there"
-    return f"{names} {'is' if len(pull['senders']) == 1 else 'are'}", remedy
+    sharing = f", which {some_of(sorted(others))} may be sharing" if others else ""
+    return Check.IMAGE.warn(
+        f"{names} {'is' if len(senders) == 1 else 'are'} slow: {summary}",
+        f"check the network path to {names}{sharing}, and run `doctor {explained['image']}` there",
+    )
 
 
-def _how_it_came(image: str, pull: PullShape) -> str:
-    sources = {"the registry": pull["upstream"], some_of(pull["senders"]): pull["peers"]}
-    came = " and ".join(f"{size / MB:.1f} MB from {name}" for name, size in sources.items() if size)
+def _describe(image: str, pull: PullShape) -> str:
+    sources = {"the registry": pull["upstream"], some_of(pull["senders"]) or "peers": pull["peers"]}
+    received = " and ".join(f"{size / MB:.1f} MB from {name}" for name, size in sources.items() if size)
     seconds, unpacking = pull["seconds"], pull["unpacking"]
     if pull["state"] == "unpacking":
-        state = f"came in {seconds:.1f} s, and containerd has been unpacking it for {unpacking:.0f} s"
+        state = f"was downloaded in {seconds:.1f} s and has been unpacking for {unpacking:.0f} s"
     elif pull["state"] != "whole":
-        state = f"is not whole {seconds:.0f} s after its pull began"
+        state = f"is incomplete after {seconds:.0f} s"
     else:
         state = f"is here, pulled in {seconds:.1f} s"
         if unpacking >= 1:
             state += f" and unpacked {unpacking:.1f} s later"
-    return f"{image} {state}: {came or 'no byte came'}"
+    return f"{image} {state}: {received or 'no data received'}"
 
 
-def _planned(explained: ExplainShape, decisions: list[DecisionShape]) -> Finding:
-    """Return from where a pull would get an image."""
-    image = explained["image"]
-    if not explained["parts"]:
-        return Finding(
-            check=Check.IMAGE,
-            level=Level.OK,
-            summary=f"{image}: a pull begins at the registry, since {decisions[0]['why']}",
-            remedy="where it runs already, `doctor` says why that node gives none; "
-            "a node that `members` lacks needs a --seed of this cluster",
-        )
-    sources = Counter(part["decision"]["source"] for part in explained["parts"])
-    asked = dict.fromkeys(name for one in decisions if one["source"] == "peer" for name in one["members"])
-    parts = ", ".join(
-        f"{sources[source]} {place.format(some_of(list(asked)))}"
-        for source, place in _PLACES.items()
-        if sources[source]
-    )
-    plan = f"{image}: of its {len(explained['parts'])} parts a pull gets {parts}"
-    holders = [one["name"] for one in _holders(explained)]
-    if holders:
-        plan += f"; nodes with all of it: {some_of(holders)}"
-    return Check.IMAGE.ok(plan)
+def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Finding:
+    image, name = explained["image"], _resolution(explained)
+    summary, needs_registry = f"{image}: {summarize(explained)}", _needs_registry(explained)
+    report = RegistryReport()
+    if name and not explained.get("stored") and (needs_registry or name["source"] == "upstream"):
+        report = check_registry("GET" if needs_registry else "HEAD")
+    if report.status is RegistryStatus.DENIED:
+        summary += "; the registry requires a login"
+    elif report.status is not RegistryStatus.OK:
+        return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy)
+    if holders := [one["name"] for one in _complete_holders(explained)]:
+        summary += f"; complete copies: {some_of(holders)}"
+    advice = "" if explained["parts"] else "if a node already runs this image, run `doctor` there"
+    return replace(Check.IMAGE.ok(summary), remedy=advice)
 
 
-def _holders(explained: ExplainShape) -> list[ExplainedHolderShape]:
-    """Return the nodes that have every part."""
+def _needs_registry(explained: ExplainShape) -> bool:
+    parts = explained["parts"]
+    return not parts or any(part["decision"]["source"] == "upstream" for part in parts)
+
+
+def _complete_holders(explained: ExplainShape) -> list[ExplainedHolderShape]:
     parts = [{one["name"]: one for one in part["holders"]} for part in explained["parts"]]
     complete = [{name for name, one in holders.items() if one["kind"] == "complete"} for holders in parts]
     everywhere = set.intersection(*complete) if complete else set()

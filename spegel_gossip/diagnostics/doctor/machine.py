@@ -1,4 +1,4 @@
-"""What can be seen of a machine without a running node: directories, ports, containerd."""
+"""Checks that need no running node: directories, ports and containerd."""
 
 from __future__ import annotations
 
@@ -14,50 +14,46 @@ from typing import Any
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.surroundings import check_surroundings
 from spegel_gossip.config.values import Store
+from spegel_gossip.diagnostics.doctor import docker
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level
 
-_OURS = "spegel-gossip"
+_PROGRAM = "spegel-gossip"
 _LISTENING = "0A"
 """The state of a listening socket in /proc/net/tcp."""
 
-LEAST_FREE_BYTES = 1 << 20
-"""The state is some hundred kilobytes, and is written beside the old one before it takes its place."""
+MIN_FREE_FOR_STATE = 1 << 20
+"""The state takes a few hundred kilobytes, and an atomic write needs space for two copies."""
 
 
-LEAST_FREE_FOR_IMAGES = 100_000_000
-"""Bytes; one layer is often larger."""
+MIN_FREE_FOR_IMAGES = 100_000_000
+"""Bytes. A single layer is often larger."""
 
 
 def state_dir(path: Path) -> Finding:
-    """Return whether the state directory can be written and has room."""
-    bad = Check.STATE_DIR.fail
+    """Check that the state directory is writable and has free space."""
+    fail = Check.STATE_DIR.fail
     try:
-        room = os.statvfs(path)
+        stats = os.statvfs(path)
     except OSError as exc:
-        return bad(f"{path} cannot be looked at ({exc.strerror})", "make or mount the state directory")
-    if room.f_flag & os.ST_RDONLY:
-        return bad(f"{path} is on a disk that is mounted read-only", "mount it for writing")
+        return fail(f"cannot access {path} ({exc.strerror})", "create or mount the state directory")
+    if stats.f_flag & os.ST_RDONLY:
+        return fail(f"{path} is mounted read-only", "mount it read-write")
     if not os.access(path, os.W_OK | os.X_OK):
-        return bad(f"{path} may not be written by this user", "run as root, or change its owner")
-    if room.f_bavail * room.f_frsize < LEAST_FREE_BYTES or (room.f_files and not room.f_favail):
-        return bad(
-            f"the disk of {path} is full, so that a restarted node may not find the others",
+        return fail(f"{path} is not writable by this user", "run as root, or change its owner")
+    if stats.f_bavail * stats.f_frsize < MIN_FREE_FOR_STATE or (stats.f_files and not stats.f_favail):
+        return fail(
+            f"the disk of {path} is full, so the node may not rejoin the cluster after a restart",
             "free some space on it",
         )
-    return Check.STATE_DIR.ok(f"{path} can be written")
+    return Check.STATE_DIR.ok(f"{path} is writable")
 
 
-def full_disk(root: Path, needed: int = LEAST_FREE_FOR_IMAGES) -> Finding | None:
-    """Return that there is no room for images, if that is so.
-
-    Args:
-        root: containerd's
-        needed: bytes that are to come
-    """
-    # In a pod only the content directory is the node's.
+def full_disk(root: Path, needed: int = MIN_FREE_FOR_IMAGES) -> Finding | None:
+    """Return a failure if the content store under containerd's root has less than `needed` bytes free."""
+    # A pod mounts only the content directory.
     path = root / CONTENT_PLUGIN
     try:
         usage = shutil.disk_usage(path)
@@ -66,19 +62,20 @@ def full_disk(root: Path, needed: int = LEAST_FREE_FOR_IMAGES) -> Finding | None
     if usage.free >= needed or not usage.total:
         return None
     return Check.CONTAINERD.fail(
-        f"the disk of {path} has only {usage.free // 1_000_000} MB free, so that pulls fail",
-        "free some space on it: `crictl rmi --prune` removes the images that nobody uses",
+        f"the disk of {path} has only {usage.free // 1_000_000} MB free, so pulls will fail",
+        "free some space on it: `crictl rmi --prune` removes unused images",
+        cause="containerd's disk is full",
     )
 
 
 def ports(listeners: Sequence[tuple[str, Address]]) -> Finding:
-    """Return whether a node could have its ports now; each comes with the flag that chose it."""
+    """Check that each `(flag, address)` can be bound."""
     for flag, address in listeners:
-        trouble = bind_error(address)
-        if trouble is None:
+        error = bind_error(address)
+        if error is None:
             continue
-        summary = f"{flag} {address} cannot be had ({os.strerror(trouble).lower()})"
-        match trouble:
+        summary = f"cannot bind {flag} {address} ({os.strerror(error).lower()})"
+        match error:
             case errno.EADDRNOTAVAIL:
                 remedy = f"give an address of this machine as {flag}"
             case errno.EACCES:
@@ -87,10 +84,10 @@ def ports(listeners: Sequence[tuple[str, Address]]) -> Finding:
                 program = _listening_at(address.port)
                 summary = f"{flag} {address} is taken by {program or 'another program'}"
                 remedy = f"stop that program, or give another port as {flag}"
-                if program.startswith(_OURS):
-                    remedy = "that is a running node: give its --state-dir or --admin-socket to ask it"
+                if program.startswith(_PROGRAM):
+                    remedy = "a node is running there: give its --state-dir or --admin-socket to query it"
         return Check.SETTINGS.fail(summary, remedy)
-    return Check.SETTINGS.ok("the settings are right, and the ports free")
+    return Check.SETTINGS.ok("the settings are valid, and the ports are free")
 
 
 def bind_error(address: Address) -> int | None:
@@ -106,7 +103,7 @@ def bind_error(address: Address) -> int | None:
 
 
 def _listening_at(port: int) -> str:
-    """Return which program listens on a TCP port; empty if that cannot be seen from here."""
+    """Return the program that listens on a TCP port; empty if it is not visible."""
     sockets = set()
     for table in (Path("/proc/net/tcp"), Path("/proc/net/tcp6")):
         with suppress(OSError):
@@ -124,16 +121,20 @@ def _listening_at(port: int) -> str:
 def containerd(
     config: ContainerdConfig, hosts_dirs: Sequence[Path], *, keeps_layers: bool = True
 ) -> Iterator[Finding]:
-    """Yield whether containerd answers, its content can be read, and it reads our hosts.toml."""
-    # Only here: grpc takes longer to import than all the rest.
-    from spegel_gossip.stores.containerd.hosts_check import ask, judge
+    """Check containerd's socket, content directory and registry configuration."""
+    # Imported here because grpc is slow to import.
+    from spegel_gossip.stores.containerd.hosts_check import (
+        CRI_NAMESPACE,
+        check_configuration,
+        read_configuration,
+    )
     from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
     from spegel_gossip.stores.containerd.survey import choose_root
     from spegel_gossip.stores.content import ContentStoreUnavailableError
 
-    trouble = socket_trouble(config.address)
-    if trouble is not None:
-        yield complaint(Check.CONTAINERD, trouble)
+    error = socket_trouble(config.address)
+    if error is not None:
+        yield complaint(Check.CONTAINERD, error)
         return
     service = ContainerdService(config)
     try:
@@ -141,15 +142,18 @@ def containerd(
         root = choose_root(service.content_root(), config.root, service.blobs())
         if root is None:
             yield Check.CONTAINERD.warn(
-                f"the content of containerd {version} cannot be read beneath {config.root}",
-                "mount the directory, or correct --containerd-root; blobs go through its socket till then",
+                f"the content of containerd {version} cannot be read under {config.root}",
+                "mount the directory, or correct --containerd-root; until then blobs are read over gRPC",
             )
         else:
-            summary = f"containerd {version} answers, and its content can be read"
+            summary = f"containerd {version} responds, and its content is readable"
             yield Check.CONTAINERD.ok(summary)
-        yield from judge(
-            ask(service, config.address, hosts_dirs), hosts_dirs, None, keeps_layers=keeps_layers
-        )
+        if config.namespace == docker.NAMESPACE or list(hosts_dirs) == [docker.HOSTS_DIR]:
+            has_images = config.namespace != docker.NAMESPACE or bool(service.images())
+            yield from filter(None, [docker.check(hosts_dirs, has_images=has_images)])
+        elif config.namespace == CRI_NAMESPACE:
+            configuration = read_configuration(service, config.address, hosts_dirs)
+            yield from check_configuration(configuration, hosts_dirs, keeps_layers=keeps_layers)
     except ContentStoreUnavailableError as exc:
         yield complaint(Check.CONTAINERD, str(exc))
     finally:
@@ -157,7 +161,7 @@ def containerd(
 
 
 def complaint(check: Check, reason: str, *, level: Level = Level.FAIL) -> Finding:
-    """Return a finding from a message in this project's form: what is so, a colon, what to do."""
+    """Convert an error message of the form `problem: remedy` to a finding."""
     summary, _, remedy = reason.rpartition(": ")
     return Finding(
         check=check,
@@ -168,10 +172,10 @@ def complaint(check: Check, reason: str, *, level: Level = Level.FAIL) -> Findin
 
 
 def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
-    """Return what is found on this machine with a node's settings, by field name; nothing is changed."""
+    """Check the machine against a node's settings, given by field name. Changes nothing."""
     values = dict(values)
     if values["cluster_key_file"] is None:
-        # The node may have been told where its key is, and this command not.
+        # The service may have a key file that was not passed to this command.
         values["plaintext"] = True
     try:
         config = NodeConfig(**values)

@@ -1,7 +1,7 @@
-"""What a registry says of an image that comes slowly from it, or not at all.
+"""Requests an image from its registry anonymously, along the route that containerd takes.
 
-The pod's event has `not found` for whatever the registry answered: the mirror, asked first, has it not, and
-containerd 2.x reports that. So the registry is asked once more, in the way that hosts.toml tells containerd.
+containerd 2.x reports the mirror's `not found` whatever the registry responded, so the pod's event does not
+show the cause. This module changes the process's environment, so only the `doctor` command may use it.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import os
 import platform
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -18,117 +19,113 @@ import trio
 
 from spegel_gossip.client.config import ClientConfig
 from spegel_gossip.client.credentials import Anonymous
-from spegel_gossip.client.endpoint import Endpoint, endpoints_of
+from spegel_gossip.client.endpoint import Endpoint
 from spegel_gossip.client.errors import DeniedError, NotThereError
 from spegel_gossip.client.manifests import manifest_ask
 from spegel_gossip.client.pull import blob_ask
 from spegel_gossip.client.session import Ask, Session
-from spegel_gossip.client.trust import AUTHORITIES_ENVVAR
-from spegel_gossip.diagnostics.admin.shapes import ExplainShape
+from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.hosts.document import Upstream
-from spegel_gossip.hosts.files import upstreams_of
+from spegel_gossip.hosts.endpoints import registry_endpoints
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.net.proxies import Proxies
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.config_toml import environment_of
+from spegel_gossip.swim.address import Address
 
-PATIENCE: Final = 5.0
-"""Seconds for each server."""
+CONNECT_TIMEOUT: Final = 5.0
+ENDPOINT_TIMEOUT: Final = 10.0
 
-LATE: Final = 2.0
-"""Seconds for one answer that are worth a word: a pull waits for five of them, one after the other."""
+SLOW_RESPONSE: Final = 2.0
+"""Seconds for one response that are worth reporting. A pull waits for five in sequence."""
 
-_WAY: Final = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")
-"""What containerd's environment says of its way to registries."""
+_PROXY_VARIABLES: Final = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")
 
-_FROM_POD: Final = ", or see containerd's log: a pod knows neither its proxy nor whom the node trusts"
+_POD_CAVEAT: Final = ", or see containerd's log: its proxy and CA settings are not visible from a pod"
 
 
-def ask_registry(explained: ExplainShape, settings: Mapping[str, str]) -> tuple[str, str]:
-    """Return what the registry says of an image now, and what to do about it if that is no good. Blocks.
-
-    Args:
-        explained: the node's answer about the image
-        settings: of the node
-    """
-    text = explained["tag"]["name"] if "tag" in explained else explained["image"]
-    if "tag" not in explained and "@" not in text:
-        return "", ""  # a digest may be of any registry
-    name = Reference.parse(text)
+def check_registry(name: Reference, settings: Mapping[str, str], method: str) -> RegistryReport:
+    """Return how the registry responds now. `settings` are those of the running node. Blocks."""
     environment = environment_of(Path(settings["containerd_address"]))
     if environment is not None:
-        # This process alone goes the way that systemd names to containerd.
-        for variable in _WAY:
+        for variable in _PROXY_VARIABLES:
             os.environ.pop(variable, None)
-        os.environ.update({variable: environment[variable] for variable in _WAY if variable in environment})
+        os.environ.update({key: environment[key] for key in _PROXY_VARIABLES if key in environment})
     own = "registry_listen" if settings["mirror_address"] == "None" else "mirror_address"
+    host, _, port = settings[own].rpartition(":")
     directories = ConfigPath.parse(settings["hosts_dir"]).directories
-    upstreams = upstreams_of(directories, name.registry, int(settings[own].rpartition(":")[2]))
-    return trio.run(_ask, name, upstreams, "pull" in explained, _FROM_POD if environment is None else "")
+    endpoints = registry_endpoints(directories, Address(host.strip("[]"), int(port)), name.registry)
+    usable = [one for one in endpoints if one.can_resolve_tags or name.digest]
+    return trio.run(_try_in_order, usable, name, method, _POD_CAVEAT if environment is None else "")
 
 
-async def _ask(
-    name: Reference, upstreams: Sequence[Upstream], has_begun: bool, caveat: str
-) -> tuple[str, str]:
-    """Ask one after the other, as containerd does; what the last one says counts.
-
-    Where the pull has begun, containerd may have a login that is not known here: a refusal says nothing.
-    The caveat is for failures on the way, which containerd may not have.
-    """
-    endpoints = [Endpoint(one.url.rstrip("/"), name.registry, is_mirror=True) for one in upstreams]
-    said = "", ""
-    for number, endpoint in enumerate(endpoints or endpoints_of(name.registry)):
-        if upstreams and upstreams[number].authority:
-            os.environ[AUTHORITIES_ENVVAR] = upstreams[number].authority
+async def _try_in_order(
+    endpoints: Sequence[RegistryEndpoint], name: Reference, method: str, caveat: str
+) -> RegistryReport:
+    """Return the first success, or else all failures. `caveat` qualifies the remedy for network errors."""
+    failures: list[RegistryReport] = []
+    for endpoint in endpoints:
         try:
-            async with Session(ClientConfig(connect_timeout=PATIENCE), Anonymous()) as session:
-                with trio.fail_after(2 * PATIENCE):
-                    return await _begin_pull(session, endpoint, name, may_refuse=has_begun)
+            with trio.fail_after(ENDPOINT_TIMEOUT):
+                return await _start_pull(endpoint, name, method)
         except trio.TooSlowError:
-            said = f"{endpoint.host} does not answer", f"check the network{caveat}"
-        except DeniedError as exc:
-            said = str(exc).rpartition(": ")[0], "check the name, and the login in the pod's imagePullSecrets"
-        except NotThereError as exc:
-            said = str(exc).rpartition(": ")[0], "check the name"
+            summary = f"{urlsplit(endpoint.url).netloc} does not respond"
+            failures.append(RegistryReport(RegistryStatus.FAILING, summary, f"check the network{caveat}"))
         except SpegelGossipError as exc:
-            reason, _, remedy = str(exc).rpartition(": ")
-            said = reason or remedy, (remedy if reason else "see what it is") + caveat
-    return said
+            failures.append(_report(exc, caveat))
+    if not failures:
+        summary = f"hosts.toml for {name.registry} lists no server besides the mirror"
+        return RegistryReport(RegistryStatus.FAILING, summary, "add the registry as `server`")
+    decisive = next((one for one in failures if one.status is RegistryStatus.DENIED), failures[-1])
+    return replace(decisive, summary="; ".join(dict.fromkeys(one.summary for one in failures)))
 
 
-async def _begin_pull(
-    session: Session, endpoint: Endpoint, name: Reference, *, may_refuse: bool
-) -> tuple[str, str]:
-    """Ask for manifest and config: a registry may have its blobs on another server."""
-    begun_at, host = trio.current_time(), urlsplit(endpoint.url).hostname
-    if Proxies().proxy_of(endpoint.url) is None:
+def _report(error: SpegelGossipError, caveat: str) -> RegistryReport:
+    summary, _, remedy = str(error).rpartition(": ")
+    if not summary:
+        summary, remedy = remedy, "check the registry"
+    if isinstance(error, DeniedError):
+        return RegistryReport(RegistryStatus.DENIED, summary, "check the name and the pod's imagePullSecrets")
+    if isinstance(error, NotThereError):
+        return RegistryReport(RegistryStatus.NOT_FOUND, summary, "check the name")
+    return RegistryReport(RegistryStatus.FAILING, summary, remedy + caveat)
+
+
+async def _start_pull(server: RegistryEndpoint, name: Reference, method: str) -> RegistryReport:
+    """Request the manifest. `GET` also fetches the config, because blobs may be on another server."""
+    endpoint = Endpoint(server.url, name.registry, is_mirror=True)
+    if (seconds := await _dns_seconds(server.url)) >= SLOW_RESPONSE:
+        summary = f"the DNS lookup of {endpoint.host} takes {seconds:.0f} s"
+        return RegistryReport(RegistryStatus.FAILING, summary, "check the node's /etc/resolv.conf")
+    # The node's CA files may not be mounted in the pod.
+    ca_files = tuple(Path(one) for one in server.ca_files if os.access(one, os.R_OK))
+    config = ClientConfig(connect_timeout=CONNECT_TIMEOUT, ca_files=ca_files, skip_verify=server.skip_verify)
+    requests = [manifest_ask(method, name.repository, name.digest or name.tag or "")]
+    async with Session(config, Anonymous()) as session:
+        while requests:
+            started_at = trio.current_time()
+            _, content = await session.call(endpoint, requests.pop(), max_bytes=MAX_MANIFEST_BYTES)
+            if (seconds := trio.current_time() - started_at) >= SLOW_RESPONSE:
+                summary = f"the registry is slow: {endpoint.host} takes {seconds:.0f} s to respond"
+                return RegistryReport(RegistryStatus.FAILING, summary, "check it, and the network path to it")
+            requests += _next_request(name.repository, content)
+    return RegistryReport(summary=f"{endpoint.host} serves it now")
+
+
+async def _dns_seconds(url: str) -> float:
+    started_at = trio.current_time()
+    if Proxies().proxy_of(url) is None:
         with suppress(OSError):
-            await trio.socket.getaddrinfo(host, None)
-        if (seconds := trio.current_time() - begun_at) >= LATE:
-            what = f"it takes {seconds:.0f} s to look up the name {host}"
-            return what, "look at the name servers in the node's /etc/resolv.conf"
-    asks = [manifest_ask("GET", name.repository, name.digest or name.tag or "")]
-    while asks:
-        begun_at = trio.current_time()
-        try:
-            _, content = await session.call(endpoint, asks.pop(), max_bytes=MAX_MANIFEST_BYTES)
-        except (DeniedError, NotThereError):
-            if not may_refuse:
-                raise
-            content = b""
-        if (seconds := trio.current_time() - begun_at) >= LATE:
-            what = f"{endpoint.host} takes {seconds:.0f} s for an answer"
-            return what, "look at that server, and at what stands between"
-        asks += _next(name.repository, content)
-    return f"{endpoint.host} gives it now", ""
+            await trio.socket.getaddrinfo(urlsplit(url).hostname, None)
+    return trio.current_time() - started_at
 
 
-def _next(repository: str, content: bytes) -> Iterator[Ask]:
-    """Yield what containerd asks for once it has a manifest or an index; nothing after a config."""
+def _next_request(repository: str, content: bytes) -> Iterator[Ask]:
+    """Yield the request that follows an index or a manifest."""
     try:
         manifest = parse_manifest_untrusted(content)
     except InvalidManifestError:

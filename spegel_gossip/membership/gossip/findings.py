@@ -131,6 +131,7 @@ def _name_conflicts(own_name: str, conflicts: Iterable[NameConflict]) -> Finding
     return Check.NODE_NAME.fail(
         f"another node, at {some_of(addresses)}, also uses the name {own_name}",
         "give each node its own --node-name",
+        cause="another node uses the same name",
     )
 
 
@@ -167,7 +168,7 @@ def _offset(seconds: float) -> str:
 
 
 def _names(members: Iterable[MemberDetail]) -> list[str]:
-    return [detail.member.name for detail in members]
+    return sorted(detail.member.name for detail in members)
 
 
 def _ok_summary(living: Sequence[MemberDetail], what: str) -> str:

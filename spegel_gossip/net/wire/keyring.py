@@ -12,7 +12,6 @@ import binascii
 import contextlib
 import os
 import secrets
-import shlex
 import stat
 from dataclasses import dataclass
 from hashlib import sha256
@@ -22,6 +21,8 @@ from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 KEY_BYTES = 32
+_RESTORE = "copy the file from another node; only for a new cluster, run `spegel-gossip keyring new`"
+
 MAX_KEYS = 8
 """Bounds the work per invalid datagram, since every key is tried."""
 
@@ -70,9 +71,7 @@ def parse_keyring(text: str, *, source: str) -> Keyring:
             continue
         keys.append(_parse_key(word, where=f"{source} line {number}"))
     if not keys:
-        raise ConfigError(
-            f"--cluster-key-file: {source} holds no key; generate one with `spegel-gossip keyring new`"
-        )
+        raise ConfigError(f"--cluster-key-file: {source} holds no key; {_RESTORE}")
     if len(keys) > MAX_KEYS:
         raise ConfigError(
             f"--cluster-key-file: {source} holds {len(keys)} keys; remove old ones until {MAX_KEYS} are left"
@@ -90,10 +89,7 @@ def load_keyring(path: Path) -> Keyring:
         with path.open("rb") as file:
             raw = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError as exc:
-        raise ConfigError(
-            f"--cluster-key-file: {path} does not exist; make one with "
-            f"`spegel-gossip keyring new > {shlex.quote(str(path))}`"
-        ) from exc
+        raise ConfigError(f"--cluster-key-file: {path} does not exist; {_RESTORE}") from exc
     except OSError as exc:
         raise ConfigError(
             f"--cluster-key-file: cannot read {path} ({exc.strerror}); check the path and its permissions"
@@ -114,13 +110,10 @@ def _parse_key(word: str, *, where: str) -> bytes:
         key = base64.b64decode(word, validate=True)
     except (binascii.Error, ValueError) as exc:
         # The line itself stays out of the message: it may be a key with one letter wrong.
-        raise ConfigError(
-            f"--cluster-key-file: {where} is not base64; generate a key with `spegel-gossip keyring new`"
-        ) from exc
+        raise ConfigError(f"--cluster-key-file: {where} is not base64; {_RESTORE}") from exc
     if len(key) != KEY_BYTES:
         raise ConfigError(
-            f"--cluster-key-file: {where} is a key of {len(key)} bytes instead of {KEY_BYTES}; generate one "
-            "with `spegel-gossip keyring new`"
+            f"--cluster-key-file: {where} is a key of {len(key)} bytes instead of {KEY_BYTES}; {_RESTORE}"
         )
     return key
 

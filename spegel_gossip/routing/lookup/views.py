@@ -1,4 +1,4 @@
-"""What people can see of ring and directory; `survey` asks all owners of a key."""
+"""Diagnostic views of the directory. `survey` queries all owners of a key and merges their responses."""
 
 from __future__ import annotations
 
@@ -13,38 +13,39 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.keys import Key, PackedKey, pack_key, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import Arrival, KeyAnswer, Spreading
+from spegel_gossip.routing.interface import Purpose, Router
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerView:
-    """What one owner of a key says, asked a moment ago."""
+    """One owner's response."""
 
     name: str
     has_answered: bool
     is_young: bool
-    """It joined lately and may not have been told of every holder yet."""
+    """It became an owner recently and may not know every holder yet."""
     has_same_view: bool
     """It sees the same owners as this node."""
     holders: tuple[str, ...]
     hidden: tuple[str, ...] = ()
-    """Holders that it names to nobody for a while, as a miss was reported of them."""
+    """Holders that it temporarily withholds after a reported miss."""
 
 
 @dataclass(frozen=True, slots=True)
 class NamingView:
-    """That a tag names a digest, by what some holders observed."""
+    """A digest to which some holders resolve a tag."""
 
     digest: str
     observed_at: float
-    """When upstream last said so, unix seconds; 0 if nobody knows."""
+    """When the registry last confirmed it, in Unix seconds; 0 if unknown."""
     holders: tuple[str, ...]
-    """Some who say so."""
+    """A sample of those holders."""
 
 
 @dataclass(frozen=True, slots=True)
 class HolderView:
-    """A member that has a key, by what any owner says."""
+    """A holder that at least one owner reports."""
 
     name: str
     zone: str
@@ -52,28 +53,12 @@ class HolderView:
 
 
 @dataclass(frozen=True, slots=True)
-class ArrivalView:
-    """A member at which a blob is still arriving, by what its owners say."""
-
-    name: str
-    zone: str
-    offset: int
-    total: int
-    """Bytes in all; 0 if unknown."""
-    lease_age: float | None
-    """Seconds for which it has had the lease to fetch it from upstream; None where it has none."""
-    reads_from: str
-    """Whose copy it reads; empty where it fetches, or waits."""
-
-
-@dataclass(frozen=True, slots=True)
 class AdviceView:
-    """What an owner would tell this node, if its containerd wanted the blob now."""
+    """Where this node would fetch a blob from, if containerd requested it now."""
 
     sources: tuple[str, ...]
-    """Whom to read from."""
     must_wait: bool
-    """Whether to wait for a source. Who has none and need not wait asks the registry."""
+    """Whether to wait for a source. With no source and no wait, the registry is used."""
     why: str
 
 
@@ -86,30 +71,32 @@ class KeyView:
     holders: tuple[HolderView, ...]
     size: int
     digest: str = ""
-    """For a tag: what it names; empty if nobody knows."""
+    """For a tag: its digest; empty if unknown."""
     observed_at: float = 0.0
-    """For a tag: when upstream last said so, unix seconds; 0 if nobody knows."""
+    """For a tag: when the registry last confirmed it, in Unix seconds; 0 if unknown."""
     namings: tuple[NamingView, ...] = ()
-    """For a tag: all that it is said to name, newest first; more than one is a conflict."""
+    """For a tag: all reported digests, newest first. More than one is a conflict."""
     purged_at: float = 0.0
-    """For a tag: up to when observations of it count no more, unix seconds; 0 if it was not purged."""
-    arrivals: tuple[ArrivalView, ...] = ()
-    """For a blob: who receives it; who fetches it from upstream in front, then who has most."""
+    """For a tag: when it was purged, in Unix seconds; 0 if never."""
+    arrivals: tuple[Arrival, ...] = ()
+    """For a blob: downloads in progress. The lease holder is first, then the most advanced."""
+    name_of: Callable[[int], str | None] = lambda _hash: None
+    """Resolves the name hashes in `arrivals`."""
     waiting: int = 0
-    """For a blob: members that wait to be told whom to read from."""
+    """For a blob: members waiting for a source."""
     advice: AdviceView | None = None
-    """For a blob: the word of the first owner that is not young, else of the first; None for none."""
+    """For a blob: the decision of the first established owner, or else of the first owner."""
 
 
 @dataclass(frozen=True, slots=True)
 class PurgeView:
-    """How far a purge has come."""
+    """The progress of a purge."""
 
     name: TagName
     at: float
-    """Up to when observations count no more, unix seconds."""
+    """Observations up to this time are discarded. Unix seconds."""
     members: int
-    """Members there are, this node among them."""
+    """All members, including this node."""
     told: int
     """Members that have acknowledged it."""
 
@@ -117,7 +104,7 @@ class PurgeView:
 async def survey(
     key: Key, directory: Directory, asker: DirectoryClient, *, zone_of: Callable[[str], str]
 ) -> KeyView:
-    """Ask all owners at once; those who do not answer within a second are shown as such."""
+    """Query all owners concurrently. An owner has one second to respond."""
     packed = pack_key(key)
     owners = directory.owners(packed)
     answers: dict[str, KeyAnswer | None] = {}
@@ -134,11 +121,11 @@ async def survey(
     newest = max(named, key=lambda answer: answer.observed_at_ms, default=None)
     complete = {name: None for view in views for name in view.holders}
     if directory.has_advertised(packed):
-        # Owners do not name the asker, as it would not ask itself for the bytes.
+        # Owners omit the requester from the holders.
         complete[directory.name] = None
     spreadings = [answer.spreading for answer in heard if answer.spreading is not None]
-    arrivals = _arrivals(spreadings, directory, zone_of, complete)
-    partial = [one.name for one in arrivals if one.offset]
+    arrivals = _arrivals(spreadings, directory, complete)
+    partial = _names((one.holder for one in arrivals if one.offset), directory)
     return KeyView(
         key=key,
         owners=views,
@@ -152,8 +139,25 @@ async def survey(
         namings=_namings(heard, directory),
         purged_at=max((answer.purged_at_ms for answer in heard), default=0) / 1000,
         arrivals=arrivals,
+        name_of=directory.name_of,
         waiting=max((one.waiting for one in spreadings), default=0),
         advice=_advice(heard, directory),
+    )
+
+
+async def preview(
+    digest: Digest, advice: AdviceView | None, router: Router, *, can_reach: Callable[[str], bool]
+) -> AdviceView:
+    """Return where a fetch would go, without taking a lease: the owner's decision, or else a plain lookup.
+
+    Raises:
+        RoutingError: no holder is available.
+    """
+    if advice is not None and all(map(can_reach, advice.sources)):
+        return advice
+    holders = (await router.lookup(digest, Purpose.READ)).holders
+    return AdviceView(
+        tuple(peer.name for peer in holders), must_wait=False, why="holders are tried in this order"
     )
 
 
@@ -183,7 +187,7 @@ def _names(hashes: Iterable[int], directory: Directory) -> tuple[str, ...]:
 
 
 def _namings(answers: Iterable[KeyAnswer], directory: Directory) -> tuple[NamingView, ...]:
-    """Put together what each owner says that a tag is said to name."""
+    """Merge the digests that the owners report for a tag."""
     observed: dict[str, int] = {}
     holders: dict[str, dict[str, None]] = {}
     for naming in (naming for answer in answers for naming in answer.namings):
@@ -198,40 +202,22 @@ def _namings(answers: Iterable[KeyAnswer], directory: Directory) -> tuple[Naming
 
 
 def _arrivals(
-    spreadings: Iterable[Spreading],
-    directory: Directory,
-    zone_of: Callable[[str], str],
-    complete: Container[str],
-) -> tuple[ArrivalView, ...]:
-    """Put together what the owners say of who receives a blob: the first two know, by and large the same."""
-    arrivals: dict[str, ArrivalView] = {}
+    spreadings: Iterable[Spreading], directory: Directory, complete: Container[str]
+) -> tuple[Arrival, ...]:
+    """Merge the owners' lists of downloads in progress."""
+    merged: dict[int, Arrival] = {}
     for arrival in (arrival for one in spreadings for arrival in one.arrivals):
-        view = _arrival(arrival, directory, zone_of)
-        if view is not None and view.name not in complete:
-            known = arrivals.get(view.name, view)
-            # Only the first owner, who told it, knows from whom a node reads; both hear how far it is.
-            best = max(known, view, key=lambda one: (one.lease_age is not None, one.offset))
-            arrivals[view.name] = replace(best, reads_from=known.reads_from or view.reads_from)
-    return tuple(sorted(arrivals.values(), key=lambda one: (one.lease_age is None, -one.offset, one.name)))
-
-
-def _arrival(arrival: Arrival, directory: Directory, zone_of: Callable[[str], str]) -> ArrivalView | None:
-    name = directory.name_of(arrival.holder)
-    if name is None:
-        return None
-    age_ms = arrival.lease_age_ms
-    return ArrivalView(
-        name,
-        zone_of(name),
-        arrival.offset,
-        arrival.total,
-        None if age_ms is None else age_ms / 1000,
-        directory.name_of(arrival.parent) or "",
-    )
+        name = directory.name_of(arrival.holder)
+        if name is not None and name not in complete:
+            known = merged.get(arrival.holder, arrival)
+            # Two owners receive progress reports, but only the one that assigned the parent knows it.
+            best = max(known, arrival, key=lambda one: (one.lease_age_ms is not None, one.offset))
+            merged[arrival.holder] = replace(best, parent=known.parent or arrival.parent)
+    return tuple(sorted(merged.values(), key=lambda one: (one.lease_age_ms is None, -one.offset, one.holder)))
 
 
 def digest_of(packed: PackedKey | None) -> Digest | None:
-    """Return what a tag is said to name; owners pass on what a holder once wrote."""
+    """Decode a tag's target; None if it is malformed. Owners relay it without validation."""
     try:
         digest = None if packed is None else unpack_key_untrusted(packed)
     except DecodeError:

@@ -50,7 +50,7 @@ _CREDENTIALS: Final = struct.Struct("3i")
 _CONFIG_FLAG: Final = re.compile(r"\0--?c(?:onfig)?[=\0]([^\0]+)")
 _RELEASE: Final = re.compile(r"v?(\d{1,4})\.(\d{1,4})")
 _SNAP_REVISION: Final = re.compile(r"^(/var/snap/[^/]+)/x?\d+/")
-_MADE_OF: Final = re.compile(r"DO NOT EDIT\. Use ([\w.-]+) instead")
+_GENERATED_FROM: Final = re.compile(r"DO NOT EDIT\. Use ([\w.-]+) instead")
 """The notice in the file that k3s and RKE2 regenerate on each start."""
 
 ConfigFiles = Sequence[tuple[Path, Mapping[str, Any]]]
@@ -66,7 +66,7 @@ class Registries:
     """The settings that decide whether hosts.toml is read."""
 
     config_path: str = ""
-    excluding: tuple[str, ...] = ()
+    conflicts: tuple[str, ...] = ()
     """Settings that conflict with `config_path`. If both are set, the CRI plugin fails to load."""
 
     reads_lists: bool = True
@@ -86,7 +86,7 @@ class Registries:
     @property
     def directories(self) -> list[Path]:
         """The directories that containerd actually reads."""
-        found = [settled(Path(part)) for part in self.config_path.split(":") if part]
+        found = [stable_path(Path(part)) for part in self.config_path.split(":") if part]
         if self.link_target is not None:
             return found[:1] if self.is_linked else []
         return found
@@ -134,12 +134,14 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
             if not arguments.endswith("\0\0"):  # not blanked
                 usual = DEFAULT_FILE, process / "root"
     beside = [directory.parent / name for directory in hosts_dirs for name in _NAMES]
-    return next(((path, root) for root in roots for path in beside if _seen(path, root).is_file()), usual)
+    return next(
+        ((path, root) for root in roots for path in beside if _under_root(path, root).is_file()), usual
+    )
 
 
 def node_root(path: Path) -> Path:
     """Return the root under which this process sees the parent directory of a path on the node."""
-    return NODE_ROOT if os.access(_seen(path.parent, NODE_ROOT), os.X_OK) else Path("/")
+    return NODE_ROOT if os.access(_under_root(path.parent, NODE_ROOT), os.X_OK) else Path("/")
 
 
 def with_link(registries: Registries) -> Registries:
@@ -147,17 +149,17 @@ def with_link(registries: Registries) -> Registries:
     if (first := registries.link_target) is not None and first.is_absolute():
         root = node_root(first)
         with suppress(OSError):
-            is_linked = _seen(Path(registries.config_path), root).samefile(_seen(first, root))
+            is_linked = _under_root(Path(registries.config_path), root).samefile(_under_root(first, root))
             return replace(registries, is_linked=is_linked)
     return registries
 
 
-def text_of(place: PluginTable, root: Path) -> str | None:
+def text_of(target: PluginTable, root: Path) -> str | None:
     """Return the content of the file to edit; None if it must first be copied from another."""
     try:
-        return _text(Path(place.file), root)
+        return _text(Path(target.file), root)
     except FileNotFoundError:
-        return "" if Path(place.file) == DEFAULT_FILE else None
+        return "" if Path(target.file) == DEFAULT_FILE else None
 
 
 def version_line(release: Release) -> str:
@@ -192,7 +194,7 @@ def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
         OSError: one cannot be read.
         TextFileError: one is not valid TOML.
     """
-    if file == DEFAULT_FILE and not _seen(file, root).exists():
+    if file == DEFAULT_FILE and not _under_root(file, root).exists():
         return []
     found: dict[Path, Mapping[str, Any]] = {}
     pending = [file]
@@ -219,16 +221,16 @@ def _matching(pattern: Path, root: Path) -> list[Path]:
     return [Path("/") / path.relative_to(root) for path in sorted(root.glob(str(pattern.relative_to("/"))))]
 
 
-def _seen(path: Path, root: Path) -> Path:
+def _under_root(path: Path, root: Path) -> Path:
     return root / path.relative_to("/")
 
 
 def _text(path: Path, root: Path) -> str:
-    with _seen(path, root).open("rb") as content:
+    with _under_root(path, root).open("rb") as content:
         return decode_text(content.read(MAX_FILE_BYTES))
 
 
-def settled(path: Path) -> Path:
+def stable_path(path: Path) -> Path:
     """Replace the revision in a snap's path (MicroK8s) with the stable `current` symlink."""
     return Path(_SNAP_REVISION.sub(r"\1/current/", str(path)))
 
@@ -239,19 +241,19 @@ def parse_release(version: str) -> Release | None:
     return None if found is None else (int(found[1]), int(found[2]))
 
 
-def of_status(config: Mapping[str, Any]) -> Registries | None:
+def from_status(config: Mapping[str, Any]) -> Registries | None:
     """Parse the CRI plugin's verbose status; None if it has no registry settings (2.x)."""
     registry = _table(config, "registry")
     if "configPath" not in registry:
         return None
     return Registries(
         config_path=str(registry["configPath"]),
-        excluding=_excluding(registry, (1, 0)),
+        conflicts=_conflicts(registry, (1, 0)),
         discards_layers=_table(config, "containerd").get("discardUnpackedLayers") is True,
     )
 
 
-def of_exports(exports: Mapping[str, str]) -> Registries | None:
+def from_exports(exports: Mapping[str, str]) -> Registries | None:
     """Parse the image plugin's exports; None before 2.4."""
     if "RegistryConfigPath" not in exports:
         return None
@@ -261,7 +263,7 @@ def of_exports(exports: Mapping[str, str]) -> Registries | None:
     )
 
 
-def of_files(release: Release, files: ConfigFiles) -> Registries:
+def from_files(release: Release, files: ConfigFiles) -> Registries:
     """Return the effective settings of the merged files."""
     settings = _settings(release, files)
     registry = _table(settings, "registry")
@@ -269,7 +271,7 @@ def of_files(release: Release, files: ConfigFiles) -> Registries:
     default_path = "" if release < _WITH_DEFAULT_PATH or registry.get("mirrors") else _DEFAULT_PATH
     return Registries(
         config_path=str(registry.get("config_path", "")) or default_path,
-        excluding=_excluding(registry, release),
+        conflicts=_conflicts(registry, release),
         reads_lists=release < WITH_TRANSFER
         or any(registry.get(key) for key in ("mirrors", "configs", "auths"))
         or settings.get("max_concurrent_downloads", _DEFAULT_DOWNLOADS) != _DEFAULT_DOWNLOADS
@@ -279,7 +281,7 @@ def of_files(release: Release, files: ConfigFiles) -> Registries:
     )
 
 
-def place_in(release: Release, files: ConfigFiles, *, file: Path) -> PluginTable:
+def table_to_edit(release: Release, files: ConfigFiles, *, file: Path) -> PluginTable:
     """Return the table to edit: the one with registry settings that takes precedence, or the default.
 
     `file` is the path to create if containerd runs without a configuration file.
@@ -294,25 +296,25 @@ def place_in(release: Release, files: ConfigFiles, *, file: Path) -> PluginTable
     return PluginTable(plugin=plugin, file=str(path))
 
 
-def as_edited(place: PluginTable, root: Path) -> PluginTable:
+def in_template(target: PluginTable, root: Path) -> PluginTable:
     """If the file is generated, return the same table in its template.
 
     Raises:
         OSError: the file cannot be read.
         TextFileError: it cannot be decoded.
     """
-    path = Path(place.file)
-    if not _seen(path, root).exists():
-        return place
-    made_of = _MADE_OF.search(_text(path, root))
-    edited = path.with_name(made_of[1] if made_of else f"{path.stem}-template{path.suffix}")
-    if _seen(edited, root).exists():
-        return replace(place, file=str(edited), note="")
+    path = Path(target.file)
+    if not _under_root(path, root).exists():
+        return target
+    template = _GENERATED_FROM.search(_text(path, root))
+    edited = path.with_name(template[1] if template else f"{path.stem}-template{path.suffix}")
+    if _under_root(edited, root).exists():
+        return replace(target, file=str(edited), note="")
     note = f", a new file that begins as a copy of {path.name}"
-    return replace(place, file=str(edited), note=note) if made_of else place
+    return replace(target, file=str(edited), note=note) if template else target
 
 
-def unseen_place(release: Release) -> PluginTable:
+def default_table(release: Release) -> PluginTable:
     """Return the table to edit when the configuration file is not visible."""
     file = "containerd's configuration"
     if release < _WITH_NEW_PLUGIN:
@@ -368,7 +370,7 @@ def _merged(*tables: Mapping[str, Any]) -> dict[str, Any]:
     return merged
 
 
-def _excluding(registry: Mapping[str, Any], release: Release) -> tuple[str, ...]:
+def _conflicts(registry: Mapping[str, Any], release: Release) -> tuple[str, ...]:
     configs = _table(registry, "configs") if release < _WITH_NEW_PLUGIN else {}
     with_tls = [f'registry.configs."{name}".tls' for name in configs if _table(configs, name).get("tls")]
     return (*(["registry.mirrors"] if registry.get("mirrors") else []), *with_tls)

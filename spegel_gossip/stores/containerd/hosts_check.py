@@ -1,11 +1,11 @@
-"""Checks whether containerd reads our hosts.toml, using its API, its configuration and its pulls.
+"""Checks whether containerd reads our hosts.toml, using its API and its configuration files.
 
 If it does not, the finding gives the edit to make.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import Final, NoReturn
@@ -13,37 +13,28 @@ from typing import Final, NoReturn
 import structlog
 import trio
 
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd import config_toml
 from spegel_gossip.stores.containerd.config_patch import Edit, render_diff, restart_advice
 from spegel_gossip.stores.containerd.config_toml import PluginTable, Registries, Release
 from spegel_gossip.stores.containerd.service import ContainerdService, Link
 from spegel_gossip.stores.content import (
-    ContentEvent,
     ContentStoreUnavailableError,
-    PartialChanged,
-    TagChanged,
 )
-from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, Level, some_of
 from spegel_gossip.util.textfiles import TextFileError
 
 log = structlog.get_logger(__name__)
 
-ASK_INTERVAL: Final = 60.0
+RELOAD_INTERVAL: Final = 60.0
 """Seconds between checks. The files can change while containerd runs."""
 
 RETRY_INTERVAL: Final = 1.0
 """Retry delay in seconds while containerd is starting."""
 
-SETTLING_TIME: Final = 10.0
-"""Seconds after startup during which pulls are ignored: they may predate the mirror."""
+_USUAL_DIRECTORY: Final = Path("/etc/containerd/certs.d")
 
-MAX_BEGUN: Final = 256
-"""Limit on the ingests remembered until their image is complete."""
-
-_PAST: Final = "images were pulled without any request to the mirror"
+CRI_NAMESPACE: Final = "k8s.io"
+"""The only namespace to which the CRI plugin's settings apply."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,10 +43,10 @@ class Configuration:
 
     version: str
     release: Release
-    place: PluginTable
+    target: PluginTable
     """The table to edit."""
 
-    told: Registries | None = None
+    reported: Registries | None = None
     """The settings that the running containerd reports (1.x, and 2.4 or later)."""
 
     written: Registries | None = None
@@ -64,20 +55,22 @@ class Configuration:
     has_cri: bool = True
 
     text: str | None = field(default=None, repr=False)
-    """The content of `place.file`, if visible. It may hold passwords."""
+    """The content of `target.file`, if visible. It may hold passwords."""
 
     @property
     def known(self) -> Registries | None:
         """The best estimate of the settings in effect."""
-        return self.told or self.written
+        return self.reported or self.written
 
     def with_links(self) -> Configuration:
         """Return a copy that reflects whether the `config_path` link exists now."""
-        told, written = (one and config_toml.with_link(one) for one in (self.told, self.written))
-        return replace(self, told=told, written=written)
+        reported, written = (one and config_toml.with_link(one) for one in (self.reported, self.written))
+        return replace(self, reported=reported, written=written)
 
 
-def ask(service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]) -> Configuration | None:
+def read_configuration(
+    service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]
+) -> Configuration | None:
     """Query containerd and read its files; None if its version cannot be parsed. Blocks.
 
     Raises:
@@ -87,102 +80,88 @@ def ask(service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]) -
     release = config_toml.parse_release(version)
     if release is None:
         return None
-    written, text, place = None, None, config_toml.unseen_place(release)
+    written, text, target = None, None, config_toml.default_table(release)
     try:
         if (found := config_toml.find_file(address, hosts_dirs)) is not None:
             files = config_toml.read_files(*found)
-            place = config_toml.as_edited(config_toml.place_in(release, files, file=found[0]), found[1])
-            written = config_toml.of_files(release, files)
-            text = config_toml.text_of(place, found[1])
+            target = config_toml.in_template(
+                config_toml.table_to_edit(release, files, file=found[0]), found[1]
+            )
+            written = config_toml.from_files(release, files)
+            text = config_toml.text_of(target, found[1])
     except (OSError, TextFileError):
         # The file is not readable by this user, or became invalid after containerd loaded it.
         pass
     status = service.cri_config()
-    told = config_toml.of_status(status or {})
-    exported = config_toml.of_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
-    if told is None and exported is not None:
+    reported = config_toml.from_status(status or {})
+    exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
+    if reported is None and exported is not None:
         # Only the files show whether it reads a list.
-        told = replace(exported, reads_lists=exported.reads_lists or (written or exported).reads_lists)
-        if written is None and told.config_path and not config_toml.with_link(told).directories:
-            told = None
+        reported = replace(exported, reads_lists=exported.reads_lists or (written or exported).reads_lists)
+        if written is None and reported.config_path and not config_toml.with_link(reported).directories:
+            reported = None
     return Configuration(
         version=version,
         release=release,
-        place=place,
-        told=told,
+        target=target,
+        reported=reported,
         written=written,
         has_cri=status is not None,
         text=text,
     ).with_links()
 
 
-def judge(
+def check_configuration(
     configuration: Configuration | None,
     hosts_dirs: Sequence[Path],
-    past: float | None,
     *,
     keeps_layers: bool = True,
 ) -> Iterator[Finding]:
     """Report whether containerd reads these directories, and whether layers are kept.
 
     Reports nothing if that is unknown; the first pull will show it. `hosts_dirs` is empty if we write no
-    hosts.toml. `past` is the number of seconds for which pulls have bypassed the mirror.
+    hosts.toml.
     """
     if configuration is None:
         return
     written, known = configuration.written or Registries(), configuration.known
     if not configuration.has_cri:
-        if written.config_path and written.excluding:
+        if written.config_path and written.conflicts:
             yield Check.HOSTS_READ.fail(
                 f"containerd {configuration.version} runs without its CRI plugin, since it rejects "
-                f"config_path combined with {some_of(written.excluding)}",
-                f"{_moving_out(configuration, written.excluding)}, and restart containerd",
+                f"config_path combined with {some_of(written.conflicts)}",
+                f"{_migration_advice(configuration, written.conflicts)}, and restart containerd",
             )
         return
-    ours = [config_toml.settled(directory) for directory in hosts_dirs]
-    read = known.directories if known else []
-    if past is not None and (not ours or set(read) == set(ours)):
-        remedy = "add the mirror to this platform's containerd settings, or give --write-hosts"
-        if ours:
-            remedy = (
-                "restart containerd if config_path changed since it started, or check that the mirror's "
-                "address is reachable on this node (with a hostPort, the CNI must forward it on 127.0.0.1)"
-            )
-        yield Check.HOSTS_READ.warn(
-            f"containerd is bypassing the mirror: {_PAST}",
-            f"if the pulls came from `ctr`, pass it --hosts-dir; otherwise {remedy}",
-            age=past,
-        )
-    elif ours and (known is not None or past is not None):
-        yield _reading(configuration, ours, read, past)
-    if known is not None:
-        yield _layers(configuration, known, keeps_layers=keeps_layers)
+    if known is None:
+        return
+    if hosts_dirs:
+        yield _check_directories(configuration, known, [config_toml.stable_path(one) for one in hosts_dirs])
+    yield _check_layers(configuration, known, keeps_layers=keeps_layers)
 
 
-def _reading(
-    configuration: Configuration, ours: Sequence[Path], read: Sequence[Path], past: float | None
-) -> Finding:
+def _check_directories(configuration: Configuration, known: Registries, ours: Sequence[Path]) -> Finding:
     """Return whether containerd reads our directories, and else what to change."""
-    known, written = configuration.known, configuration.written or Registries()
+    read, written = known.directories, configuration.written or Registries()
     joined, name = _joined(ours), f"containerd {configuration.version}"
     if set(read) == set(ours):
-        how = f" through the link {known.config_path}" if known and known.is_linked else ""
+        how = f" through the link {known.config_path}" if known.is_linked else ""
         return Check.HOSTS_READ.ok(f"{name} reads {joined}{how}")
     if not set(read).isdisjoint(ours):
         return Check.HOSTS_READ.warn(
             f"{name} reads {_joined(read)}, but the mirror writes to {joined}, which may be overridden",
             f"give --hosts-dir {_joined(read)}",
         )
-    if known is None:
-        why = _PAST
-    elif not known.config_path:
+    if not known.config_path:
         why = "its config_path is not set"
     elif not read:
         why = f"it treats the list {known.config_path} as one path"
     else:
         # The default is a list.
-        is_said = len(read) == 1 and known.config_path == written.config_path
-        why = f"it reads {known.config_path}" + (f", as {configuration.place.file} says" if is_said else "")
+        is_explicit = len(read) == 1 and known.config_path == written.config_path
+        why = f"it reads {known.config_path}" + (
+            f", as {configuration.target.file} says" if is_explicit else ""
+        )
     # Writing to a directory that containerd already reads avoids a restart.
     is_written = not set(ours).isdisjoint(written.directories)
     if read and not is_written:
@@ -190,7 +169,10 @@ def _reading(
     else:
         remedy, diff = _config_change(configuration, ours, is_written=is_written)
     return replace(
-        Check.HOSTS_READ.fail(f"{name} does not read {joined}: {why}", remedy, age=past), diff=diff
+        Check.HOSTS_READ.fail(
+            f"{name} does not read {joined}: {why}", remedy, cause="containerd is bypassing the mirror"
+        ),
+        diff=diff,
     )
 
 
@@ -198,56 +180,56 @@ def _config_change(
     configuration: Configuration, ours: Sequence[Path], *, is_written: bool
 ) -> tuple[str, str]:
     """Return the change that makes containerd read our directories, in words and as a diff."""
-    place, known = configuration.place, configuration.written or configuration.told or Registries()
-    edits = [Edit(place.registry, "config_path", _joined(ours))]
+    target, known = configuration.target, configuration.written or configuration.reported or Registries()
+    edits = [Edit(target.registry, "config_path", _joined(ours))]
     if len(ours) > 1 and configuration.release >= config_toml.WITH_TRANSFER:
-        edits.append(_local_pull(place))
-    remedy = _in_words(edits, place)
+        edits.append(_local_pull(target))
+    remedy = _in_words(edits, target)
     if is_written:
-        edits, remedy = [], f"{restart_advice(place.file)}: {place.file} already names the directory"
-    if known.excluding:
+        edits, remedy = [], f"{restart_advice(target.file)}: {target.file} already names the directory"
+    if known.conflicts:
         # No diff: applied on its own, it would take the node down.
         return (
-            f"first {_moving_out(configuration, known.excluding)}: combined with config_path it disables "
+            f"first {_migration_advice(configuration, known.conflicts)}: with config_path it disables "
             f"containerd's CRI plugin, and the node is NotReady. Then {remedy}"
         ), ""
     if known.link_target == ours[0]:
         remedy += "; `spegel-gossip hosts write --link` avoids the restart, unless others have files there"
     preamble = f"{config_toml.version_line(configuration.release)}\n"
     text = configuration.text
-    return remedy, "" if text is None else render_diff(place.file, text, edits, preamble=preamble)
+    return remedy, "" if text is None else render_diff(target.file, text, edits, preamble=preamble)
 
 
-def _in_words(edits: Sequence[Edit], place: PluginTable) -> str:
-    lines = " and ".join(f"{edit.line} under [{edit.table}] in {place.file}{place.note}" for edit in edits)
-    return f"set {lines}, and {restart_advice(place.file)}"
+def _in_words(edits: Sequence[Edit], target: PluginTable) -> str:
+    lines = " and ".join(f"{edit.line} under [{edit.table}] in {target.file}{target.note}" for edit in edits)
+    return f"set {lines}, and {restart_advice(target.file)}"
 
 
-def _moving_out(configuration: Configuration, excluding: Sequence[str]) -> str:
-    return f"move {some_of(excluding)} from {configuration.place.file} to hosts.toml"
+def _migration_advice(configuration: Configuration, conflicts: Sequence[str]) -> str:
+    return f"move {some_of(conflicts)} from {configuration.target.file} to hosts.toml"
 
 
-def _layers(configuration: Configuration, known: Registries, *, keeps_layers: bool) -> Finding:
+def _check_layers(configuration: Configuration, known: Registries, *, keeps_layers: bool) -> Finding:
     if not known.discards_layers:
         return Check.LAYERS_KEPT.ok("containerd keeps layers after unpacking them")
     if keeps_layers:
         return Check.LAYERS_KEPT.ok(
             "containerd is set to discard layers, so the mirror keeps those of new pulls"
         )
-    edits = [Edit(configuration.place.images, "discard_unpacked_layers", value=False)]
+    edits = [Edit(configuration.target.images, "discard_unpacked_layers", value=False)]
     if ":" in known.config_path and configuration.release >= config_toml.WITH_TRANSFER:
         # Keeping layers switches pulls to the transfer service, which ignores a list.
-        edits.append(_local_pull(configuration.place))
+        edits.append(_local_pull(configuration.target))
     return Check.LAYERS_KEPT.fail(
         "containerd discards layers after unpacking them, so this node has none to serve",
-        f"remove --no-keep-layers, or {_in_words(edits, configuration.place)}. A discarded layer returns "
+        f"remove --no-keep-layers, or {_in_words(edits, configuration.target)}. A discarded layer returns "
         "only after every image that uses it is removed (`crictl rmi`) and pulled again",
     )
 
 
-def _local_pull(place: PluginTable) -> Edit:
+def _local_pull(target: PluginTable) -> Edit:
     """Return the setting that makes containerd 2.1 and later read a list."""
-    return Edit(replace(place, plugin=config_toml.NEW_PLUGIN).images, "use_local_image_pull", value=True)
+    return Edit(replace(target, plugin=config_toml.NEW_PLUGIN).images, "use_local_image_pull", value=True)
 
 
 def _joined(directories: Sequence[Path]) -> str:
@@ -256,12 +238,7 @@ def _joined(directories: Sequence[Path]) -> str:
 
 @dataclass(eq=False)
 class ConfigurationFollower:
-    """Reloads containerd's configuration on each reconnect, and detects pulls that bypass the mirror.
-
-    containerd opens an ingest for each blob that it pulls, then requests it from the mirror. An image that
-    arrives without any request therefore proves that hosts.toml is not read. Manifests are ignored,
-    because imports write them in the same way.
-    """
+    """Reloads containerd's configuration periodically and on each reconnect."""
 
     link: Link
     address: Path
@@ -274,60 +251,25 @@ class ConfigurationFollower:
     keeps_layers: bool = True
     """Whether the mirror keeps the layers that containerd discards."""
 
-    requests: Callable[[], int]
-    """Returns the number of requests to the mirror since startup."""
-
-    is_mirrored: Callable[[TagName], bool]
-    """Whether containerd should ask this mirror for an image."""
-
-    is_part: Callable[[Digest], Awaitable[bool]]
-    """Whether a blob is here and is a config or a layer."""
-
     def __post_init__(self) -> None:
         self._configuration: Configuration | None = None
-        self._told = ""
-        self._begin()
-
-    def _begin(self) -> None:
-        """Reset the observations, after a start or a reconnect."""
-        self._requests_before = self.requests()
-        self._counts_from = trio.current_time() + SETTLING_TIME
-        self._begun: BoundedTable[Digest, None] = BoundedTable(MAX_BEGUN)
-        self._past_at: float | None = None
+        self._logged = ""
 
     async def run(self) -> NoReturn:
         """Reload the configuration periodically until cancelled."""
         while True:
             connection = self.link.connected
-            pause = ASK_INTERVAL
+            pause = RELOAD_INTERVAL
             try:
                 self._configuration = await self.link.ask(
-                    lambda service: ask(service, self.address, self.hosts_dirs)
+                    lambda service: read_configuration(service, self.address, self.hosts_dirs)
                 )
-                self._tell()
+                self._log_bypass()
             except ContentStoreUnavailableError:
                 # The store reports the outage.
                 pause = RETRY_INTERVAL
             with trio.move_on_after(pause):
                 await connection.wait()
-                self._begin()
-
-    async def on_content(self, event: ContentEvent) -> None:
-        """Track pulls."""
-        now = trio.current_time()
-        match event:
-            case PartialChanged(digest, status) if status.offset == 0 and now > self._counts_from:
-                self._begun[digest] = None
-            case TagChanged(name) if self._begun:
-                begun = list(self._begun)
-                self._begun.clear()
-                if self.requests() == self._requests_before and self.is_mirrored(name):
-                    for digest in begun:
-                        if await self.is_part(digest):
-                            self._past_at = self._past_at or now
-                            return
-            case _:
-                pass
 
     @property
     def directories(self) -> Sequence[Path]:
@@ -346,18 +288,35 @@ class ConfigurationFollower:
 
     def findings(self) -> Iterator[Finding]:
         """Return whether hosts.toml is read, and whether layers are kept."""
-        past = None
-        if self._past_at is not None and self.requests() == self._requests_before:
-            past = trio.current_time() - self._past_at
         configuration = self._configuration and self._configuration.with_links()
-        yield from judge(configuration, self.hosts_dirs, past, keeps_layers=self.keeps_layers)
+        yield from check_configuration(configuration, self.hosts_dirs, keeps_layers=self.keeps_layers)
 
-    def _tell(self) -> None:
+    def check_has_mirrors(self) -> Finding | None:
+        """Report that containerd can use no mirror at all, for a node whose hosts.toml we do not write."""
+        configuration = self._configuration and self._configuration.with_links()
+        if configuration is None or not configuration.has_cri or (known := configuration.known) is None:
+            return None
+        # registry.mirrors may list the mirror, and containerd 2.x shows that table only in its files.
+        files = configuration.written or (known if configuration.release < (2, 0) else None)
+        if known.directories or files is None or files.conflicts:
+            return None
+        return _check_directories(configuration, known, [known.link_target or _USUAL_DIRECTORY])
+
+    def bypass_remedy(self) -> str:
+        """Return what to try when pulls bypass the mirror and the configuration does not show why."""
+        configuration = self._configuration
+        if not self.hosts_dirs and not self.directories:
+            return "add the mirror to this platform's containerd settings, or give --write-hosts"
+        if configuration is not None and configuration.has_cri and configuration.known is None:
+            return _config_change(configuration, self.hosts_dirs, is_written=False)[0]
+        return "search containerd's log for hosts.toml, and restart it if config_path has changed"
+
+    def _log_bypass(self) -> None:
         """Log the reason for a bypass, once."""
-        told = ""
+        reason = ""
         for one in self.findings():
             if one.check is Check.HOSTS_READ and one.level is Level.FAIL:
-                told = one.summary
-                if told != self._told:
-                    log.warning("containerd is bypassing the mirror", reason=told, remedy=one.remedy)
-        self._told = told
+                reason = one.summary
+                if reason != self._logged:
+                    log.warning("containerd is bypassing the mirror", reason=reason, remedy=one.remedy)
+        self._logged = reason

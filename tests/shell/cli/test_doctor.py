@@ -139,7 +139,7 @@ def test_a_containerd_without_room_for_images_is_told(tmp_path: Path) -> None:
         ("401 Unauthorized", "denied access to manifest v1 of team/app", "imagePullSecrets"),
         ("429 Too Many Requests", "rate limited by", "try again later"),
         ("", "cannot connect to", "check that it is running"),
-        ("200 OK", "gives it now", "pull it again"),
+        ("200 OK", "serves it now", "pull it again"),
         ("no blobs", "rate limited by", "try again later"),
     ],
 )
@@ -179,12 +179,13 @@ async def test_what_the_registry_says_is_told_where_nothing_has_come(
         return {
             "image": "r.lab/team/app:v1",
             "parts": [],
+            "unfinished": 3.0,
             "tag": {"name": "r.lab/team/app:v1", "decision": decision},
         }
 
     (tmp_path / "r.lab").mkdir()
     (tmp_path / "r.lab" / "hosts.toml").write_text(
-        f'[host."http://127.0.0.1:29500"]\n[host."http://127.0.0.1:{port}"]\n'
+        f'server = "http://127.0.0.1:{port}"\n[host."http://127.0.0.1:29500"]\n'
     )
     if answer:
         await nursery.start(partial(trio.serve_tcp, registry, port, host="127.0.0.1"))

@@ -145,9 +145,12 @@ async def test_explain_shows_the_tag_its_conflict_and_what_each_part_would_do(ru
     _, out = await run("explain", "nginx")
     lines = out.splitlines()
 
-    assert lines[0] == "a pull of nginx on node-a"
-    assert lines[1] == f"tag docker.io/library/nginx:latest -> {NEW}"
-    assert lines[2] == "  from upstream: tag by fresh:30s, seen 40 s ago: too old"
+    assert lines[0] == (
+        "nginx on node-a: a pull gets 1 blob from this node, 1 blob from node-1, 1 blob from the registry; "
+        "the registry resolves the name"
+    )
+    assert lines[2] == f"tag docker.io/library/nginx:latest -> {NEW}"
+    assert lines[3] == "  from upstream: tag by fresh:30s, seen 40 s ago: too old"
     assert any("purged" in line for line in lines)
     assert any(f"conflict: {NEW} at node-b, the newest" in line for line in lines)
     assert any(f"conflict: {OLD} at node-c, older by 1h6m" in line for line in lines)
@@ -159,8 +162,8 @@ async def test_explain_shows_the_tag_its_conflict_and_what_each_part_would_do(ru
     assert "  from upstream: no member holds it" in lines
     (known, *_) = [line for line in lines if line.startswith("  holders")]
     assert "node-0 (z), node-1 (z), node-2 (z), node-3 (z) and 2 more" in known
-    assert "node-b (young; doubts node-z)" in known
-    assert "node-c (suspect; silent)" in known
+    assert "node-b (new; withholds node-z)" in known
+    assert "node-c (suspect; no response)" in known
 
 
 async def test_explain_shows_who_fetches_and_who_reads_from_whom(
@@ -171,7 +174,7 @@ async def test_explain_shows_who_fetches_and_who_reads_from_whom(
     assert out.splitlines()[-3:] == [
         "  arriving at node-f (z): 3.1 MB of 8.4 MB from the registry, lease of 2.0 s",
         "  arriving at node-r (suspect): 0 B from node-f",
-        "  2 more wait",
+        "  2 more waiting",
     ]
 
 

@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_store import MemoryStore
-from spegel_gossip.diagnostics.checks import SEED_PATIENCE, Readiness
+from spegel_gossip.diagnostics.checks import SEED_TIMEOUT, Readiness
 from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.stores.content import Availability
 from spegel_gossip.util.findings import Check, Level
@@ -49,7 +49,7 @@ async def test_a_seed_that_does_not_answer_is_waited_for_a_second_and_no_longer(
     node = readiness(has_seeds=True)
     node.listening(trio.current_time())
     assert not node.check().is_ready
-    await trio.sleep(SEED_PATIENCE)
+    await trio.sleep(SEED_TIMEOUT)
     assert node.check().is_ready
     [reason] = node.check().reasons
     assert "no seed reached" in reason
@@ -63,7 +63,7 @@ async def test_a_first_node_that_returns_alone_names_those_it_remembers(autojump
     company = [False]
     node = readiness(remembered=["10.0.0.2:29501"], company=company)
     node.listening(trio.current_time())
-    await trio.sleep(SEED_PATIENCE)
+    await trio.sleep(SEED_TIMEOUT)
 
     [finding] = node.findings()
     # They may have been taken away for good.

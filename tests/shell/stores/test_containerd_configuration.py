@@ -9,8 +9,8 @@ from spegel_gossip.stores.containerd.config_toml import (
     DEFAULT_FILE,
     NEW_PLUGIN,
     PluginTable,
-    as_edited,
     find_file,
+    in_template,
 )
 
 LISTENER = """\
@@ -78,29 +78,29 @@ class TestFilesThatAreMadeAnewFromOthers:
     def test_the_file_is_named_that_a_person_edits(self, tmp_path: Path) -> None:
         (tmp_path / "config.toml").write_text(self.MADE)
         (tmp_path / "config-v3.toml.tmpl").touch()
-        place = PluginTable(plugin=NEW_PLUGIN, file="/config.toml")
+        target = PluginTable(plugin=NEW_PLUGIN, file="/config.toml")
 
-        assert as_edited(place, tmp_path) == PluginTable(plugin=NEW_PLUGIN, file="/config-v3.toml.tmpl")
+        assert in_template(target, tmp_path) == PluginTable(plugin=NEW_PLUGIN, file="/config-v3.toml.tmpl")
 
     def test_one_that_is_not_there_has_to_take_over_all_that_was(self, tmp_path: Path) -> None:
         (tmp_path / "config.toml").write_text(self.MADE)
 
-        place = as_edited(PluginTable(plugin=NEW_PLUGIN, file="/config.toml"), tmp_path)
+        target = in_template(PluginTable(plugin=NEW_PLUGIN, file="/config.toml"), tmp_path)
 
-        assert place.file == "/config-v3.toml.tmpl"
-        assert "copy of config.toml" in place.note
+        assert target.file == "/config-v3.toml.tmpl"
+        assert "copy of config.toml" in target.note
 
     def test_a_template_of_its_name_beside_it_tells_the_same(self, tmp_path: Path) -> None:
         # As MicroK8s has it.
         (tmp_path / "containerd.toml").write_text("version = 2\n")
         (tmp_path / "containerd-template.toml").write_text("version = 2\n")
 
-        place = as_edited(PluginTable(plugin=NEW_PLUGIN, file="/containerd.toml"), tmp_path)
+        target = in_template(PluginTable(plugin=NEW_PLUGIN, file="/containerd.toml"), tmp_path)
 
-        assert place == PluginTable(plugin=NEW_PLUGIN, file="/containerd-template.toml")
+        assert target == PluginTable(plugin=NEW_PLUGIN, file="/containerd-template.toml")
 
     def test_any_other_file_is_edited_itself(self, tmp_path: Path) -> None:
         (tmp_path / "config.toml").write_text("version = 3\n")
         for name in ("/config.toml", "/absent.toml"):
-            place = PluginTable(plugin=NEW_PLUGIN, file=name)
-            assert as_edited(place, tmp_path) == place
+            target = PluginTable(plugin=NEW_PLUGIN, file=name)
+            assert in_template(target, tmp_path) == target

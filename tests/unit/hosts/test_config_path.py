@@ -6,13 +6,11 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.document import Upstream
+from spegel_gossip.hosts.checks import check_mirror_is_first, check_syntax
 from spegel_gossip.hosts.files import (
     HostsConfig,
     remove_hosts,
     show_hosts,
-    upstreams_of,
-    why_unasked,
     write_hosts,
 )
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
@@ -164,7 +162,7 @@ def test_why_containerd_does_not_ask_the_mirror_for_a_registry(
         (tmp_path / name).write_bytes(content)
     directories = [tmp_path / "a", tmp_path / "b"]
 
-    finding = why_unasked(directories, Address("127.0.0.1", 29500), "registry.lan")
+    finding = check_mirror_is_first(directories, Address("127.0.0.1", 29500), "registry.lan")
 
     assert says in (finding.summary if finding else "")
     assert bool(says) == bool(finding)
@@ -176,22 +174,32 @@ def test_a_mirror_that_no_file_names_is_asked_for_nothing(tmp_path: Path) -> Non
     file = tmp_path / "docker.io" / "hosts.toml"
 
     file.write_bytes(FOR_ALL)
-    unasked = why_unasked([tmp_path], mirror)
+    unasked = check_mirror_is_first([tmp_path], mirror)
     assert unasked
     assert "names https://cache.lan first, and not http://127.0.0.1:29500" in unasked.summary
     file.write_bytes(OURS)
-    assert why_unasked([tmp_path], mirror) is None
-    assert why_unasked([tmp_path / "unseen"], mirror) is None
+    assert check_mirror_is_first([tmp_path], mirror) is None
+    assert check_mirror_is_first([tmp_path / "unseen"], mirror) is None
 
 
-def test_whom_containerd_asks_after_the_mirror_is_read_with_what_it_trusts(tmp_path: Path) -> None:
-    folder = tmp_path / "registry.lan"
-    folder.mkdir()
-    (folder / "ca.crt").touch()
-    hosts = f'[host."http://127.0.0.1:29500"]\n[host."https://near"]\nca = "{folder / "ca.crt"}"\n'
-    (folder / "hosts.toml").write_text(f'server = "https://registry.lan"\nca = "/out/of/sight"\n{hosts}')
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        (b'capabilities = ["Pull", "resolve"]', ""),
+        (b'capabilities = ["pull", "reslove"]', "unknown capability 'reslove'"),
+        (b'capabilities = "pull"', "invalid capabilities"),
+        (b'skip_verify = "true"', "invalid skip_verify"),
+        (b"ca = 5", "invalid ca"),
+        (b"ca = ", "TOML"),
+    ],
+)
+def test_an_error_in_another_host_disables_the_whole_file(tmp_path, line, error):
+    (tmp_path / "r.lan").mkdir()
+    (tmp_path / "r.lan" / "hosts.toml").write_bytes(OURS + b'\n[host."https://me:secret@cache"]\n' + line)
 
-    found = upstreams_of([tmp_path], "registry.lan", 29500)
+    finding = check_syntax([tmp_path], Address("127.0.0.1", 29500))
 
-    assert found == [Upstream("https://near", str(folder / "ca.crt")), Upstream("https://registry.lan")]
-    assert upstreams_of([tmp_path], "elsewhere.lan", 29500) == []
+    assert bool(finding) == bool(error)
+    assert error in str(finding)
+    assert "me:secret" not in str(finding)
+    assert check_syntax([tmp_path], Address("127.0.0.1", 29500), "other.lan") is None

@@ -10,15 +10,15 @@ from spegel_gossip.stores.containerd.config_toml import (
     OLD_PLUGIN,
     PluginTable,
     Registries,
-    of_exports,
-    of_files,
-    of_status,
+    default_table,
+    from_exports,
+    from_files,
+    from_status,
     parse_release,
-    place_in,
     read_files,
-    unseen_place,
+    table_to_edit,
 )
-from spegel_gossip.stores.containerd.hosts_check import Configuration, judge
+from spegel_gossip.stores.containerd.hosts_check import Configuration, check_configuration
 from spegel_gossip.util.findings import Check, Level
 
 FILE = Path("/etc/containerd/config.toml")
@@ -55,18 +55,20 @@ def test_the_older_table_counts_where_the_file_is_older_than_the_release(
 ) -> None:
     found = files(f"version = {version}\n{BOTH_TABLES}")
 
-    assert of_files(release, found).config_path == counts
+    assert from_files(release, found).config_path == counts
     plugin = OLD_PLUGIN if counts == "/old" else NEW_PLUGIN
-    assert place_in(release, found, file=FILE) == PluginTable(plugin=plugin, file="/etc/containerd/0.toml")
+    assert table_to_edit(release, found, file=FILE) == PluginTable(
+        plugin=plugin, file="/etc/containerd/0.toml"
+    )
 
 
 def test_a_list_is_read_only_where_the_transfer_service_has_no_part_in_it() -> None:
     listed, single = (f'version = 2\n[{OLD}.registry]\nconfig_path = "{path}"' for path in ("/a:/b", "/a"))
 
-    assert of_files((1, 7), files(listed)).directories == [Path("/a"), Path("/b")]
-    assert of_files((2, 0), files(listed)).directories == [Path("/a"), Path("/b")]
-    assert of_files((2, 1), files(listed)).directories == []
-    assert of_files((2, 4), files(single)).directories == [Path("/a")]
+    assert from_files((1, 7), files(listed)).directories == [Path("/a"), Path("/b")]
+    assert from_files((2, 0), files(listed)).directories == [Path("/a"), Path("/b")]
+    assert from_files((2, 1), files(listed)).directories == []
+    assert from_files((2, 4), files(single)).directories == [Path("/a")]
 
 
 @pytest.mark.parametrize(
@@ -74,13 +76,13 @@ def test_a_list_is_read_only_where_the_transfer_service_has_no_part_in_it() -> N
     ["use_local_image_pull = true", "discard_unpacked_layers = true", "max_concurrent_downloads = 10"],
 )
 def test_some_settings_take_the_transfer_service_out(line: str) -> None:
-    assert of_files((2, 2), files(f"version = 3\n[{NEW}]\n{line}")).reads_lists
-    assert not of_files((2, 2), files("version = 3")).reads_lists
+    assert from_files((2, 2), files(f"version = 3\n[{NEW}]\n{line}")).reads_lists
+    assert not from_files((2, 2), files("version = 3")).reads_lists
 
 
 def test_without_a_word_a_release_reads_nothing_or_a_list() -> None:
-    assert of_files((2, 1), []).config_path == ""
-    assert of_files((2, 2), []).config_path == "/etc/containerd/certs.d:/etc/docker/certs.d"
+    assert from_files((2, 1), []).config_path == ""
+    assert from_files((2, 2), []).config_path == "/etc/containerd/certs.d:/etc/docker/certs.d"
 
 
 def test_an_import_replaces_a_whole_table_before_2_0_and_is_merged_from_then_on() -> None:
@@ -88,24 +90,24 @@ def test_an_import_replaces_a_whole_table_before_2_0_and_is_merged_from_then_on(
     main = f'version = 2\n[{table}.registry]\nconfig_path = "/a"'
     imported = f"version = 2\n[{table}]\nmax_concurrent_downloads = 3"
 
-    assert of_files((1, 7), files(main, imported)).config_path == ""
-    assert of_files((2, 1), files(main, imported)).config_path == "/a"
+    assert from_files((1, 7), files(main, imported)).config_path == ""
+    assert from_files((2, 1), files(main, imported)).config_path == "/a"
 
 
 def test_from_2_3_on_each_file_counts_by_its_own_version() -> None:
     main = f'version = 4\n[{NEW}.registry]\nconfig_path = "/new"'
     imported = f'version = 2\n[{OLD}.registry]\nconfig_path = "/old"'
 
-    assert of_files((2, 4), files(main, imported)).config_path == "/old"
-    assert of_files((2, 4), files(imported, main)).config_path == "/new"
-    assert place_in((2, 4), files(main, imported), file=FILE).plugin == OLD_PLUGIN
+    assert from_files((2, 4), files(main, imported)).config_path == "/old"
+    assert from_files((2, 4), files(imported, main)).config_path == "/new"
+    assert table_to_edit((2, 4), files(main, imported), file=FILE).plugin == OLD_PLUGIN
 
 
 def test_a_file_of_the_first_format_has_a_table_by_another_name() -> None:
     found = files('[plugins.cri.registry]\nconfig_path = "/a"')
 
-    assert of_files((1, 6), found).config_path == "/a"
-    assert place_in((1, 6), found, file=FILE).registry == "plugins.cri.registry"
+    assert from_files((1, 6), found).config_path == "/a"
+    assert table_to_edit((1, 6), found, file=FILE).registry == "plugins.cri.registry"
 
 
 def test_what_excludes_a_config_path_is_named() -> None:
@@ -119,8 +121,8 @@ username = "u"
 """
     mirrors, tls = "registry.mirrors", 'registry.configs."r.lan".tls'
 
-    assert of_files((1, 6), files(text)).excluding == (mirrors, tls)
-    assert of_files((2, 1), files(text)).excluding == (mirrors,)
+    assert from_files((1, 6), files(text)).conflicts == (mirrors, tls)
+    assert from_files((2, 1), files(text)).conflicts == (mirrors,)
 
 
 def test_what_containerd_says_of_itself_is_understood() -> None:
@@ -130,10 +132,10 @@ def test_what_containerd_says_of_itself_is_understood() -> None:
     }
     exports = {"RegistryConfigPath": "/a:/b", "DiscardUnpackedLayers": "true"}
 
-    assert of_status(status) == Registries(config_path="/a", discards_layers=True)
-    assert of_status({"containerd": {}}) is None
-    assert of_exports(exports) == Registries(config_path="/a:/b", reads_lists=True, discards_layers=True)
-    assert of_exports({}) is None
+    assert from_status(status) == Registries(config_path="/a", discards_layers=True)
+    assert from_status({"containerd": {}}) is None
+    assert from_exports(exports) == Registries(config_path="/a:/b", reads_lists=True, discards_layers=True)
+    assert from_exports({}) is None
 
 
 @pytest.mark.parametrize(
@@ -175,51 +177,36 @@ def test_an_import_that_cannot_be_read_is_not_passed_over(tmp_path: Path) -> Non
 
 
 def configuration(**changes: object) -> Configuration:
-    values = {"version": "v2.1.4", "release": (2, 1), "place": unseen_place((2, 1)), **changes}
+    values = {"version": "v2.1.4", "release": (2, 1), "target": default_table((2, 1)), **changes}
     return Configuration(**values)  # type: ignore[arg-type]
 
 
-def test_images_that_came_past_the_mirror_tell_where_nothing_else_does() -> None:
-    assert list(judge(configuration(), [CERTS], None)) == []
-
-    (found,) = judge(configuration(), [CERTS], 5.0)
-
-    assert (found.check, found.level, found.age) == (Check.HOSTS_READ, Level.FAIL, 5.0)
-    assert "without any request" in found.summary
-    assert f'set config_path = "{CERTS}" under [{NEW}.registry]' in found.remedy
-
-
-def test_a_mirror_that_is_passed_by_although_hosts_toml_is_read_may_not_be_reached() -> None:
-    told = Registries(config_path=str(CERTS))
-
-    read, _ = judge(configuration(told=told), [CERTS], None)
-    passed, _ = judge(configuration(told=told), [CERTS], 5.0)
-
-    assert (read.level, passed.level) == (Level.OK, Level.WARN)
-    assert "without any request" in passed.summary
-    assert "hostPort" in passed.remedy
+def test_an_unknown_configuration_is_not_reported() -> None:
+    assert list(check_configuration(configuration(), [CERTS])) == []
 
 
 def test_the_revision_of_a_snap_is_behind_its_link() -> None:
-    told = Registries(config_path="/var/snap/microk8s/8511/args/certs.d")
+    reported = Registries(config_path="/var/snap/microk8s/8511/args/certs.d")
 
-    read, _ = judge(configuration(told=told), [Path("/var/snap/microk8s/current/args/certs.d")], None)
+    read, _ = check_configuration(
+        configuration(reported=reported), [Path("/var/snap/microk8s/current/args/certs.d")]
+    )
 
     assert read.level is Level.OK
 
 
 def test_another_directory_that_is_read_is_taken_as_it_is() -> None:
-    told = Registries(config_path="/etc/rancher/certs.d")
+    reported = Registries(config_path="/etc/rancher/certs.d")
 
-    read, _ = judge(configuration(told=told), [CERTS], None)
+    read, _ = check_configuration(configuration(reported=reported), [CERTS])
 
     assert (read.level, read.remedy) == (Level.FAIL, "give --hosts-dir /etc/rancher/certs.d")
 
 
 def test_a_file_that_was_changed_since_needs_a_restart_only() -> None:
-    changed = configuration(told=Registries(), written=Registries(config_path=str(CERTS)))
+    changed = configuration(reported=Registries(), written=Registries(config_path=str(CERTS)))
 
-    read, _ = judge(changed, [CERTS], None)
+    read, _ = check_configuration(changed, [CERTS])
 
     assert read.remedy.startswith("restart containerd")
 
@@ -227,7 +214,7 @@ def test_a_file_that_was_changed_since_needs_a_restart_only() -> None:
 def test_a_mirror_in_one_of_two_directories_that_are_read_belongs_into_both() -> None:
     both = Registries(config_path=f"{CERTS}:/etc/docker/certs.d")
 
-    read, _ = judge(configuration(told=both, written=both), [CERTS], None)
+    read, _ = check_configuration(configuration(reported=both, written=both), [CERTS])
 
     assert read.level is Level.WARN
     assert "does not read" not in read.summary
@@ -237,8 +224,8 @@ def test_a_mirror_in_one_of_two_directories_that_are_read_belongs_into_both() ->
 def test_whoever_keeps_layers_is_told_that_a_list_needs_another_setting() -> None:
     eks = Registries(config_path=f"{CERTS}:/etc/docker/certs.d", discards_layers=True)
 
-    read, kept = judge(
-        configuration(written=eks), [CERTS, Path("/etc/docker/certs.d")], None, keeps_layers=False
+    read, kept = check_configuration(
+        configuration(written=eks), [CERTS, Path("/etc/docker/certs.d")], keeps_layers=False
     )
 
     assert read.level is Level.OK
@@ -247,8 +234,6 @@ def test_whoever_keeps_layers_is_told_that_a_list_needs_another_setting() -> Non
 
 
 def test_a_node_that_writes_no_hosts_files_is_not_told_that_they_are_not_read() -> None:
-    (kept,) = judge(configuration(written=Registries()), [], None)
-    passed, _ = judge(configuration(written=Registries()), [], 0.0)
+    (kept,) = check_configuration(configuration(written=Registries()), [])
 
     assert kept.check is Check.LAYERS_KEPT
-    assert (passed.level, "platform" in passed.remedy) == (Level.WARN, True)

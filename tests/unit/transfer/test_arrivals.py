@@ -33,7 +33,7 @@ def test_bytes_that_are_counted_after_the_blob_is_here_are_not_the_registrys() -
     # containerd commits the moment it has the last byte; the stream's end is noticed later.
     arrivals.added(LAYER, 100, 2.0)
     assert arrivals.take([LAYER]) is None
-    assert arrivals.is_coming([LAYER])
+    assert arrivals.is_pending([LAYER])
     arrivals.received(LAYER, 100, Origin.COMPLETE)
     arrivals.closed(LAYER)
 
@@ -47,7 +47,7 @@ def test_what_was_never_asked_for_does_not_count() -> None:
 
     assert not arrivals.totals
     assert arrivals.take([LAYER]) is None
-    assert not arrivals.has_news
+    assert not arrivals.has_unreported
 
 
 def test_what_was_sent_twice_saves_the_registry_no_more_than_the_blob() -> None:
@@ -83,7 +83,7 @@ def test_an_image_is_told_once_and_only_when_all_of_it_has_come() -> None:
     assert arrived is not None
     assert arrived.by_origin == origins(upstream=107)
     assert arrivals.take([LAYER, CONFIG, OTHER]) is None
-    assert not arrivals.has_news
+    assert not arrivals.has_unreported
 
 
 def test_a_blob_that_was_collected_and_is_pulled_again_counts_again() -> None:
@@ -134,4 +134,4 @@ def test_the_table_is_bounded_and_what_fell_out_is_no_news() -> None:
 
     assert arrived is not None
     assert len(arrived.digests) == MAX_ARRIVALS
-    assert not arrivals.has_news
+    assert not arrivals.has_unreported

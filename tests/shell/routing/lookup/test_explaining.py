@@ -12,6 +12,7 @@ from shell.routing.lookup.test_fetches import BLOB, MIB, cluster, find
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import DecisionShape, ExplainShape, PullShape
 from spegel_gossip.diagnostics.explaining import Explainer
+from spegel_gossip.diagnostics.pull_log import PullLog
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -36,7 +37,8 @@ async def explain(
         reports=reports or Reports(),
         fetcher=SimpleNamespace(fetch_manifest=fetch_manifest, senders=lambda _digest: ()),
     )
-    return await Explainer(parts, None).explain({"image": str(key)})
+    pulls = PullLog(blobs=store.blobs(), is_pulled=None, has_complete_copy=None, wall_clock=trio.current_time)
+    return await Explainer(parts, pulls, None).explain({"image": str(key)})
 
 
 async def explained(node: Node, *, store: MemoryStore | None = None, swarm: bool = True) -> DecisionShape:

@@ -268,9 +268,9 @@ async def test_a_survey_shows_who_fetches_who_reads_from_whom_and_how_far_they_a
         while [one.offset for one in view.arrivals] != [2 * MIB, MIB]:
             view = await fetching.lookup.survey(BLOB)
     first, then = view.arrivals
-    assert (first.name, then.name) == (fetching.name, reading.name)
-    assert first.lease_age is not None
-    assert (then.lease_age, then.reads_from) == (None, fetching.name)
+    assert (view.name_of(first.holder), view.name_of(then.holder)) == (fetching.name, reading.name)
+    assert first.lease_age_ms is not None
+    assert (then.lease_age_ms, view.name_of(then.parent)) == (None, fetching.name)
     assert [(one.name, one.is_complete) for one in view.holders] == [
         (name, False) for name in sorted((fetching.name, reading.name))
     ]

@@ -8,8 +8,8 @@ from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedPartShape,
     ExplainShape,
 )
-from spegel_gossip.diagnostics.doctor.image import image_findings
-from spegel_gossip.diagnostics.explaining import left_to_upstream
+from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
+from spegel_gossip.diagnostics.explaining import from_registry
 from spegel_gossip.registry.rules import FilteredError
 from spegel_gossip.util.findings import Level
 
@@ -35,7 +35,7 @@ def explained(*decisions: DecisionShape) -> ExplainShape:
 
 def test_a_filter_that_keeps_an_image_out_is_named_once_with_its_flag() -> None:
     tag, layer = (
-        left_to_upstream(f"--registry-filter {one} keeps it out", FilteredError.remedy) for one in "xy"
+        from_registry(f"--registry-filter {one} keeps it out", FilteredError.remedy) for one in "xy"
     )
 
     (finding,) = image_findings(explained(tag, layer, layer))
@@ -49,11 +49,11 @@ def test_an_image_that_is_served_is_told_by_where_its_parts_come_from() -> None:
     local: DecisionShape = {"source": "local", "members": [], "why": "held here"}
     peer: DecisionShape = {"source": "peer", "members": ["b"], "why": "1 holder"}
 
-    (finding,) = image_findings(explained(local, peer, peer, left_to_upstream("no member holds it")))
+    (finding,) = image_findings(explained(local, peer, peer, from_registry("no member holds it")))
 
     assert finding.level is Level.OK
     assert finding.summary.endswith(
-        "of its 4 parts a pull gets 1 from this node, 2 from b, 1 from the registry"
+        "a pull gets 1 blob from this node, 2 blobs from b, 1 blob from the registry"
     )
 
 
@@ -67,9 +67,9 @@ def test_who_has_all_of_it_is_named_and_who_of_them_is_not_reached() -> None:
 
     served, unreached = image_findings(shape)
 
-    assert served.summary.endswith("a pull gets 2 from b; nodes with all of it: b and c")
+    assert served.summary.endswith("a pull gets 2 blobs from b; complete copies: b and c")
     assert (unreached.level, unreached.remedy) == (Level.WARN, "open TCP 1")
-    assert "c has nginx and is not reached over TCP" in unreached.summary
+    assert "c has nginx but is unreachable over TCP" in unreached.summary
 
 
 def test_a_tag_that_nobody_knows_begins_at_the_registry() -> None:
@@ -83,12 +83,12 @@ def test_a_tag_that_nobody_knows_begins_at_the_registry() -> None:
         "namings": [],
         "owners": [],
         "holders": [],
-        "decision": left_to_upstream("no member has a whole image of it"),
+        "decision": from_registry("no member has a whole image of it"),
     }
 
     (finding,) = image_findings(shape)
 
-    assert (finding.level, "begins at the registry" in finding.summary) == (Level.OK, True)
+    assert (finding.level, "goes to the registry" in finding.summary) == (Level.OK, True)
 
 
 def pulled(**more: object) -> ExplainShape:
@@ -126,25 +126,25 @@ def test_whoever_sent_slowly_is_named() -> None:
     assert {one.level for one in (by_peer, by_registry, stuck)} == {Level.WARN}
     assert by_peer.summary.startswith("b is slow: nginx is here")
     assert by_registry.summary.startswith("the registry is slow: nginx is here")
-    assert stuck.summary == "the registry is slow: nginx is not whole 40 s after its pull began: no byte came"
+    assert stuck.summary == "the registry is slow: nginx is incomplete after 40 s: no data received"
 
 
 def test_a_pull_that_stopped_is_not_blamed_on_a_source() -> None:
     (finding,) = image_findings(pulled(state="stopped", seconds=40.0))
 
     assert finding.level is Level.WARN
-    assert finding.summary.startswith("nothing arrives now")
+    assert finding.summary.startswith("the pull has stalled")
 
 
 def test_what_the_registry_says_is_the_cause_where_it_sent_slowly() -> None:
-    def ask() -> tuple[str, str]:
-        return "r.lab takes 5 s for an answer", "look at that server"
+    def ask(_method):
+        return RegistryReport(RegistryStatus.FAILING, "r.lab takes 5 s to respond", "check r.lab")
 
     slow = pulled(seconds=40.0, upstream=8_000_000, peers=0, senders=[])
-    (by_registry,) = image_findings(slow, ask_registry=ask)
-    (by_peer,) = image_findings(pulled(seconds=40.0), ask_registry=ask)
+    (by_registry,) = image_findings(slow, check_registry=ask)
+    (by_peer,) = image_findings(pulled(seconds=40.0), check_registry=ask)
 
-    assert by_registry.remedy == "r.lab takes 5 s for an answer: look at that server"
+    assert by_registry.remedy == "check r.lab"
     assert "r.lab" not in by_peer.remedy
 
 
@@ -163,7 +163,7 @@ def test_a_pull_that_waited_for_its_layers_to_be_unpacked_is_blamed_on_nobody_el
     (finding,) = image_findings(pulled(seconds=30.0, peers=900_000_000, unpacking=20.0))
     (brief,) = image_findings(pulled(unpacking=2.0))
 
-    assert finding.summary.startswith("unpacking takes long")
+    assert finding.summary.startswith("unpacking is slow")
     assert "this node's disk" in finding.remedy
     assert (brief.level, "unpacked 2.0 s later" in brief.summary) == (Level.OK, True)
 
@@ -177,7 +177,7 @@ def test_who_else_receives_an_image_is_named() -> None:
 
     (finding,) = image_findings(shape)
 
-    assert "the line to b, which c and d may share now" in finding.remedy
+    assert "path to b, which c and d may be sharing" in finding.remedy
 
 
 def test_a_pull_that_broke_off_at_once_is_no_pull_that_is_well() -> None:
@@ -190,17 +190,42 @@ def test_a_pull_that_broke_off_at_once_is_no_pull_that_is_well() -> None:
     ("offered", "is_told"), [(["linux/arm64", "linux/s390x"], True), (["linux/386"], False)]
 )
 def test_an_image_without_one_for_this_machine_is_told(offered: list[str], is_told: bool) -> None:
-    shape = explained(*(left_to_upstream("nobody has it") for _ in offered))
+    shape = explained(*(from_registry("nobody has it") for _ in offered))
     for entry, platform in zip(shape["parts"], offered, strict=True):
         entry["platform"] = platform
 
     found = [one.summary for one in image_findings(shape, machine="x86_64")]
 
-    told = "nginx is made for linux/arm64 and linux/s390x, and this node is linux/amd64"
+    told = "nginx is built for linux/arm64 and linux/s390x, but this node is linux/amd64"
     assert (found == [told]) is is_told
 
 
 def test_a_fault_that_was_told_of_the_node_is_not_told_again_of_the_image() -> None:
-    shape = explained(left_to_upstream("b has it and is not reached over TCP", "open TCP 1"))
+    shape = explained(from_registry("b has it but is unreachable over TCP", "open TCP 1"))
 
     assert list(image_findings(shape, {"open TCP 1"})) == []
+
+
+def test_a_peer_that_relayed_a_slow_registry_is_not_blamed():
+    (finding,) = image_findings(pulled(seconds=40.0, registry_bound=True))
+
+    assert finding.summary.startswith("the registry is slow")
+
+
+@pytest.mark.parametrize(
+    ("source", "method", "status", "level"),
+    [
+        ("peer", "HEAD", RegistryStatus.OK, Level.OK),
+        ("peer", "HEAD", RegistryStatus.NOT_FOUND, Level.WARN),
+        ("upstream", "GET", RegistryStatus.DENIED, Level.OK),
+        ("upstream", "GET", RegistryStatus.FAILING, Level.WARN),
+    ],
+)
+def test_the_registry_is_checked_for_what_the_next_pull_needs_from_it(source, method, status, level):
+    shape = explained({"source": source, "members": ["b"], "why": ""})
+    shape["resolution"] = from_registry("it is up")
+    reports = {method: RegistryReport(status, "summary", "remedy")}
+
+    (finding,) = image_findings(shape, check_registry=reports.pop)
+
+    assert (finding.level, reports) == (level, {})

@@ -1,0 +1,48 @@
+"""Checks for Docker. dockerd reads hosts.toml itself, so containerd's CRI settings do not apply."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from spegel_gossip.util.findings import Check, Finding
+
+NAMESPACE: Final = "moby"
+HOSTS_DIR: Final = Path("/etc/docker/certs.d")
+DAEMON_FILE: Final = Path("/etc/docker/daemon.json")
+DATA_ROOT: Final = "/var/lib/docker"
+
+
+def check(hosts_dirs: Sequence[Path], *, has_images: bool, daemon_file: Path = DAEMON_FILE) -> Finding | None:
+    """Return why Docker would bypass the mirror. Blocks.
+
+    Args:
+        hosts_dirs: where the mirror writes hosts.toml; empty if it does not
+        has_images: whether containerd holds any of Docker's images
+        daemon_file: dockerd's configuration
+    """
+    if not has_images and _uses_classic_store(daemon_file):
+        return Check.HOSTS_READ.fail(
+            "Docker uses its classic image store, which ignores hosts.toml",
+            f'set "features": {{"containerd-snapshotter": true}} in {daemon_file} and restart Docker; '
+            "existing images and containers are hidden until you switch back",
+        )
+    if hosts_dirs and HOSTS_DIR.resolve() not in {one.resolve() for one in hosts_dirs}:
+        return Check.HOSTS_READ.fail(
+            f"Docker reads {HOSTS_DIR}, but the mirror writes to {hosts_dirs[0]}",
+            f"give --hosts-dir {HOSTS_DIR}",
+        )
+    return None
+
+
+def _uses_classic_store(daemon_file: Path) -> bool:
+    try:
+        settings = json.loads(daemon_file.read_bytes().strip() or b"{}") if daemon_file.exists() else {}
+        if (is_enabled := settings.get("features", {}).get("containerd-snapshotter")) is not None:
+            return not is_enabled
+        # The default depends on the version that was first installed. Only the classic store has this file.
+        return any(Path(settings.get("data-root", DATA_ROOT)).glob("image/*/repositories.json"))
+    except (OSError, ValueError, AttributeError, TypeError):
+        return False

@@ -1,0 +1,170 @@
+"""Checks that the container runtime uses the mirror.
+
+Finished pulls show whether it does. The runtime's configuration, the hosts.toml files and a connection to
+the mirror's port supply the cause, and catch the common faults before the first pull.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import trio
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.doctor import docker
+from spegel_gossip.diagnostics.pull_log import Bypass, PullLog
+from spegel_gossip.hosts.checks import BYPASSED, check_mirror_is_first, check_syntax
+from spegel_gossip.hosts.document import mirror_url
+from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
+from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Check, Finding, Level, some_of
+
+CHECK_INTERVAL: Final = 30.0
+
+RECHECK_INTERVAL: Final = 5.0
+"""Seconds until the first check, and between checks while one fails."""
+
+CONNECT_TIMEOUT: Final = 1.2
+"""Seconds, enough for one retransmitted SYN."""
+
+
+class MirrorUse:
+    def __init__(self, config: NodeConfig, configuration: ConfigurationFollower, pulls: PullLog) -> None:
+        self._config = config
+        self._configuration = configuration
+        self._pulls = pulls
+        self._is_docker = config.containerd_namespace == docker.NAMESPACE
+        self._is_cri = config.containerd_namespace == CRI_NAMESPACE
+        self._runtime = "Docker" if self._is_docker else "containerd"
+        self._problems: list[Finding] = []
+        self._explained: set[Bypass] = set()
+        """Bypasses whose cause was found. They are reported through that cause, and end with it."""
+
+        self._limiter = trio.CapacityLimiter(1)
+
+    async def run(self) -> None:
+        await trio.sleep(RECHECK_INTERVAL)
+        while True:
+            await self.refresh()
+            await trio.sleep(RECHECK_INTERVAL if self._problems else CHECK_INTERVAL)
+
+    async def refresh(self) -> None:
+        bypasses = self._pulls.bypasses()
+        self._explained.intersection_update(bypasses)
+        self._problems = await trio.to_thread.run_sync(
+            self._inspect, [one.name.registry for one in bypasses], limiter=self._limiter
+        )
+        if self._problems or self._configuration_problem():
+            self._explained.update(bypasses)
+
+    def findings(self) -> Iterator[Finding]:
+        if self._is_cri:
+            yield from self._configuration.findings()
+        yield from self._problems
+        if unexplained := self._unexplained():
+            yield self._bypass_finding(unexplained)
+        if self._pulls.has_requests:
+            yield Check.HOSTS_READ.ok(f"{self._runtime} pulls through the mirror")
+        # A Docker build resolves its base images without storing them.
+        stalled = [one for one in self._pulls.stalled() if not self._is_docker or self._pulls.pending(one)]
+        if names := [str(one.name) for one in stalled]:
+            yield Check.IMAGE.warn(
+                f"the pull of {some_of(names)} failed or stalled",
+                f"run `spegel-gossip doctor {names[0]}` for the cause",
+                cause="a pull failed or stalled",
+            )
+
+    @property
+    def keeps_layers(self) -> bool:
+        return not any(one.check is Check.LAYERS_KEPT and one.level is Level.FAIL for one in self.findings())
+
+    async def obstacle(self, registry: str) -> Finding | None:
+        """Return why pulls from a registry bypass the mirror; None if they are not known to."""
+        found = self._configuration_problem() or await trio.to_thread.run_sync(
+            lambda: self._check_node() or self._check_files(registry), limiter=self._limiter
+        )
+        unexplained = [one for one in self._unexplained() if one.name.registry == registry]
+        return found or (self._bypass_finding(unexplained) if unexplained else None)
+
+    def _configuration_problem(self) -> Finding | None:
+        found = self._configuration.findings() if self._is_cri else ()
+        return next((one for one in found if one.check is Check.HOSTS_READ and one.level is Level.FAIL), None)
+
+    def _unexplained(self) -> list[Bypass]:
+        if self._problems or self._configuration_problem():
+            return []
+        return [one for one in self._pulls.bypasses() if one not in self._explained]
+
+    def _bypass_finding(self, bypasses: Sequence[Bypass]) -> Finding:
+        if self._is_docker:
+            remedy = f"check {docker.HOSTS_DIR}, and dockerd's log for errors about hosts.toml"
+        else:
+            remedy = self._configuration.bypass_remedy()
+            if self._config.mirror_address is not None:
+                remedy += f"; check that the node reaches {self._config.mirror} (a hostPort needs the CNI)"
+            remedy += "; `ctr` uses the mirror only with --hosts-dir"
+        return Check.HOSTS_READ.fail(
+            f"{self._runtime} is bypassing the mirror: it pulled "
+            f"{some_of([str(one.name) for one in bypasses])} without any request to the mirror",
+            f"{remedy}. The next pull through the mirror clears this",
+            age=trio.current_time() - bypasses[0].pulled_at,
+            cause=BYPASSED,
+        )
+
+    # The methods below block.
+
+    def _inspect(self, bypassed: Sequence[str]) -> list[Finding]:
+        if (found := self._check_node() or self._check_files()) is not None:
+            return [found]
+        problems = [one for registry in bypassed if (one := self._check_files(registry)) is not None]
+        if self._config.write_hosts or self._config.mirror_registries:
+            return problems
+        # The operator maintains the files, and may have left these registries out on purpose.
+        advice = "; if this is intended, list the mirrored registries with --mirror-registry"
+        return [replace(one, level=Level.WARN, remedy=one.remedy + advice) for one in problems]
+
+    def _check_node(self) -> Finding | None:
+        """Return a fault that affects all registries. A request from the runtime overrules a prediction."""
+        config = self._config
+        if (closed := check_port(config.registry_listen)) is not None:
+            return closed
+        if self._pulls.has_requests:
+            return None
+        if self._is_docker:
+            written = config.hosts_dir.directories if config.write_hosts else ()
+            return docker.check(written, has_images=bool(self._pulls.images))
+        return self._configuration.check_has_mirrors() if self._is_cri and not config.write_hosts else None
+
+    def _check_files(self, registry: str = "") -> Finding | None:
+        directories, mirror = self._directories(), self._config.mirror
+        found = check_syntax(directories or self._config.hosts_dir.directories, mirror, registry)
+        # With --write-hosts, the hosts-written check covers the files in general.
+        if found is None and (registry or not self._config.write_hosts):
+            return check_mirror_is_first(directories, mirror, registry)
+        return found
+
+    def _directories(self) -> Sequence[Path]:
+        """Return where the runtime looks for hosts.toml, if that is known."""
+        if self._is_docker:
+            return [docker.HOSTS_DIR]
+        return self._configuration.directories if self._is_cri else ()
+
+
+def check_port(listener: Address) -> Finding | None:
+    """Connect to the mirror's own listener, through the local firewall. Blocks."""
+    url = urlsplit(mirror_url(listener))
+    try:
+        socket.create_connection((url.hostname, listener.port), CONNECT_TIMEOUT).close()
+    except OSError as exc:
+        return Check.HOSTS_READ.fail(
+            f"the mirror listens on {url.netloc}, but connections from this node fail "
+            f"({(exc.strerror or str(exc)).lower()})",
+            f"allow TCP {listener.port} on the loopback interface in this node's firewall",
+            cause="the node's firewall blocks the mirror's port",
+        )
+    return None

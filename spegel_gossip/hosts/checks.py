@@ -1,0 +1,101 @@
+"""Finds the reason in the `hosts.toml` files why containerd bypasses the mirror. All functions block.
+
+`directories` are those that containerd reads, in its order. Without a `registry`, all files are considered.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from spegel_gossip.errors import ConfigError
+from spegel_gossip.hosts.disk import HOSTS_FILE, observe
+from spegel_gossip.hosts.document import UneditableFileError, hosts_of, mirror_url
+from spegel_gossip.hosts.plan import Folder, deciding_folder
+from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Check, Finding, some_of
+from spegel_gossip.util.textfiles import parse_toml
+
+BYPASSED: Final = "containerd is bypassing the mirror"
+
+_CAPABILITIES: Final = ("pull", "resolve", "push", "referrers")
+_TYPES: Final[dict[str, tuple[type | tuple[type, ...], str]]] = {
+    "capabilities": (list, "a list"),
+    "ca": ((str, list), "a path or a list"),
+    "client": ((str, list), "a path or a list"),
+    "skip_verify": (bool, "true or false"),
+    "override_path": (bool, "true or false"),
+    "header": (dict, "a table"),
+}
+
+
+def check_syntax(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
+    """Report a file that mentions the mirror and has an error, for which containerd ignores all of it."""
+    for file, folder in (_deciding_files(directories, registry) or {}).items():
+        if folder.content and f":{mirror.port}".encode() in folder.content.replace(b"\0", b""):
+            for error, remedy in _errors(folder.content):
+                return Check.HOSTS_READ.fail(f"{BYPASSED}: {file} {error}", remedy, cause=BYPASSED)
+    return None
+
+
+def _errors(content: bytes) -> Iterator[tuple[str, str]]:
+    try:
+        hosts_of(content)
+    except UneditableFileError as exc:
+        yield _split(exc)
+        return
+    document = parse_toml(content.decode())
+    for host, table in [("the server", document), *document.get("host", {}).items()]:
+        where = f"for {host.rpartition('@')[2]}, so the whole file is ignored"
+        if not isinstance(table, dict):
+            yield f"has a plain value {where}", "write the host as a [host.'URL'] table"
+            return
+        for key, (kind, expected) in _TYPES.items():
+            if key in table and not isinstance(table[key], kind):
+                yield f"has an invalid {key} {where}", f"set {key} to {expected}"
+                return
+        for name in table.get("capabilities", []):
+            if str(name).lower() not in _CAPABILITIES:
+                yield f"has the unknown capability {name!r} {where}", "change it to pull, resolve or push"
+
+
+def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
+    """Report that no file lists the mirror as its first host. None if the files cannot be read."""
+    files, url = _deciding_files(directories, registry), mirror_url(mirror)
+    if files is None:
+        return None
+    usual_remedy = remedy = "give --write-hosts, or add the mirror there as the first host"
+    why = f"there is no hosts.toml for {registry or 'any registry'} in {some_of([*map(str, directories)])}"
+    for file, folder in files.items():
+        try:
+            first = next(iter(hosts_of(folder.content or b"")), "")
+        except UneditableFileError as exc:
+            error, remedy = _split(exc)
+            why = f"{file} {error}"
+            continue
+        # Unreadable files get the benefit of the doubt. Compare ports, since addresses have many forms.
+        if folder.obstacle or re.search(rf":{mirror.port}(?:/|\Z)", first):
+            return None
+        why = f"{file} names {first} first, and not {url}" if first else f"{file} does not name {url}"
+        remedy = usual_remedy
+    return Check.HOSTS_READ.fail(f"{BYPASSED}: {why}", remedy, cause=BYPASSED)
+
+
+def _split(error: UneditableFileError) -> tuple[str, str]:
+    reason, _, remedy = str(error).rpartition(": ")
+    return reason.removeprefix("it "), remedy
+
+
+def _deciding_files(directories: Sequence[Path], registry: str) -> dict[Path, Folder] | None:
+    """Return the file that applies to a registry, or all files; None if they cannot be read."""
+    try:
+        existing = [directory for directory in directories if directory.is_dir()]
+        seen = {path: folder for directory in existing for path, folder in observe(directory).items()}
+    except (OSError, ConfigError):
+        return None
+    if not existing:
+        return None
+    folders = [deciding_folder(registry, existing, seen)] if registry else seen
+    return {folder / HOSTS_FILE: seen[folder] for folder in folders if folder in seen}

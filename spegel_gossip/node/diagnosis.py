@@ -1,0 +1,47 @@
+"""Connects the checks that observe the container runtime to the node's components."""
+
+from __future__ import annotations
+
+import time
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.inspected import InspectedParts
+from spegel_gossip.diagnostics.pull_log import PullLog
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.registry.resolve.decision import Origin
+from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
+from spegel_gossip.stores.containerd.store import ContainerdStore
+from spegel_gossip.stores.content import ContentStore, ImageChanged
+
+
+def make_pull_log(parts: InspectedParts) -> PullLog:
+    """Return a log that receives the mirror's requests. The caller feeds it the store's events."""
+    registries = {url.host for url in parts.config.mirror_registries}
+
+    async def is_pulled(image: ImageChanged) -> bool:
+        if image.is_spare or (registries and image.name.registry not in registries):
+            return False
+        return await parts.resolver.catalog.origin_in_store(image) is Origin.PULLED
+
+    async def has_complete_copy(digest: Digest) -> bool:
+        return any(holder.is_complete for holder in (await parts.lookup.survey(digest)).holders)
+
+    pulls = PullLog(
+        blobs=parts.store.blobs(),
+        is_pulled=is_pulled,
+        has_complete_copy=has_complete_copy,
+        wall_clock=time.time,
+    )
+    parts.registry.on_runtime_request = pulls.on_request
+    return pulls
+
+
+def follow_configuration(config: NodeConfig, store: ContentStore) -> ConfigurationFollower | None:
+    """Return None on a node without containerd."""
+    if not isinstance(store, ContainerdStore):
+        return None
+    writes_for_cri = config.write_hosts and config.containerd_namespace == CRI_NAMESPACE
+    directories = config.hosts_dir.directories if writes_for_cri else ()
+    return ConfigurationFollower(
+        store.link, config.containerd.address, directories, keeps_layers=config.keep_layers
+    )

@@ -1,0 +1,102 @@
+"""How observed pulls combine with containerd's configuration and the hosts.toml files."""
+
+import socket
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.mirror_use import MirrorUse
+from spegel_gossip.diagnostics.pull_log import Bypass
+from spegel_gossip.hosts.values import ConfigPath
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.stores.containerd.config_toml import Registries, default_table
+from spegel_gossip.stores.containerd.hosts_check import Configuration, ConfigurationFollower
+from spegel_gossip.swim.address import Address
+
+
+class Node:
+    def __init__(self, directory, port, nursery):
+        self.directory, self.port, self.nursery = directory, port, nursery
+        self.bypasses = []
+        self.pulls = SimpleNamespace(bypasses=self.bypasses.copy, stalled=list, has_requests=False)
+
+    async def start(self, written, *, write_hosts, **settings):
+        async def ask(_question):
+            return Configuration(
+                version="v2.1.4", release=(2, 1), target=default_table((2, 1)), written=written
+            )
+
+        config = NodeConfig(
+            node_name="a",
+            plaintext=True,
+            registry_listen=Address("127.0.0.1", self.port),
+            hosts_dir=ConfigPath.parse(str(self.directory)),
+            write_hosts=write_hosts,
+            **settings,
+        )
+        link = SimpleNamespace(connected=trio.Event(), ask=ask)
+        follower = ConfigurationFollower(link, Path("/missing"), [self.directory] if write_hosts else [])
+        self.use = MirrorUse(config, follower, self.pulls)
+        self.nursery.start_soon(follower.run)
+        await wait_all_tasks_blocked()
+
+    def configure(self, registry):
+        (self.directory / registry).mkdir()
+        (self.directory / registry / "hosts.toml").write_text(f'[host."http://127.0.0.1:{self.port}"]\n')
+
+    def bypass(self):
+        self.bypasses.append(Bypass(Reference.parse("r.lab/app:v1"), trio.current_time()))
+
+    async def problems(self):
+        await self.use.refresh()
+        return [one for one in self.use.findings() if one.remedy]
+
+
+@pytest.fixture
+async def node(tmp_path, nursery):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield Node(tmp_path, listener.getsockname()[1], nursery)
+
+
+@pytest.mark.parametrize(("write_hosts", "remedy"), [(True, "set config_path"), (False, "--write-hosts")])
+async def test_a_pull_shows_a_bypass_when_the_configuration_is_not_visible(node, write_hosts, remedy):
+    await node.start(None, write_hosts=write_hosts)
+    assert await node.problems() == []
+
+    node.bypass()
+
+    (finding,) = await node.problems()
+    assert (finding.level, remedy in finding.remedy) == ("fail", True)
+    assert await node.use.obstacle("r.lab") is not None
+    assert await node.use.obstacle("other.lab") is None
+
+
+async def test_a_request_overrules_the_prediction_that_no_mirror_is_configured(node):
+    await node.start(Registries(), write_hosts=False)
+    assert [one.level for one in await node.problems()] == ["fail"]
+
+    node.pulls.has_requests = True
+
+    assert await node.problems() == []
+
+
+async def test_a_bypass_ends_when_its_cause_is_fixed(node):
+    await node.start(Registries(config_path=str(node.directory)), write_hosts=False)
+    node.bypass()
+    assert [one.level for one in await node.problems()] == ["fail"]
+
+    node.configure("other.lab")
+    assert [one.level for one in await node.problems()] == ["warn"]
+
+    node.configure("r.lab")
+    assert await node.problems() == []
+
+
+async def test_cri_settings_do_not_apply_to_other_namespaces(node):
+    await node.start(Registries(), write_hosts=True, containerd_namespace="default")
+
+    assert await node.problems() == []
