@@ -32,7 +32,7 @@ class TagPolicy:
     """The maximum age at which a cached tag resolution may be served."""
 
     max_age: float | None
-    """Seconds since the registry confirmed the tag. 0 disables caching, and None allows any age."""
+    """Maximum seconds since the registry confirmed the tag. 0 disables caching, and None allows any age."""
 
     def accepts(self, observed_at: float, now: float) -> bool:
         """Return whether an observation is fresh enough. Both times are Unix seconds.

@@ -35,7 +35,7 @@ class SwimConfig:
     """Maximum local health multiplier. 1 disables it."""
 
     has_buddy_system: bool = True
-    """Whether every datagram to a suspect or dead member tells it so (Lifeguard's buddy system)."""
+    """Whether datagrams to a suspect or dead member carry the claim against it (Lifeguard's buddy system)."""
 
     distrusts_late_wakes: bool = True
     """Whether to discount timeouts that expired while this process was paused (departure 6)."""

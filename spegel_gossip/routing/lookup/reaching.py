@@ -1,4 +1,4 @@
-"""Walks the images that are here, and notes what each of their repositories reaches."""
+"""Walks the local images and records which digests each repository references."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.stores.content import ImageChanged
 
 ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
-"""Returns a manifest that is here, or None."""
+"""Loads a stored manifest, or returns None."""
 
 
 class Reacher:
-    """Looks through one image after the other, the latest news of each tag."""
+    """Walks changed images one at a time. Only the latest change to each name is queued."""
 
     def __init__(
         self,
@@ -29,11 +29,11 @@ class Reacher:
         *,
         allows: Callable[[str, str, str | None], bool] = lambda _registry, _repository, _tag: True,
     ) -> None:
-        """Take what is noted, the store, and whether the operator's filters allow a repository."""
+        """`allows` applies the operator's filters to (registry, repository, tag)."""
         self.reach = reach
         self._read = read
         self._allows = allows
-        # As many as there are images here: bounded by the store.
+        # Bounded by the number of images in the store.
         self._waiting: dict[Reference, Digest] = {}
         self._woken = trio.Event()
 
@@ -45,7 +45,7 @@ class Reacher:
             self._woken.set()
 
     async def run(self) -> None:
-        """Look through images until cancelled."""
+        """Process the queue until cancelled."""
         while True:
             while self._waiting:
                 name = next(iter(self._waiting))

@@ -1,7 +1,7 @@
-"""This node's tags: when upstream said what each of them names, and what was purged.
+"""Advertises and purges this node's tags, and tracks when the registry last confirmed each one.
 
-`Tagging` advertises and purges. `TagObservations` knows how old an observation is, `TagMemory` keeps them
-over a restart, and `Clocks` has a purge mean one moment to all members.
+`Tagging` is the entry point. `TagObservations` dates the tags, `TagMemory` persists them, and `Clocks`
+corrects purge times for clock skew.
 """
 
 from __future__ import annotations
@@ -32,41 +32,41 @@ from spegel_gossip.util.durable import Memory
 log = structlog.get_logger(__name__)
 
 ANSWER_INTERVAL: Final = 1_800.0
-"""Seconds from the mirror's answer to the image event: as long as a slow pull of a large image."""
+"""Maximum seconds between a resolve request and the resulting image event. It covers a slow, large pull."""
 
 MAX_CLOCK_LEAD: Final = 300.0
 """Seconds an observation may lie in the future before its clock is taken to be wrong."""
 
 MAX_ANSWERS: Final = 4_096
-"""Answers remembered, and purges; the oldest is forgotten first."""
+"""Maximum number of remembered resolve responses, and of restored purges."""
 
 MAX_OBSERVED: Final = 50_000
-"""Tags whose ages are remembered: as many images as a store can have."""
+"""Maximum number of tags with an observation time, sized for the largest stores."""
 
 FILE_NAME: Final = "tags.json"
 
 MAX_FILE_BYTES: Final = 64 * 1024 * 1024
-"""All observations and purges, with the longest names there are."""
+"""Large enough for all observations and purges with names of maximum length."""
 
 SAVE_INTERVAL: Final = 2.0
-"""Seconds a change waits for others before it is written."""
+"""Seconds to batch changes before writing the file."""
 
 MAX_CLOCKS: Final = 16_384
-"""Clocks that are remembered as off; as many as members. The one told of first goes first."""
+"""Maximum number of clock offsets kept, one per possible member."""
 
 PURGE_PATIENCE: Final = 2.0
-"""Seconds whoever purges a tag waits for all members to acknowledge; they are told on after that."""
+"""Seconds that `purge` waits for acknowledgements. Delivery continues afterwards."""
 
 PURGE_POLL: Final = 0.02
 
 
 class Tagging:
-    """What this node says of tags, and no longer says."""
+    """Advertises, withdraws and purges this node's tags."""
 
     def __init__(
         self, directory: Directory, state_dir: Path | None, *, wake_driver: Callable[[], None]
     ) -> None:
-        """Read what is remembered; `run` hands it to the engine."""
+        """Load the saved state. `run` passes the saved purges to the directory."""
         self._directory = directory
         self._wake_driver = wake_driver
         self._tags = TagObservations()
@@ -74,18 +74,18 @@ class Tagging:
         self._memory = TagMemory(state_dir, self._tags)
 
     def answered(self, name: TagName, observed_at: float | None) -> None:
-        """Remember what this node's mirror just told its containerd."""
+        """Record the mirror's response to a resolve request. `observed_at` is None for a 404."""
         self._tags.answered(name, observed_at, unix_ms() / 1000)
 
     def observed_at(self, name: TagName, digest: Digest) -> float | None:
-        """Return when upstream said that a tag names a digest; 0: nobody knows, None: it was purged."""
+        """Return when the registry confirmed this digest for the tag: 0 if unknown, None if purged."""
         observed_at = self._tags.observed_at(name, digest, unix_ms() / 1000)
         purges = self._directory.purges
         is_purged = purges.covers(pack_key(name), int(observed_at * 1000), trio.current_time())
         return None if is_purged else observed_at
 
     def changed(self, event: TagChanged, now: float) -> None:
-        """Advertise what a tag names here now."""
+        """Advertise a tag's current digest."""
         observed_at = self._tags.observe(event.name, event.target.digest, unix_ms() / 1000)
         self._memory.changed()
         self._directory.put(
@@ -97,30 +97,30 @@ class Tagging:
         )
 
     def removed(self, name: TagName, now: float) -> None:
-        """Advertise a tag no more."""
+        """Withdraw a tag."""
         self._tags.forget(name)
         self._memory.changed()
         self._directory.withdraw(pack_key(name), now)
 
     async def purge(self, name: TagName) -> PurgeView:
-        """Have the whole cluster forget what it knows of a tag; return how many were told within 2 s."""
+        """Purge a tag on all members, and report how many acknowledge within `PURGE_PATIENCE`."""
         key, at_ms = pack_key(name), unix_ms() - self._compare_clocks()
         self._directory.purge(key, at_ms, trio.current_time())
         self._wake_driver()
         with trio.move_on_after(PURGE_PATIENCE):
-            # A person waits, and 20 ms more are nothing to him.
+            # Polling is good enough for an interactive command.
             while self._directory.purges.owed(key):  # noqa: ASYNC110
                 await trio.sleep(PURGE_POLL)
         members = len(self._directory.members)
         return PurgeView(name, at_ms / 1000, members, members - self._directory.purges.owed(key))
 
     def clock_differs(self, member: str, seconds: float) -> None:
-        """Take in by how much a member's clock is ahead of ours: purges are told by the cluster's."""
+        """Record how far a member's clock is ahead of ours, and update the estimate of cluster time."""
         self._clocks.differs(member, seconds)
         self._compare_clocks()
 
     def purged(self, item: PurgeItem) -> None:
-        """Drop what was observed before a purge."""
+        """Discard the observations that a purge invalidates."""
         name = unpack_key_untrusted(item.key)
         if isinstance(name, TagName):
             self._tags.purge(name, self._directory.purges.by_own_clock(item.at_ms) / 1000)
@@ -129,7 +129,7 @@ class Tagging:
             log.info("tag purged", tag=str(name), until_ms=item.at_ms)
 
     async def run(self) -> None:
-        """Keep what is remembered on disk until cancelled, and once more at the end."""
+        """Save the state whenever it changes, and once more on cancellation."""
         for name, at_ms in self._memory.purged.items():
             self._directory.recall_purge(pack_key(name), at_ms, trio.current_time(), unix_ms())
         try:
@@ -138,7 +138,7 @@ class Tagging:
             self._memory.save(self._in_force())
 
     def _compare_clocks(self) -> int:
-        """Have the directory know by how much our clock is ahead of the cluster's now, and return it."""
+        """Update and return how far the local clock is ahead of the cluster's, in milliseconds."""
         lead_ms = self._clocks.lead_ms(self._directory.members)
         self._directory.purges.clock_lead_ms = lead_ms
         return lead_ms
@@ -150,11 +150,11 @@ class Tagging:
 
 
 class TagObservations:
-    """When upstream last said what a tag names, as far as this node can know. All times are unix seconds.
+    """Infers when the registry last confirmed each local tag. All times are Unix seconds.
 
-    containerd does not say from whom it has an image, but it asks our mirror first. After a 404 upstream was
-    asked; after an answer the pull is as old as the observation that it was answered with. Anything else (an
-    import, a local tag, an image found at the start) is no observation.
+    containerd does not report who resolved an image, but it asks the mirror first. After a 404, the registry
+    resolved it at that time. If the mirror resolved it, the pull inherits the observation that was used.
+    Imports, local tags and images found at startup have no observation.
     """
 
     def __init__(self) -> None:
@@ -162,11 +162,11 @@ class TagObservations:
         self._observed: BoundedTable[TagName, tuple[Digest, float]] = BoundedTable(MAX_OBSERVED)
 
     def answered(self, name: TagName, observed_at: float | None, now: float) -> None:
-        """Remember what the mirror just answered."""
+        """Record the mirror's response to a resolve request."""
         self._answers[name] = _MirrorAnswer(now, observed_at)
 
     def observe(self, name: TagName, digest: Digest, now: float) -> float:
-        """Return when upstream said that the tag names this digest; 0 if nobody knows."""
+        """Record that a tag now points to `digest`, and return the observation time, or 0 if unknown."""
         observed_at = self._from_answer(name, now)
         known, known_at = self._observed.get(name, (digest, 0.0))
         if known == digest:
@@ -175,23 +175,24 @@ class TagObservations:
         return observed_at
 
     def observed_at(self, name: TagName, digest: Digest, now: float) -> float:
-        """Return when upstream said that the tag names this digest; 0 if nobody knows.
+        """Return when the registry confirmed this digest for the tag, or 0 if unknown.
 
-        An image whose event is still to come counts by the answer that led to it. One that was here before
-        that answer does not: upstream may have named another, which is still being pulled.
+        An image whose event has not arrived yet is dated by the latest resolve request. An image that
+        predates that request is not, because the registry may have returned another digest that is still
+        being pulled.
         """
         known, known_at = self._observed.get(name, (None, 0.0))
         return known_at if known == digest else self._answered_at(self._answers.get(name), now)
 
     def recall(self, name: TagName, digest: Digest, observed_at: float) -> None:
-        """Know an observation made before a restart."""
+        """Restore an observation saved before a restart."""
         self._observed[name] = (digest, observed_at)
 
     def purge(self, name: TagName, until: float) -> None:
-        """Drop what was observed, or answered, until then."""
+        """Discard a tag's observation and resolve response if they are no later than `until`."""
         known = self._observed.get(name)
         if known is not None and known[1] <= until:
-            # The image stays known as an old one, or the next answer would count for it.
+            # Keep the digest, or the next resolve request would be credited to this old image.
             self._observed[name] = (known[0], 0.0)
         answer = self._answers.get(name)
         if answer is not None and self._answered_at(answer, answer.answered_at) <= until:
@@ -199,11 +200,11 @@ class TagObservations:
 
     @property
     def observed(self) -> Mapping[TagName, tuple[Digest, float]]:
-        """What each tag was seen to name, and when; a live view."""
+        """A live mapping of each tag to its digest and observation time."""
         return self._observed
 
     def forget(self, name: TagName) -> None:
-        """Drop the observation of a tag that is here no more."""
+        """Drop the observation of a removed tag."""
         self._observed.pop(name, None)
 
     def _from_answer(self, name: TagName, now: float) -> float:
@@ -218,19 +219,18 @@ class TagObservations:
 
 @dataclass(frozen=True, slots=True)
 class _MirrorAnswer:
-    """What the mirror told containerd about a tag."""
+    """The mirror's response to a resolve request."""
 
     answered_at: float
     observed_at: float | None
-    """The observation passed on; None for a 404."""
+    """The time of the observation that was served, or None for a 404."""
 
 
 class TagMemory:
-    """What of the tags survives a restart: one small JSON file.
+    """Persists tag observations and purges in a JSON file. File errors only log a warning.
 
-    Without it, every image found at the start would be of unknown age, and a policy of `fresh:` would send
-    the whole cluster to the registry after each roll-out of this program. One that is missing, damaged or
-    cannot be written costs a warning.
+    Without the file, every image would be of unknown age after a restart, and a `fresh:` policy would send
+    the whole cluster to the registry after each upgrade.
     """
 
     def __init__(self, state_dir: Path | None, tags: TagObservations) -> None:
@@ -239,19 +239,19 @@ class TagMemory:
         self._tags = tags
         self._changed = trio.Event()
         self.purged: dict[TagName, int] = {}
-        """The purges that were in force when it was written, and up to when each, in milliseconds."""
+        """The saved purges, with their times in Unix milliseconds."""
         if state_dir is not None:
             self._file = Memory(
                 state_dir / FILE_NAME,
                 max_bytes=MAX_FILE_BYTES,
-                loss="after a restart nobody knows how old this node's tags are",
+                loss="the age of this node's tags is unknown after a restart",
             )
             observed, self.purged = self._file.read(_parse_untrusted) or ([], {})
             for name, digest, at in observed:
                 tags.recall(name, digest, at)
 
     def changed(self) -> None:
-        """Have the file written soon."""
+        """Schedule a save."""
         self._changed.set()
 
     async def run(self, purges: Callable[[], Mapping[TagName, int]]) -> None:
@@ -263,7 +263,7 @@ class TagMemory:
             await trio.to_thread.run_sync(_write, self._file, dict(self._tags.observed), purges())
 
     def save(self, purges: Mapping[TagName, int]) -> None:
-        """Write the file now, if anything changed; blocks for the disk, at the very end."""
+        """Write unsaved changes now. This blocks, and is meant for shutdown."""
         if self._file is not None and self._changed.is_set():
             _write(self._file, self._tags.observed, purges)
 
@@ -292,34 +292,31 @@ def _parse_untrusted(data: bytes) -> tuple[list[tuple[TagName, Digest, float]], 
         ]
         purged = {TagName.parse(name): int(at_ms) for name, at_ms in content["purged"][:MAX_ANSWERS]}
     except (KeyError, TypeError, AttributeError, RecursionError, OverflowError) as exc:
-        raise ValueError(f"not a file of remembered tags: {exc!r}") from exc
+        raise ValueError(f"malformed tags file: {exc!r}") from exc
     except (InvalidReferenceError, InvalidDigestError) as exc:
-        raise ValueError(f"not a file of remembered tags: {exc}") from exc
+        raise ValueError(f"malformed tags file: {exc}") from exc
     return observed, purged
 
 
 class Clocks:
-    """The members whose clocks membership found to be off from ours, and by how much."""
+    """The clock offsets of members whose clocks differ from the local one."""
 
     def __init__(self) -> None:
         self._ahead: BoundedTable[str, float] = BoundedTable(MAX_CLOCKS)
 
     def differs(self, name: str, seconds: float) -> None:
-        """Take in by how much a member's clock is ahead of ours."""
+        """Record how far a member's clock is ahead of ours."""
         self._ahead.pop(name, None)
         if round(seconds):
             self._ahead[name] = seconds
 
     def lead_ms(self, members: Collection[str]) -> int:
-        """Return by how much our clock is ahead of the median of all, which no single one moves.
+        """Return how far the local clock is ahead of the median of `members`, which includes this node.
 
-        Of two it is the later: what is purged a moment too late is asked of the registry
-        once more, and what is purged too early is served on.
-
-        Args:
-            members: all that are live, this one among them
+        One wrong clock cannot move the median. Of two middle values the later is used: a late purge costs an
+        extra registry request, while an early one leaves a stale tag in use.
         """
         off = [seconds for name, seconds in self._ahead.items() if name in members]
         if 2 * len(off) < len(members):
-            return 0  # as nearly always, without looking at thousands
+            return 0  # the common case, without sorting thousands of offsets
         return -int(1000 * median_high(off + [0.0] * (len(members) - len(off))))

@@ -80,7 +80,7 @@ class ImageIndex:
             InvalidIndexError: the document is malformed, possibly because it is still being written.
         """
         if len(data) > MAX_INDEX_BYTES:
-            raise InvalidIndexError(f"it is longer than {MAX_INDEX_BYTES} bytes")
+            raise InvalidIndexError(f"the file exceeds {MAX_INDEX_BYTES} bytes")
         try:
             document = json.loads(data)
         except (ValueError, RecursionError) as exc:
