@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import select
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from enum import Enum
@@ -115,6 +115,12 @@ class Throttle:
             self._waiting -= 1
 
 
+QUEUE_BUDGET = 32 << 20
+"""Unsent bytes in all send queues together. They pin pages that count against the pod's memory limit."""
+
+MIN_QUEUE, MAX_QUEUE = 32 << 10, 1 << 20
+
+
 class Outlet:
     """A client's socket for the length of one body."""
 
@@ -125,6 +131,7 @@ class Outlet:
         progress_timeout: float,
         throttle: Throttle | None = None,
         place: Place | None = None,
+        count_transfers: Callable[[], int] = lambda: 1,
     ) -> None:
         """Begin to count.
 
@@ -133,6 +140,7 @@ class Outlet:
             progress_timeout: seconds without a byte taken after which it is given up
             throttle: bounds the rate, together with that of others
             place: of the connection; who takes nothing may lose it
+            count_transfers: returns the number of transfers that share `QUEUE_BUDGET`
         """
         self._place = place
         self.moved = 0
@@ -141,6 +149,9 @@ class Outlet:
         self._sock = sock
         self._progress_timeout = progress_timeout
         self._progress_at = trio.current_time()
+        self._count_transfers = count_transfers
+        self.queue_limit = 0
+        self._limit_queue()
 
     @property
     def give_up_at(self) -> float:
@@ -174,6 +185,7 @@ class Outlet:
 
     def took(self, count: int) -> None:
         """Count bytes that the kernel accepted for the client."""
+        self._limit_queue()
         self.moved += count
         self._progress_at = trio.current_time()
 
@@ -208,6 +220,14 @@ class Outlet:
                 raise ClientGoneError("the client's socket was closed") from exc
             return
         raise ClientStalledError(f"the client took nothing for {self._progress_timeout:g} s")
+
+    def _limit_queue(self) -> None:
+        """Unlike SO_SNDBUF, this does not limit the bytes in flight, so long links stay full."""
+        limit = min(max(QUEUE_BUDGET // max(self._count_transfers(), 1), MIN_QUEUE), MAX_QUEUE)
+        if limit != self.queue_limit:
+            self.queue_limit = limit
+            with suppress(OSError):  # not TCP, or closed
+                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, limit)
 
     def _cork(self, value: int) -> None:
         with suppress(OSError):  # no TCP, or closed

@@ -219,7 +219,13 @@ class Pump:
     def _outlet(
         self, sock: trio.socket.SocketType, throttle: Throttle | None, place: Place | None = None
     ) -> Outlet:
-        return Outlet(sock, progress_timeout=self._config.progress_timeout, throttle=throttle, place=place)
+        return Outlet(
+            sock,
+            progress_timeout=self._config.progress_timeout,
+            throttle=throttle,
+            place=place,
+            count_transfers=lambda: self.active,
+        )
 
     async def _deliver(self, outlet: Outlet, work: Callable[[], Awaitable[None]]) -> Delivery:
         self._under_way += 1

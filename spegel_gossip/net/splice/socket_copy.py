@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Iterator
 
 import trio
 
@@ -130,6 +131,27 @@ TOGETHER = 8 << 20
 """Bytes that are moved of them in all."""
 
 
+MAX_AUTOTUNED = 16
+"""Concurrent relays whose receive buffers may grow. Behind a slow client, each fills with megabytes."""
+
+FIXED_RECEIVE_BUFFER = 128 << 10
+"""SO_RCVBUF of all further relays. The kernel doubles it."""
+
+_SO_BUF_LOCK = 72
+
+
+@contextlib.contextmanager
+def _fixed_receive_buffer(fd: int) -> Iterator[None]:
+    """Suspend autotuning. Does nothing before Linux 5.14, where a pooled connection could not resume it."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):
+            sock = stack.enter_context(socket.socket(fileno=os.dup(fd)))
+            locks = sock.getsockopt(socket.SOL_SOCKET, _SO_BUF_LOCK)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, FIXED_RECEIVE_BUFFER)
+            stack.callback(sock.setsockopt, socket.SOL_SOCKET, _SO_BUF_LOCK, locks)
+        yield
+
+
 class SocketCopier:
     """Moves segments to outlets, in turns: the loop also has pings to answer."""
 
@@ -158,25 +180,35 @@ class SocketCopier:
         """
         stop = outlet.moved + count
         inlet = Inlet(segment)
-        if self.can_splice and count:
-            with self._pipes.lend() as pipe:
-                self._under_way += 1
-                try:
-                    await self._splice(inlet, outlet, stop, pipe)
-                finally:
-                    self._under_way -= 1
-                    with contextlib.suppress(OSError):  # closed
-                        inlet.gather(1)
-        if not self.can_splice:
-            await self._copy(inlet, outlet, stop)
+        self._under_way += 1
+        is_crowded = self._under_way > MAX_AUTOTUNED
+        try:
+            with _fixed_receive_buffer(inlet.fileno()) if is_crowded else contextlib.nullcontext():
+                if count and not (self.can_splice and await self._try_splice(inlet, outlet, stop)):
+                    await self._copy(inlet, outlet, stop)
+        finally:
+            self._under_way -= 1
+
+    async def _try_splice(self, inlet: Inlet, outlet: Outlet, stop: int) -> bool:
+        """Return False if splice is unavailable, or if the pipe is so small that copying is cheaper."""
+        with self._pipes.lend() as pipe:
+            if not pipe.is_useful:
+                return False
+            try:
+                await self._splice(inlet, outlet, stop, pipe)
+            finally:
+                with contextlib.suppress(OSError):  # closed
+                    inlet.gather(1)
+        return self.can_splice
 
     async def _splice(self, inlet: Inlet, outlet: Outlet, stop: int, pipe: Pipe) -> None:
         has_more = True
         while outlet.moved < stop and inlet.goes_on():
-            if not has_more and not await inlet.wait(stop - outlet.moved, until=outlet.give_up_at):
+            room = min(stop - outlet.moved, outlet.queue_limit)
+            if not has_more and not await inlet.wait(room, until=outlet.give_up_at):
                 return
             turn = TOGETHER // min(self._under_way, AT_ONCE)
-            wanted = min(turn, pipe.capacity, stop - outlet.moved)
+            wanted = min(turn, pipe.capacity, room)
             try:
                 async with self._places:
                     filled = self._splice_call(inlet.fileno(), pipe.writer, wanted, flags=SPLICE_FLAGS)

@@ -1,0 +1,69 @@
+import fcntl
+import os
+import socket
+import stat
+import sys
+import termios
+from functools import partial
+
+import trio
+
+from fakes.blob_sources import FileReader, ScriptedSource, ScriptedStream
+from spegel_gossip.net.splice.pump import Pump, PumpConfig
+from spegel_gossip.net.splice.socket_copy import SocketCopier
+
+MIB = 1 << 20
+
+
+async def relay(pump, data, tcp_pair, nursery):
+    near, far = await tcp_pair()
+    received = b""
+    async with trio.open_nursery() as sending:
+        sending.start_soon(pump.send, near, ScriptedStream(data, [ScriptedSource()], nursery), 0, len(data))
+        while len(received) < len(data):
+            received += await far.recv(MIB)
+    return received
+
+
+async def test_stalled_readers_pin_a_bounded_amount_of_memory(tcp_pair, blob, tmp_path):
+    (tmp_path / "blob").write_bytes(blob(8 * MIB))
+    pump = Pump(PumpConfig(progress_timeout=0.3))
+    sockets = [(await tcp_pair())[0] for _ in range(128)]
+
+    async with trio.open_nursery() as nursery:
+        for sock in sockets:
+            nursery.start_soon(pump.send, sock, FileReader(tmp_path / "blob"), 0, 8 * MIB)
+
+    queues = [fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)) for sock in sockets]
+    assert 0 < sum(int.from_bytes(one, sys.byteorder) for one in queues) < 100 * MIB
+
+
+async def test_a_relay_copies_when_the_pipe_budget_is_used_up(tcp_pair, blob, nursery, monkeypatch):
+    calls = []
+
+    def splice(*arguments, **options):
+        calls.append(arguments)
+        return os.splice(*arguments, **options)
+
+    pump = Pump(make_copier=partial(SocketCopier, splice=splice))
+    for pipe_size, is_spliced in ((8192, False), (MIB, True)):
+        monkeypatch.setattr("spegel_gossip.net.splice.pipes.PIPE_SIZES", (pipe_size,))
+
+        assert await relay(pump, blob(MIB), tcp_pair, nursery) == blob(MIB)
+        assert bool(calls) is is_spliced
+
+
+async def test_a_relay_beyond_the_limit_has_a_fixed_receive_buffer(tcp_pair, blob, nursery, monkeypatch):
+    sizes = set()
+
+    def splice(source, *arguments, **options):
+        if stat.S_ISSOCK(os.fstat(source).st_mode):
+            with socket.socket(fileno=os.dup(source)) as sock:
+                sizes.add(sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF))
+        return os.splice(source, *arguments, **options)
+
+    monkeypatch.setattr("spegel_gossip.net.splice.socket_copy.MAX_AUTOTUNED", 0)
+    pump = Pump(make_copier=partial(SocketCopier, splice=splice))
+
+    assert await relay(pump, blob(4 * MIB), tcp_pair, nursery) == blob(4 * MIB)
+    assert sizes == {256 << 10}
