@@ -36,10 +36,10 @@ from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.registry.answers import TagLeftToUpstreamError
 from spegel_gossip.registry.manifests import Observation, Tags
 from spegel_gossip.registry.resolve.pulls import pinned
-from spegel_gossip.registry.rules import KeptOutError, check_name
+from spegel_gossip.registry.responses import TagPolicyError
+from spegel_gossip.registry.rules import ExcludedError, check_name
 from spegel_gossip.routing.interface import NoHolderError, RoutingError, parse_key
 from spegel_gossip.routing.lookup.views import HolderView, KeyView, preview
 from spegel_gossip.stores.content import local_manifest
@@ -210,7 +210,7 @@ class Explainer:
         policy, now = self._parts.config.tag_policies.policy_of(name), time.time()
         try:
             answer = (await self._tags.acceptable(name, policy, now))[0]
-        except TagLeftToUpstreamError as exc:
+        except TagPolicyError as exc:
             remedy = "give a --tag-policy that lets the cluster resolve it" if policy.is_never else ""
             return from_registry(exc.why, remedy), None
         except RoutingError as exc:
@@ -316,7 +316,7 @@ class Explainer:
         scope = self._parts.reach if config.repository_scope else None
         try:
             check_name(registry, repository, reference, filters=config.content_filter, scope=scope)
-        except KeptOutError as exc:
+        except ExcludedError as exc:
             return from_registry(str(exc), exc.remedy)
         return None
 

@@ -36,7 +36,7 @@ from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import ManifestKind
-from spegel_gossip.registry.metrics import answers
+from spegel_gossip.registry.metrics import requests_by_outcome
 from spegel_gossip.ring.points import virtual_nodes
 from spegel_gossip.routing.directory.keys import PackedKey, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED
@@ -256,7 +256,7 @@ class Snapshots:
             "moving": moving[:MAX_SHOWN],
             "more": max(0, len(moving) - MAX_SHOWN),
             "saved": {"seconds": uptime, "upstream": upstream, "peers": peers},
-            "answers": answers(),
+            "answers": requests_by_outcome(),
         }
 
     async def images(self, _query: Mapping[str, str]) -> ImagesShape:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.registry.answers import NotHereError
+from spegel_gossip.registry.responses import NotHereError
 from spegel_gossip.routing.interface import Holders, Purpose, TagHolders
 from spegel_gossip.transfer.interface import BlobStream
 

@@ -1,4 +1,4 @@
-"""Blobs: from the local store if it has them, else from whoever does."""
+"""Serves blobs from the local store, or else from peers."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.oci.media_type import OCTET_STREAM
 from spegel_gossip.oci.range import ByteRange, RequestedRange
 from spegel_gossip.registry import metrics
-from spegel_gossip.registry.answers import (
+from spegel_gossip.registry.responses import (
     LOCAL,
     PEER,
-    AnswerOutcome,
     BlobBody,
     Kind,
-    RegistryAnswer,
+    RegistryResponse,
+    ResponseOutcome,
     content_headers,
 )
 from spegel_gossip.stores.content import BlobReader, ContentStore, ContentStoreError
@@ -21,31 +21,31 @@ from spegel_gossip.transfer.interface import BlobFetcher, BlobStream, SlotYielde
 
 
 class Blobs:
-    """Answers requests for blobs."""
-
     def __init__(self, *, store: ContentStore, fetcher: BlobFetcher) -> None:
         self._store = store
         self._fetcher = fetcher
 
-    async def head(self, digest: Digest) -> RegistryAnswer:
-        """Return the head of what `get` without a range would answer.
+    async def head(self, digest: Digest) -> RegistryResponse:
+        """Return the response headers for the whole blob.
 
         Raises:
-            RoutingError: nobody has it.
+            RoutingError: no node can serve the blob.
         """
         try:
-            return _answer(digest, await self._store.size(digest), source=LOCAL, outcome=AnswerOutcome.LOCAL)
+            return _blob_response(
+                digest, await self._store.size(digest), source=LOCAL, outcome=ResponseOutcome.LOCAL
+            )
         except ContentStoreError as exc:
             metrics.count_store_failure(exc)
         size = await self._fetcher.size(digest)
-        return _answer(digest, size, source=PEER, outcome=AnswerOutcome.PEER)
+        return _blob_response(digest, size, source=PEER, outcome=ResponseOutcome.PEER)
 
-    async def get(self, digest: Digest, requested: RequestedRange | None) -> RegistryAnswer:
-        """Open a blob, or the part of it that was asked for.
+    async def get(self, digest: Digest, requested: RequestedRange | None) -> RegistryResponse:
+        """Open a blob, or the requested range of it.
 
         Raises:
-            RoutingError: nobody has it.
-            InvalidRangeError: it has no such bytes.
+            RoutingError: no node can serve the blob.
+            InvalidRangeError: the range lies outside the blob.
         """
         try:
             reader = await self._store.open(digest)
@@ -55,26 +55,28 @@ class Blobs:
                 return await self._get_from_peer(digest, requested)
             except SlotYieldedError as yielded:
                 part = None if requested is None else requested.within(yielded.size)
-                return _answer(digest, yielded.size, part, source=PEER, outcome=AnswerOutcome.YIELDED)
+                return _blob_response(
+                    digest, yielded.size, part, source=PEER, outcome=ResponseOutcome.YIELDED
+                )
         try:
             part = None if requested is None else requested.within(reader.size)
         except InvalidRangeError:
             await reader.aclose()
             raise
-        return _answer(digest, reader.size, part, reader, source=LOCAL, outcome=AnswerOutcome.LOCAL)
+        return _blob_response(digest, reader.size, part, reader, source=LOCAL, outcome=ResponseOutcome.LOCAL)
 
-    async def _get_from_peer(self, digest: Digest, requested: RequestedRange | None) -> RegistryAnswer:
+    async def _get_from_peer(self, digest: Digest, requested: RequestedRange | None) -> RegistryResponse:
         if requested is None:
             stream = await self._fetcher.open(digest)
-            return _answer(
-                digest, stream.size, None, stream, source=stream.source, outcome=AnswerOutcome.PEER
+            return _blob_response(
+                digest, stream.size, None, stream, source=stream.source, outcome=ResponseOutcome.PEER
             )
         if requested.start is None:
-            # The last bytes have no offset before the size is known.
+            # The offset of a suffix range depends on the blob's size.
             part = requested.within(await self._fetcher.size(digest))
             start, stop = (0, None) if part is None else (part.start, part.stop)
         else:
-            # What containerd sends to go on with a pull: one question is enough.
+            # A resumed download needs no separate request for the size.
             start, stop = requested.start, None if requested.last is None else requested.last + 1
         stream = await self._fetcher.open(digest, start=start, stop=stop)
         try:
@@ -82,22 +84,26 @@ class Blobs:
         except InvalidRangeError:
             await stream.aclose(delivered=0)
             raise
-        return _answer(digest, stream.size, part, stream, source=stream.source, outcome=AnswerOutcome.PEER)
+        return _blob_response(
+            digest, stream.size, part, stream, source=stream.source, outcome=ResponseOutcome.PEER
+        )
 
 
-def _answer(
+def _blob_response(
     digest: Digest,
     size: int,
     part: ByteRange | None = None,
     body: BlobReader | BlobStream | None = None,
     *,
     source: str,
-    outcome: AnswerOutcome,
-) -> RegistryAnswer:
-    """Put an answer together; without a `body` it is a head alone."""
+    outcome: ResponseOutcome,
+) -> RegistryResponse:
+    """Build a response; without `body`, it has headers only."""
     sent = part or ByteRange(0, size)
     headers = content_headers(digest, OCTET_STREAM, sent.length, source=source) | {"Accept-Ranges": "bytes"}
     if part is not None:
         headers["Content-Range"] = part.content_range(size)
     status = 200 if part is None else 206
-    return RegistryAnswer(Kind.BLOB, status, headers, b"" if body is None else BlobBody(body, sent), outcome)
+    return RegistryResponse(
+        Kind.BLOB, status, headers, b"" if body is None else BlobBody(body, sent), outcome
+    )

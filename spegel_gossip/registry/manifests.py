@@ -1,11 +1,9 @@
-"""Manifests, by digest and by tag.
+"""Loads manifests by digest, and resolves tags under the tag policies.
 
-They are read whole, verified, and kept for the requests that follow. A client acts on a manifest before
-anybody could tell it that the bytes were wrong, so none leaves here that does not have its digest.
+A manifest is verified before it is served or cached, because a client acts on it immediately.
 
-A tag names what the newest observation says, among this node's and the cluster's. An observation is
-upstream's word at some time. What this node pulled through its own mirror is no news about upstream: it
-inherits the time of what the mirror answered.
+A tag resolves to the newest observation on this node or in the cluster. An observation is a timestamped
+response from the registry. A pull that the mirror resolved inherits the existing timestamp.
 """
 
 from __future__ import annotations
@@ -22,12 +20,12 @@ from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrus
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import TagPolicy
 from spegel_gossip.registry import metrics
-from spegel_gossip.registry.answers import (
+from spegel_gossip.registry.responses import (
     LOCAL,
     PEER,
-    AnswerOutcome,
     NotAManifestError,
-    TagLeftToUpstreamError,
+    ResponseOutcome,
+    TagPolicyError,
 )
 from spegel_gossip.routing.interface import Router, RoutingError
 from spegel_gossip.stores.content import ContentStore, ContentStoreError, read_whole
@@ -36,33 +34,33 @@ from spegel_gossip.transfer.interface import BlobFetcher
 log = structlog.get_logger(__name__)
 
 MAX_CACHED_BYTES = 4 * 1024 * 1024
-"""Bytes of manifests kept in memory: an image's are a few KiB, so this is hundreds of images."""
+"""Size of the manifest cache. At a few KiB per image, it holds hundreds of images."""
 
 MAX_CACHED_MANIFEST_BYTES = 256 * 1024
-"""A manifest larger than this is not kept: one odd image must not push all others out."""
+"""Larger manifests are not cached, so that one image cannot evict all others."""
 
 
 @dataclass(frozen=True, slots=True)
 class VerifiedManifest:
-    """A manifest whose bytes have its digest."""
+    """A manifest whose content matches its digest."""
 
     digest: Digest
     content: bytes
     media_type: str
     children: Mapping[Digest, int]
-    """What it names as its parts, in the order in which a client asks for them, and their sizes in bytes."""
+    """The size in bytes of each referenced digest, in the order in which clients request them."""
 
-    outcome: AnswerOutcome
-    """Where it was found when it was read."""
+    outcome: ResponseOutcome
+    """Whether the manifest came from the local store or from a peer."""
 
     @property
     def source(self) -> str:
-        """The value of the header that says where it came from."""
-        return LOCAL if self.outcome is AnswerOutcome.LOCAL else PEER
+        """The value of `SOURCE_HEADER`."""
+        return LOCAL if self.outcome is ResponseOutcome.LOCAL else PEER
 
 
 class Manifests:
-    """Gets manifests by digest."""
+    """Loads manifests by digest through an LRU cache."""
 
     def __init__(self, *, store: ContentStore, fetcher: BlobFetcher) -> None:
         self._store = store
@@ -71,40 +69,37 @@ class Manifests:
         self._cached_bytes = 0
 
     async def get(self, digest: Digest, *, may_lease: bool) -> VerifiedManifest:
-        """Return a manifest, from memory, the local store or another node.
+        """Return a manifest from the cache, the local store or a peer.
 
-        Args:
-            digest: of the manifest
-            may_lease: as for `BlobFetcher.fetch_manifest`
+        `may_lease` is passed to `BlobFetcher.fetch_manifest`.
 
         Raises:
-            RoutingError: nobody has it.
-            NotAManifestError: there is such content, of another kind.
+            RoutingError: no node can serve the digest.
+            NotAManifestError: the content is not a manifest.
         """
         cached = self._cached.get(digest)
         if cached is not None:
             self._cached.move_to_end(digest)
-            # Fetched from a peer once, and committed here since.
-            return replace(cached, outcome=AnswerOutcome.LOCAL) if digest in self._store.blobs() else cached
-        outcome, content = AnswerOutcome.LOCAL, await self._read_local(digest)
+            # A manifest from a peer may have been stored locally since.
+            return replace(cached, outcome=ResponseOutcome.LOCAL) if digest in self._store.blobs() else cached
+        outcome, content = ResponseOutcome.LOCAL, await self._read_local(digest)
         if content is None:
             content = await self._fetcher.fetch_manifest(digest, may_lease=may_lease)
-            outcome = AnswerOutcome.PEER
+            outcome = ResponseOutcome.PEER
         try:
             parsed = parse_manifest_untrusted(content)
         except InvalidManifestError as exc:
             raise NotAManifestError(digest) from exc
         children = {child.digest: child.size for child in parsed.children}
         manifest = VerifiedManifest(digest, content, parsed.media_type, children, outcome)
-        self._keep(manifest)
+        self._cache(manifest)
         return manifest
 
-    def kept(self, digest: Digest) -> VerifiedManifest | None:
-        """Return a manifest if it is in memory."""
+    def cached(self, digest: Digest) -> VerifiedManifest | None:
         return self._cached.get(digest)
 
     async def _read_local(self, digest: Digest) -> bytes | None:
-        """Return the verified bytes of content held here, or None if others must be asked."""
+        """Return verified content from the local store, or None if it is missing or corrupt."""
         try:
             reader = await self._store.open(digest)
             try:
@@ -119,14 +114,14 @@ class Manifests:
         if not digest.matches(content):
             metrics.CORRUPT_MANIFESTS.inc()
             log.warning(
-                "a manifest in the local store is damaged; asking other nodes: remove it, "
-                "for example with `ctr -n k8s.io content rm`",
+                "corrupt manifest in the local store, trying peers; remove it with `ctr -n k8s.io content "
+                "rm DIGEST`",
                 digest=str(digest),
             )
             return None
         return content
 
-    def _keep(self, manifest: VerifiedManifest) -> None:
+    def _cache(self, manifest: VerifiedManifest) -> None:
         if len(manifest.content) > MAX_CACHED_MANIFEST_BYTES:
             return
         # A second request may have read the same manifest meanwhile.
@@ -140,40 +135,40 @@ class Manifests:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """That a tag named a digest."""
+    """The digest to which the registry resolved a tag."""
 
     digest: Digest
     observed_at: float
-    """When upstream said so, unix seconds; 0 if nobody knows."""
+    """Unix time of the registry's response; 0 if unknown."""
 
 
 class Tags:
-    """Resolves tags, and tells the router what was answered."""
+    """Resolves tags, and reports each result to the router."""
 
     def __init__(self, *, store: ContentStore, router: Router) -> None:
         self._store = store
         self._router = router
 
     async def acceptable(self, name: TagName, policy: TagPolicy, now: float) -> list[Observation]:
-        """Return what the tag may be answered with at a unix time, newest first: one observation at least.
+        """Return the observations that the policy accepts at Unix time `now`, newest first; never empty.
 
         Raises:
-            TagLeftToUpstreamError: the policy accepts nothing of what is known.
-            RoutingError: neither this node nor the cluster knows the tag.
+            TagPolicyError: the policy accepts none.
+            RoutingError: no node knows the tag.
         """
         if policy.is_never:
-            raise TagLeftToUpstreamError(name, "its policy is never")
+            raise TagPolicyError(name, "its policy is never")
         known = await self.observations(name)
         accepted = [one for one in known if policy.accepts(one.observed_at, now)]
         if not accepted:
-            raise TagLeftToUpstreamError(name, f"{policy.reason(known[0].observed_at, now)}: too old")
+            raise TagPolicyError(name, f"{policy.reason(known[0].observed_at, now)}: too old")
         return accepted
 
     async def observations(self, name: TagName) -> list[Observation]:
-        """Return what the tag may name, newest first: one observation a digest, at least one in all.
+        """Return one observation per digest, newest first; never empty.
 
         Raises:
-            RoutingError: neither this node nor the cluster knows the tag.
+            RoutingError: no node knows the tag.
         """
         local = await self._observe_here(name)
         try:
@@ -184,12 +179,12 @@ class Tags:
             return [local]
         cluster = Observation(found.digest, found.observed_at)
         if local is None or local.digest == cluster.digest:
-            # The directory knows of our own record too, with the time that was inherited.
+            # The directory includes this node's record, with its inherited timestamp.
             return [cluster]
         return sorted([cluster, local], key=lambda seen: seen.observed_at, reverse=True)
 
-    def answered(self, name: TagName, observation: Observation | None) -> None:
-        """Tell what this node's containerd was told; None for "ask upstream"."""
+    def report(self, name: TagName, observation: Observation | None) -> None:
+        """Report the observation that was served, or None if the tag was deferred to the registry."""
         self._router.tag_answered(name, None if observation is None else observation.observed_at)
 
     async def _observe_here(self, name: TagName) -> Observation | None:

@@ -1,4 +1,4 @@
-"""What the mirror counts. Labels are closed sets: no client can add a series."""
+"""Metrics of the registry endpoint. Label values are fixed, so clients cannot create series."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ from spegel_gossip.stores.content import ContentNotFoundError, ContentStoreError
 
 REQUESTS = Counter(
     "spegel_gossip_registry_requests",
-    "Requests answered by the mirror, by what was asked for and where the answer came from.",
+    "Requests to the mirror, by content kind, method and outcome.",
     ["kind", "method", "outcome"],
 )
 
 FIRST_BYTE_SECONDS = Histogram(
     "spegel_gossip_registry_first_byte_seconds",
-    "Time from a request to the head of its answer, which goes out when the first byte is at hand.",
+    "Time from a request to its response headers, which are sent once the first byte is available.",
     ["kind", "outcome"],
-    # A local manifest takes half a millisecond; a request is given up at 20 s.
+    # A local manifest takes 0.5 ms, and a request times out after 20 s.
     buckets=(0.0005, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1, 2, 5, 10, 20),
 )
 
 SENT_BYTES = Counter(
     "spegel_gossip_registry_sent_bytes",
-    "Bytes of blobs and manifests handed to containerd, by where they came from.",
+    "Blob and manifest bytes sent to clients, by source.",
     ["kind", "outcome"],
 )
 
-# From the start, or Prometheus takes what a node had from others before the first look for nothing.
+# Export zeros from the start, or increase() misses the bytes sent before the first scrape.
 for _kind in ("blob", "manifest"):
     SENT_BYTES.labels(_kind, "peer")
 
 DELIVERIES = Counter(
     "spegel_gossip_registry_blob_deliveries",
-    "Blob bodies begun, by how they ended. A client that closes early is normal.",
+    "Blob responses, by how they ended. Early disconnects by clients are normal.",
     ["ending"],
 )
 
 TAGS_REFUSED = Counter(
     "spegel_gossip_registry_tags_refused",
-    "Tags left to the registry by policy: always, or as what the cluster knows is too old.",
+    "Tag requests that a tag policy deferred to the registry, by policy.",
     ["policy"],
 )
 
@@ -58,23 +58,23 @@ PROBES = Counter("spegel_gossip_registry_probes", "Anonymous registry probes, by
 
 STORE_FAILURES = Counter(
     "spegel_gossip_registry_store_failures",
-    "Requests for which the local content store could not say whether it has the content.",
+    "Requests for which reading the local content store failed.",
 )
 
 CORRUPT_MANIFESTS = Counter(
     "spegel_gossip_registry_corrupt_manifests",
-    "Manifests in the local content store whose bytes are not those of their digest.",
+    "Manifests in the local content store that do not match their digest.",
 )
 
 
 def count_store_failure(failure: ContentStoreError) -> None:
-    """Count it unless the store says that it lacks the content, which is an answer."""
+    """Count a store error. Missing content is not a failure."""
     if not isinstance(failure, ContentNotFoundError):
         STORE_FAILURES.inc()
 
 
-def answers() -> dict[str, int]:
-    """Return how many requests were answered since this process began, by outcome."""
+def requests_by_outcome() -> dict[str, int]:
+    """Return the number of requests since the process started, by outcome."""
     tally: Tally[str] = Tally()
     for sample in (sample for family in REQUESTS.collect() for sample in family.samples):
         if sample.name.endswith("_total"):
@@ -83,16 +83,15 @@ def answers() -> dict[str, int]:
 
 
 class Counts(NamedTuple):
-    """What is counted of each request, with its labels looked up."""
+    """The per-request metrics, bound to their labels."""
 
     requests: Counter
     first_byte_seconds: Histogram
     sent_bytes: Counter
 
 
-@cache  # looking labels up costs more than counting, and there are few
+@cache  # a label lookup costs more than an increment, and there are few combinations
 def counts(kind: str, method: str, outcome: str) -> Counts:
-    """Return what counts requests of this sort."""
     return Counts(
         REQUESTS.labels(kind, method, outcome),
         FIRST_BYTE_SECONDS.labels(kind, outcome),

@@ -1,7 +1,6 @@
-"""What the mirror answers: filters first, then what is here, then what other nodes have.
+"""Chooses the response to a request: applies the filters, then tries the local store, then peers.
 
-It decides and opens; it does not send. A 404 makes containerd ask the registry
-itself, so every "nobody has it" ends in one.
+`server.py` sends the response. Every miss becomes a 404, which makes containerd fall back to the registry.
 """
 
 from __future__ import annotations
@@ -19,19 +18,19 @@ from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.registry import metrics
-from spegel_gossip.registry.answers import (
-    AnswerOutcome,
-    DeferredToRegistryError,
-    IncompleteImageError,
-    Kind,
-    RegistryAnswer,
-    TagLeftToUpstreamError,
-    content_headers,
-)
 from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.clients import Client, is_lazy_probe
 from spegel_gossip.registry.manifests import Manifests, Tags, VerifiedManifest
 from spegel_gossip.registry.resolve.resolver import Resolver
+from spegel_gossip.registry.responses import (
+    DeferredToRegistryError,
+    Kind,
+    MissingPlatformError,
+    RegistryResponse,
+    ResponseOutcome,
+    TagPolicyError,
+    content_headers,
+)
 from spegel_gossip.registry.rules import RegistryConfig, check_name
 from spegel_gossip.registry.sticky import StickyPulls
 from spegel_gossip.routing.interface import Router, RoutingError
@@ -39,26 +38,24 @@ from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.transfer.interface import BlobFetcher
 from spegel_gossip.util.bounded import BoundedTable
 
-MAX_LACKING = 256
-"""Children of one manifest that count as lacking; an image has at most 127 layers and a config."""
+MAX_MISSING = 256
+"""Missing children reported per manifest. An image has at most 127 layers and a config."""
 
-MAX_REPEATED = 256
-"""Answers that are kept as they were sent, for those who ask again."""
+MAX_CACHED_RESPONSES = 256
+"""Entries in the cache of complete manifest responses."""
 
-MAX_REPEATED_BYTES = 16 * 1024
-"""Bytes of a manifest whose answer is kept, and of its request's target."""
+MAX_CACHED_RESPONSE_BYTES = 16 * 1024
+"""Largest manifest, and longest request target, in that cache."""
 
 _BY_DIGEST = {
-    **dict.fromkeys(AnswerOutcome, "digest"),
-    AnswerOutcome.LOCAL: "digest held here",
-    AnswerOutcome.PEER: "digest held by another member",
+    **dict.fromkeys(ResponseOutcome, "digest"),
+    ResponseOutcome.LOCAL: "digest held here",
+    ResponseOutcome.PEER: "digest held by another member",
 }
 _API_HEADERS = {"Content-Type": "application/json", "Docker-Distribution-Api-Version": "registry/2.0"}
 
 
 class Mirror:
-    """Answers parsed requests."""
-
     def __init__(
         self,
         *,
@@ -85,60 +82,56 @@ class Mirror:
         self._manifests = Manifests(store=store, fetcher=fetcher)
         self._sticky = StickyPulls(self._manifests, self._blobs)
         self._tags = Tags(store=store, router=router)
-        self._repeated: BoundedTable[str, tuple[VerifiedManifest, RegistryAnswer]] = BoundedTable(
-            MAX_REPEATED
+        self._responses: BoundedTable[str, tuple[VerifiedManifest, RegistryResponse]] = BoundedTable(
+            MAX_CACHED_RESPONSES
         )
 
-    def answer_again(self, target: str) -> RegistryAnswer | None:
-        """Return what a request's target was answered before, where nothing else could be answered now."""
-        if (repeated := self._repeated.get(target)) is None:
+    def cached_response(self, target: str) -> RegistryResponse | None:
+        """Return the cached response for a request target, if the whole image is still on this node."""
+        if (cached := self._responses.get(target)) is None:
             return None
-        manifest, answer = repeated
+        manifest, response = cached
         held = self._store.blobs()
         if manifest.digest in held and all(child in held for child in manifest.children):
-            return answer
-        del self._repeated[target]
+            return response
+        del self._responses[target]
         return None
 
-    def keep_answer(self, target: str, request: DistributionRequest, answer: RegistryAnswer) -> None:
-        """Keep an answer for `answer_again`, if it depends on nothing but what is held here."""
+    def cache_response(self, target: str, request: DistributionRequest, response: RegistryResponse) -> None:
+        """Cache a manifest response that depends only on local content."""
         if not isinstance(request, ManifestRequest) or not isinstance(request.reference, Digest):
             return
-        if self._reach is not None or answer.outcome is not AnswerOutcome.LOCAL:
+        if self._reach is not None or response.outcome is not ResponseOutcome.LOCAL:
             return
-        manifest = self._manifests.kept(request.reference)
-        if manifest is None or max(len(target), len(manifest.content)) > MAX_REPEATED_BYTES:
+        manifest = self._manifests.cached(request.reference)
+        if manifest is None or max(len(target), len(manifest.content)) > MAX_CACHED_RESPONSE_BYTES:
             return
-        self._repeated[target] = manifest, answer
+        self._responses[target] = manifest, response
 
-    async def answer(
+    async def respond(
         self, request: DistributionRequest, *, is_head: bool, range_header: str | None, client: Client
-    ) -> RegistryAnswer:
-        """Return the answer to a request; the caller sends it and closes its body.
+    ) -> RegistryResponse:
+        """Return the response to a request. The caller sends it and closes its body.
 
-        Args:
-            request: what was asked for
-            is_head: whether only the head of the answer will be sent
-            range_header: a GET's Range; If-Range is always true of what has a digest
-            client: determines how names are resolved
+        If-Range is not needed, because content with a digest never changes.
 
         Raises:
-            SpegelGossipError: there is none; `registry/answers.py` says how to tell.
+            SpegelGossipError: the request cannot be served; `error_response` maps it to a response.
         """
         if isinstance(request, ApiRequest):
-            return RegistryAnswer(Kind.OTHER, 200, _API_HEADERS, b"{}", AnswerOutcome.LOCAL)
+            return RegistryResponse(Kind.OTHER, 200, _API_HEADERS, b"{}", ResponseOutcome.LOCAL)
         reference = request.reference if isinstance(request, ManifestRequest) else request.digest
         scope = self._reach if self._config.repository_scope else None
         check_name(request.registry, request.repository, reference, filters=self._filters, scope=scope)
         for observer in self.observers:
             observer(request, is_head)
         if isinstance(reference, Digest):
-            # Also where nobody has it: containerd gets it from the registry then, and this node can share it.
+            # Even on a miss: containerd then fetches it from the registry, and this node can share it.
             self._note_reach(request, (reference,))
         resolver = None if client is Client.OTHER else self._resolver
         if isinstance(request, BlobRequest):
-            answer = await self._blob(request, client, is_head=is_head, range_header=range_header)
-            return answer.because(_BY_DIGEST[answer.outcome])
+            response = await self._blob(request, client, is_head=is_head, range_header=range_header)
+            return response.because(_BY_DIGEST[response.outcome])
         if resolver is None:
             manifest, why = await self._manifest(request.reference, is_head=is_head)
         elif client.is_sticky:
@@ -147,8 +140,8 @@ class Mirror:
             manifest, why = await self._manifest_for_runtime(request, resolver, is_head=is_head)
         self._note_reach(request, (manifest.digest, *manifest.children))
         if not is_head and not client.is_sticky:
-            self._tell_what_lacks(manifest)
-        return _answer_manifest(manifest).because(why)
+            self._report_missing(manifest)
+        return _manifest_response(manifest).because(why)
 
     async def _manifest_for_runtime(
         self, request: ManifestRequest, resolver: Resolver, *, is_head: bool
@@ -186,7 +179,7 @@ class Mirror:
                 if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
                     return await load(name.digest), "part of an index that was just served"
             self._sticky.record_failure(name.digest)
-            raise IncompleteImageError(name)
+            raise MissingPlatformError(name)
         is_unqualified = client is Client.STICKY_UNQUALIFIED
         if is_unqualified or self._config.resolve_policies.policy_of(name) is ResolvePolicy.CLUSTER:
             manifest, why = await self._manifest(request.reference, is_head=True)
@@ -199,7 +192,7 @@ class Mirror:
 
     async def _blob(
         self, request: BlobRequest, client: Client, *, is_head: bool, range_header: str | None
-    ) -> RegistryAnswer:
+    ) -> RegistryResponse:
         name, digest = _name_of(request, request.digest), request.digest
         resolver, requested = self._resolver, parse_range_header(range_header)
         if resolver is not None and is_lazy_probe(requested):
@@ -220,22 +213,22 @@ class Mirror:
             self._reach.add(request.registry, request.repository, digests)
 
     async def _manifest(self, reference: Digest | TagName, *, is_head: bool) -> tuple[VerifiedManifest, str]:
-        """Return a manifest, and why it is this one."""
+        """Return a manifest and the reason for choosing it."""
         if isinstance(reference, Digest):
             manifest = await self._manifests.get(reference, may_lease=not is_head)
             return manifest, _BY_DIGEST[manifest.outcome]
         try:
             return await self._manifest_of_tag(reference)
         except SpegelGossipError:
-            self._tags.answered(reference, None)
+            self._tags.report(reference, None)
             raise
 
     async def _manifest_of_tag(self, name: TagName) -> tuple[VerifiedManifest, str]:
-        """Return the manifest of the newest acceptable observation that can really be had."""
+        """Return the manifest of the newest acceptable observation that some node can serve."""
         policy, now = self._config.tag_policies.policy_of(name), self._wall_clock()
         try:
             observations = await self._tags.acceptable(name, policy, now)
-        except TagLeftToUpstreamError:
+        except TagPolicyError:
             metrics.TAGS_REFUSED.labels(policy.kind).inc()
             raise
         failures: list[RoutingError] = []
@@ -245,14 +238,14 @@ class Mirror:
             except RoutingError as exc:
                 failures.append(exc)
             else:
-                self._tags.answered(name, observation)
+                self._tags.report(name, observation)
                 return manifest, policy.reason(observation.observed_at, now)
         raise failures[-1]
 
-    def _tell_what_lacks(self, manifest: VerifiedManifest) -> None:
+    def _report_missing(self, manifest: VerifiedManifest) -> None:
         held = self._store.blobs()
-        lacking = ((child, size) for child, size in manifest.children.items() if child not in held)
-        if parts := dict(islice(lacking, MAX_LACKING)):
+        missing = ((child, size) for child, size in manifest.children.items() if child not in held)
+        if parts := dict(islice(missing, MAX_MISSING)):
             self._router.lacks(parts)
 
 
@@ -262,7 +255,7 @@ def _name_of(request: ManifestRequest | BlobRequest, reference: Digest | TagName
     return Reference(request.registry, request.repository, reference.tag, None)
 
 
-def _answer_manifest(manifest: VerifiedManifest) -> RegistryAnswer:
+def _manifest_response(manifest: VerifiedManifest) -> RegistryResponse:
     length = len(manifest.content)
     headers = content_headers(manifest.digest, manifest.media_type, length, source=manifest.source)
-    return RegistryAnswer(Kind.MANIFEST, 200, headers, manifest.content, manifest.outcome)
+    return RegistryResponse(Kind.MANIFEST, 200, headers, manifest.content, manifest.outcome)

@@ -1,4 +1,4 @@
-"""What the operator decides about this mirror: the mirror goes by it, `explain` quotes it."""
+"""The operator's rules for the registry endpoint, shared by the mirror and `explain`."""
 
 from __future__ import annotations
 
@@ -14,34 +14,33 @@ from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.oci.tag_policy import TagPolicies
 
 
-class KeptOutError(SpegelGossipError):
-    """A setting keeps what was asked for out of this mirror."""
+class ExcludedError(SpegelGossipError):
+    """A setting excludes the requested content from the mirror."""
 
     remedy = ""
-    """What to change if that is not wanted."""
+    """How to include the content."""
 
 
-class FilteredError(KeptOutError):
-    """The operator keeps this name out."""
+class FilteredError(ExcludedError):
+    """A registry or image filter excludes this name."""
 
-    remedy = "change that setting on all nodes if the image is to be shared"
+    remedy = "to share the image, change that setting on all nodes"
 
     def __init__(self, name: str, obstacle: str) -> None:
-        """Keep the name, `registry/repository[:tag]`; `obstacle` says which setting it is."""
+        """`name` is `registry/repository[:tag]`, and `obstacle` describes the setting."""
         self.name = name
         super().__init__(f"{obstacle}: {name}")
 
 
-class OutOfScopeError(KeptOutError):
-    """No image of the repository that is here reaches the digest."""
+class OutOfScopeError(ExcludedError):
+    """No local image of the repository references the digest."""
 
-    remedy = "pull the image by its tag, or take --repository-scope away"
+    remedy = "pull the image by its tag, or remove --repository-scope"
 
     def __init__(self, repository: str, digest: Digest) -> None:
-        """Keep what was asked for."""
         self.repository = repository
         self.digest = digest
-        super().__init__(f"--repository-scope: no image of {repository} on this node reaches {digest}")
+        super().__init__(f"--repository-scope: no image of {repository} on this node references {digest}")
 
 
 def check_name(
@@ -52,18 +51,13 @@ def check_name(
     filters: ContentFilter,
     scope: Reach | None,
 ) -> None:
-    """Refuse what this mirror does not serve.
+    """Check a request against the filters, and against `scope` if `--repository-scope` is set.
 
-    Args:
-        registry: by its normal name
-        repository: where the content is asked for
-        reference: the tag or the digest that is asked for
-        filters: what is kept out by name
-        scope: with `--repository-scope`, what each repository reaches here
+    `registry` must be normalized.
 
     Raises:
-        FilteredError: its name is kept out.
-        OutOfScopeError: nothing of its repository has led to the digest here.
+        FilteredError: a filter excludes the name.
+        OutOfScopeError: no local image of the repository references the digest.
     """
     tag = reference.tag if isinstance(reference, TagName) else None
     name = f"{registry}/{repository}"
@@ -80,24 +74,21 @@ def check_name(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryConfig:
-    """How requests are read and which tags are answered."""
-
     default_registry: str = DOCKER_HUB
-    """The registry meant by a request without `ns`: containerd always sends it, people often do not."""
+    """The registry for requests that name none. containerd always names one, in `ns`."""
 
     tag_policies: TagPolicies = field(default_factory=TagPolicies)
-    """Which tags the cluster may answer for."""
 
     resolve_policies: ResolvePolicies = field(default_factory=ResolvePolicies)
 
     repository_scope: bool = False
-    """Whether a digest is served only under a repository an image of which, here, reaches it."""
+    """Whether a digest is served only under repositories with a local image that references it."""
 
     def __post_init__(self) -> None:
-        """Refuse what no request could ever name.
+        """Normalize the default registry.
 
         Raises:
-            ConfigError: if the default registry is not one, by its normal name.
+            ConfigError: it is not a valid registry name.
         """
         try:
             normal = normalize_registry(self.default_registry)

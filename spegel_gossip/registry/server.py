@@ -1,4 +1,4 @@
-"""The endpoint that containerd uses as its mirror: content by the server itself, the rest by Quart."""
+"""The HTTP endpoint that containerd uses as its mirror. Only the health probes go through Quart."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ from spegel_gossip.oci.request import (
     parse_request_untrusted,
 )
 from spegel_gossip.registry import metrics
-from spegel_gossip.registry.answers import (
-    AnswerOutcome,
-    BlobBody,
-    Kind,
-    MethodNotAllowedError,
-    RegistryAnswer,
-    answer_failure,
-)
 from spegel_gossip.registry.clients import Client, identify, split_location
 from spegel_gossip.registry.mirror import Mirror
 from spegel_gossip.registry.resolve.resolver import Resolver
+from spegel_gossip.registry.responses import (
+    BlobBody,
+    Kind,
+    MethodNotAllowedError,
+    RegistryResponse,
+    ResponseOutcome,
+    error_response,
+)
 from spegel_gossip.registry.rules import RegistryConfig
-from spegel_gossip.registry.tag_lists import TagsOf, answer_tag_list
+from spegel_gossip.registry.tag_lists import TagsOf, tag_list_response
 from spegel_gossip.routing.interface import Router
 from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.transfer.interface import BlobFetcher
@@ -49,14 +49,11 @@ log = structlog.get_logger(__name__)
 
 METHODS = frozenset({"GET", "HEAD"})
 QUART_PATHS = frozenset({"/readyz", "/livez"})
-"""What a registry answers that is no content."""
 
 _KINDS = {ApiRequest: Kind.OTHER, BlobRequest: Kind.BLOB, ManifestRequest: Kind.MANIFEST}
 
 
 class RegistryServer:
-    """The registry of one node."""
-
     def __init__(
         self,
         listener: socket.socket,
@@ -73,21 +70,10 @@ class RegistryServer:
         tags_of: TagsOf | None = None,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        """Build the registry.
+        """Take ownership of `listener`, which is closed when the server stops.
 
-        Args:
-            listener: listening; closed when the server ends
-            store: what this node holds
-            router: who else has what
-            fetcher: gets it from them
-            health: asked anew for each `/readyz`
-            filters: what is not served
-            config: the operator's choices
-            pump: the process's one
-            reach: told what requests lead to, where filters or scopes need to know it
-            resolver: resolves names for container runtimes; None where this server is the registry
-            tags_of: the tags of a repository, where all of them are known: a mirror lists none
-            wall_clock: unix seconds, to judge the age of a tag's observation
+        `reach` records the digests of each repository, where filters or scopes need them. A mirror has a
+        `resolver`; a standalone registry has `tags_of` instead. `wall_clock` returns Unix time.
         """
         self._mirror = Mirror(
             store=store,
@@ -117,54 +103,54 @@ class RegistryServer:
         await self._quart.serve_through(self._server, task_status=task_status)
 
     async def drain(self) -> None:
-        """Take no new request, and return when those under way are answered; the caller bounds the wait."""
+        """Stop accepting requests, and wait for the active ones. The caller sets the timeout."""
         await self._server.drain()
 
     async def _serve(self, exchange: Exchange) -> None:
-        """Answer one request; stop looking for an answer when the client is gone."""
+        """Handle one request. The search for a source is cancelled if the client disconnects."""
         request, begun_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
         client = identify(request.headers.get("user-agent", ""))
         is_cacheable = method != "other" and client is Client.OTHER
-        answer = self._mirror.answer_again(request.target) if is_cacheable else None
-        if answer is None:
+        response = self._mirror.cached_response(request.target) if is_cacheable else None
+        if response is None:
             if method != "other" and request.path in QUART_PATHS:
                 await self._quart(exchange)
                 return
             with exchange.while_client_waits():
-                answer = await self._answer(request, client)
-            if answer is None:
-                raise trio.BrokenResourceError("the client left while its answer was looked for")
-        counts = metrics.counts(answer.kind.value, method, answer.outcome.value)
+                response = await self._respond(request, client)
+            if response is None:
+                raise trio.BrokenResourceError("the client disconnected before the response was ready")
+        counts = metrics.counts(response.kind.value, method, response.outcome.value)
         counts.requests.inc()
         counts.first_byte_seconds.observe(trio.current_time() - begun_at)
-        log.debug("answered", method=method, target=request.target, status=answer.status)
+        log.debug("answered", method=method, target=request.target, status=response.status)
         # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
-        exchange.is_chunked = client is Client.RUNTIME and answer.status == 206
-        # From here on it is the sender who finds out that the client left, and says how much went out.
-        if isinstance(answer.body, BlobBody):
-            counts.sent_bytes.inc(await self._send_blob(answer, answer.body, exchange))
+        exchange.is_chunked = client is Client.RUNTIME and response.status == 206
+        # From here on, the pump detects a disconnect and reports the bytes sent.
+        if isinstance(response.body, BlobBody):
+            counts.sent_bytes.inc(await self._send_blob(response, response.body, exchange))
             return
-        if answer.outcome is AnswerOutcome.YIELDED:
-            # None of the bytes that it promises follow, so containerd asks again.
-            await exchange.start(answer.status, answer.headers, content_length=1)
+        if response.outcome is ResponseOutcome.YIELDED:
+            # The promised body never follows, so containerd repeats the request.
+            await exchange.start(response.status, response.headers, content_length=1)
             return
-        await exchange.answer(answer.status, answer.headers, answer.body, reason=answer.reason)
-        if answer.status == 200 and method != "HEAD":  # an error's text is no content
-            counts.sent_bytes.inc(len(answer.body))
+        await exchange.answer(response.status, response.headers, response.body, reason=response.reason)
+        if response.status == 200 and method != "HEAD":  # error bodies do not count as content
+            counts.sent_bytes.inc(len(response.body))
 
-    async def _send_blob(self, answer: RegistryAnswer, body: BlobBody, exchange: Exchange) -> int:
-        """Send an answer, and return how many bytes of its body went out."""
+    async def _send_blob(self, response: RegistryResponse, body: BlobBody, exchange: Exchange) -> int:
+        """Send a blob response, and return the number of body bytes sent."""
         delivery = await self._pump.answer(
-            exchange, answer.status, answer.headers, body.source, body.part, place=exchange.place
+            exchange, response.status, response.headers, body.source, body.part, place=exchange.place
         )
         metrics.DELIVERIES.labels(delivery.ending.value).inc()
         if not delivery.is_complete:
-            # A client that closes early is normal: containerd's ranged reads do.
+            # Clients disconnect whenever a pull is cancelled.
             write = log.debug if delivery.ending is Ending.CLIENT_GONE else log.info
             write(
-                "blob cut short",
+                "blob response ended early",
                 path=exchange.request.path,
                 ending=delivery.ending.value,
                 sent=delivery.moved,
@@ -172,14 +158,14 @@ class RegistryServer:
             )
         return delivery.moved
 
-    async def _answer(self, request: Request, client: Client) -> RegistryAnswer:
-        """Return an answer to whatever was asked. This is where a bug becomes a logged 500."""
+    async def _respond(self, request: Request, client: Client) -> RegistryResponse:
+        """Return the response to any request. An unexpected exception is logged and becomes a 500."""
         kind = Kind.OTHER
         try:
             if request.method not in METHODS:
                 raise MethodNotAllowedError(request.method[:32])  # noqa: TRY301
             if self._tags_of is not None:
-                tag_list = await answer_tag_list(
+                tag_list = await tag_list_response(
                     request, self._tags_of, default_registry=self._default_registry
                 )
                 if tag_list is not None:
@@ -188,23 +174,23 @@ class RegistryServer:
             if not registry and self._is_mirror:
                 path, registry = split_location(path)
                 client = client.without_ns(has_location=registry is not None)
-            asked = parse_request_untrusted(path, registry, default_registry=self._default_registry)
-            kind = _KINDS[type(asked)]
+            parsed = parse_request_untrusted(path, registry, default_registry=self._default_registry)
+            kind = _KINDS[type(parsed)]
             if client is Client.RUNTIME:
-                self.on_runtime_request(asked, request.method)
-            if client is Client.RUNTIME and isinstance(asked, BlobRequest) and self.before_blob is not None:
-                await self.before_blob(asked.digest)
-            answer = await self._mirror.answer(
-                asked,
+                self.on_runtime_request(parsed, request.method)
+            if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
+                await self.before_blob(parsed.digest)
+            response = await self._mirror.respond(
+                parsed,
                 is_head=request.method == "HEAD",
                 range_header=request.headers.get("range"),
                 client=client,
             )
         except Exception as exc:
-            answer = answer_failure(exc, kind)
-            if answer.status == 500:
-                log.exception("a request failed by a bug", path=request.path)
+            response = error_response(exc, kind)
+            if response.status == 500:
+                log.exception("unhandled exception in request handler", path=request.path)
         else:
             if client is Client.OTHER:
-                self._mirror.keep_answer(request.target, asked, answer)
-        return answer
+                self._mirror.cache_response(request.target, parsed, response)
+        return response

@@ -16,10 +16,10 @@ from spegel_gossip.oci.manifest import IndexEntry, Platform, parse_manifest_untr
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
-from spegel_gossip.registry.answers import DeferredToRegistryError
 from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.pulls import pinned
+from spegel_gossip.registry.responses import DeferredToRegistryError
 from spegel_gossip.routing.interface import RoutingError
 from spegel_gossip.util.bounded import BoundedTable
 

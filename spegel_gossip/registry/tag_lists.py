@@ -1,4 +1,4 @@
-"""`/v2/NAME/tags/list` (distribution-spec, end-8), for a registry that knows all its tags: no mirror does."""
+"""`/v2/NAME/tags/list` (distribution-spec, end-8). Only a standalone registry knows all of its tags."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from urllib.parse import urlencode
 
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.reference import check_repository, normalize_registry
-from spegel_gossip.registry.answers import (
-    AnswerOutcome,
+from spegel_gossip.registry.responses import (
     InvalidPageError,
     Kind,
-    RegistryAnswer,
+    RegistryResponse,
+    ResponseOutcome,
     UnknownRepositoryError,
 )
 
@@ -24,15 +24,15 @@ TagsOf = Callable[[str, str], Awaitable[Iterable[str]]]
 """Returns the tags of a registry's repository, in any order."""
 
 
-async def answer_tag_list(
+async def tag_list_response(
     request: Request, tags_of: TagsOf, *, default_registry: str
-) -> RegistryAnswer | None:
-    """Return the list of tags that a request asks for; None if it asks for something else.
+) -> RegistryResponse | None:
+    """Return the requested page of tags, or None if the request is for another endpoint.
 
     Raises:
-        UnknownRepositoryError: the repository has none.
-        InvalidPageError: `n` is no number.
-        InvalidReferenceError: the registry or the repository breaks the grammar.
+        UnknownRepositoryError: the repository has no tags.
+        InvalidPageError: `n` is not a number.
+        InvalidReferenceError: the registry or repository name is invalid.
     """
     match = _PATH.fullmatch(request.path)
     if match is None:
@@ -52,4 +52,4 @@ async def answer_tag_list(
         following = urlencode(query | {"last": page[-1]})
         headers["Link"] = f'</v2/{repository}/tags/list?{following}>; rel="next"'
     body = json.dumps({"name": repository, "tags": page}).encode()
-    return RegistryAnswer(Kind.OTHER, 200, headers, body, AnswerOutcome.LOCAL)
+    return RegistryResponse(Kind.OTHER, 200, headers, body, ResponseOutcome.LOCAL)

@@ -16,12 +16,6 @@ from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.registry import metrics
-from spegel_gossip.registry.answers import (
-    DeferredToRegistryError,
-    ForeignManifestError,
-    NotAManifestError,
-    RegistryDownError,
-)
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.catalog import Candidate, Catalog, PullSources
 from spegel_gossip.registry.resolve.decision import (
@@ -36,6 +30,12 @@ from spegel_gossip.registry.resolve.probe import ProbeResult
 from spegel_gossip.registry.resolve.pulls import DeferredPull, PullTracker, pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
 from spegel_gossip.registry.resolve.upstreams import Assessment, Upstreams
+from spegel_gossip.registry.responses import (
+    DeferredToRegistryError,
+    ForeignManifestError,
+    NotAManifestError,
+    RegistryDownError,
+)
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.directory.facts import Fact, FactKey
 from spegel_gossip.routing.interface import Facts, Router, RoutingError

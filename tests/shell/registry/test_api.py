@@ -63,7 +63,7 @@ async def test_anything_else_is_not_found(client: HttpClient, target: str, metho
     assert reply.status == 404
     assert reply.headers["content-type"] == "application/json"
     if method == "GET":
-        assert "ask the registry" in reply.json()["errors"][0]["message"]
+        assert "to the registry" in reply.json()["errors"][0]["message"]
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "BREW"])

@@ -164,7 +164,7 @@ async def test_a_blob_nobody_has_is_a_404_that_says_what_happens_next(
     if method == "GET":
         error = reply.json()["errors"][0]
         assert error["code"] == "BLOB_UNKNOWN"
-        assert "containerd will ask the registry itself" in error["message"]
+        assert "fall back to the registry" in error["message"]
         assert int(reply.headers["content-length"]) == len(reply.body)
 
 

@@ -16,9 +16,9 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.request import ManifestRequest
 from spegel_gossip.oci.tag_policy import CLUSTER, NEVER, TagPolicy
-from spegel_gossip.registry.answers import TagLeftToUpstreamError
 from spegel_gossip.registry.manifests import Observation, Tags
-from spegel_gossip.registry.mirror import ANSWER_TIME, MAX_LACKING, UNANSWERED_IS_NEWS, LastPulls
+from spegel_gossip.registry.mirror import ANSWER_TIME, MAX_MISSING, UNANSWERED_IS_NEWS, LastPulls
+from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.interface import NoHolderError
 
@@ -77,20 +77,20 @@ async def test_a_tag_left_to_the_registry_says_why(
     if why is None:
         assert await tags.acceptable(name(1), policy, 1010.0) == [PULLED]
     else:
-        with pytest.raises(TagLeftToUpstreamError, match=why):
+        with pytest.raises(TagPolicyError, match=why):
             await tags.acceptable(name(1), policy, 1010.0)
 
 
 async def test_only_so_many_children_are_lacking(
     client: HttpClient, router: MemoryRouter, fetcher: MemoryFetcher
 ) -> None:
-    children = [Digest.of(str(number).encode()) for number in range(MAX_LACKING + 10)]
+    children = [Digest.of(str(number).encode()) for number in range(MAX_MISSING + 10)]
     entries = [{"mediaType": types.OCI_MANIFEST, "digest": str(child), "size": 1} for child in children * 2]
     digest = fetcher.add_blob(json.dumps({"schemaVersion": 2, "manifests": entries}).encode())
 
     assert (await client.ask(f"/v2/x/manifests/{digest}")).status == 200
 
-    assert router.lacking == [tuple(children[:MAX_LACKING])]
+    assert router.lacking == [tuple(children[:MAX_MISSING])]
 
 
 @pytest.mark.parametrize("registry", ["", "http://docker.io", "a/b"])

@@ -15,7 +15,7 @@ from spegel_gossip.client.errors import (
     registry_reason,
 )
 from spegel_gossip.client.pull import SOURCE_HEADER
-from spegel_gossip.registry import answers
+from spegel_gossip.registry import responses
 
 
 @pytest.mark.parametrize(
@@ -91,4 +91,4 @@ def test_retry_after_is_seconds_or_a_date(text: str | None, seconds: float | Non
 
 
 def test_the_header_that_names_the_node_is_the_one_that_the_mirror_sends() -> None:
-    assert answers.SOURCE_HEADER == SOURCE_HEADER
+    assert responses.SOURCE_HEADER == SOURCE_HEADER

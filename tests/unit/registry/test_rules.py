@@ -29,5 +29,5 @@ def test_within_a_scope_a_digest_is_served_where_it_was_reached() -> None:
     scope = Reach()
     scope.add("ghcr.io", "team/app", [LAYER])
     check("team/app", LAYER, scope)
-    with pytest.raises(OutOfScopeError, match=r"no image of ghcr\.io/team/other on this node reaches"):
+    with pytest.raises(OutOfScopeError, match=r"no image of ghcr\.io/team/other on this node references"):
         check("team/other", LAYER, scope)

@@ -1,0 +1,271 @@
+"""Registry responses as values, and the table that maps exceptions to error responses.
+
+A 404 makes containerd fall back to the registry. 408 and 429 are never sent, because containerd would retry
+them here. Content store errors are not in the table: the mirror tries peers instead.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from enum import Enum
+from typing import Self
+from urllib.parse import quote
+
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import (
+    InvalidDigestError,
+    InvalidRangeError,
+    InvalidReferenceError,
+    InvalidTagError,
+    UnknownEndpointError,
+)
+from spegel_gossip.oci.range import ByteRange, unsatisfied_content_range
+from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.registry.rules import FilteredError, OutOfScopeError
+from spegel_gossip.routing.interface import AllHoldersFailedError, NoHolderError, OwnersUnreachableError
+from spegel_gossip.stores.content import BlobReader
+from spegel_gossip.transfer.interface import BlobStream
+
+SOURCE_HEADER = "Spegel-Gossip-Source"
+"""The content's source: `LOCAL`, a member's name, or `PEER` if the name is unknown."""
+
+DECISION_HEADER = "Spegel-Gossip-Decision"
+"""The reason for the response, such as a tag's policy and the age of its observation."""
+
+LOCAL = "local"
+PEER = "peer"
+
+
+class Kind(Enum):
+    """The type of request, for metrics and error codes."""
+
+    MANIFEST = "manifest"
+    BLOB = "blob"
+    OTHER = "other"
+
+
+class ResponseOutcome(Enum):
+    """The source of a response, or the reason for a refusal."""
+
+    LOCAL = "local"
+    PEER = "peer"
+    YIELDED = "yielded"
+    """Headers without a body. containerd releases its download slot and repeats the request."""
+
+    MISS = "miss"
+    FILTERED = "filtered"
+    ERROR = "error"
+
+
+def content_headers(digest: Digest, media_type: str, length: int, *, source: str) -> dict[str, str]:
+    """Return the headers common to blobs and manifests.
+
+    There is no ETag, because clients use the digest. `source` is percent-encoded, because a member's name may
+    contain characters that a header cannot.
+    """
+    return {
+        "Content-Type": media_type,
+        "Content-Length": str(length),
+        "Docker-Content-Digest": str(digest),
+        SOURCE_HEADER: quote(source),
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class BlobBody:
+    """A range of an open blob. The sender of the response closes the source."""
+
+    source: BlobReader | BlobStream
+    part: ByteRange
+
+
+@dataclass(frozen=True, slots=True)
+class RegistryResponse:
+    kind: Kind
+    status: int
+    headers: Mapping[str, str]
+    body: bytes | BlobBody
+    outcome: ResponseOutcome
+
+    reason: str = ""
+    """The reason phrase: the only text of a response to `HEAD` that containerd quotes in its error."""
+
+    def because(self, decision: str) -> Self:
+        """Return a copy with `DECISION_HEADER` set."""
+        return replace(self, headers={**self.headers, DECISION_HEADER: decision})
+
+
+class TagPolicyError(SpegelGossipError):
+    """The tag policy forbids resolving this tag in the cluster, or the cluster's observation is too old."""
+
+    def __init__(self, name: TagName, why: str) -> None:
+        self.name = name
+        self.why = why
+        super().__init__(f"--tag-policy leaves {name} to the registry: {why}")
+
+
+class DeferredToRegistryError(SpegelGossipError):
+    """The registry resolves this name."""
+
+    def __init__(self, why: str, known: Digest | None = None) -> None:
+        self.known = known
+        """The digest that the cluster has for the name."""
+        super().__init__(why)
+
+
+class RegistryDownError(SpegelGossipError):
+    def __init__(self, registry: str, detail: str) -> None:
+        super().__init__(f"Registry outage: {registry} is unreachable ({detail}) and no node has this image")
+
+
+class MissingPlatformError(SpegelGossipError):
+    """A served index lacks the requested platform. podman would not retry after MANIFEST_UNKNOWN."""
+
+    def __init__(self, name: Reference) -> None:
+        super().__init__(f"no node holds all of {name}")
+
+
+class ForeignManifestError(SpegelGossipError):
+    def __init__(self, name: Reference) -> None:
+        super().__init__(f"no node holds the manifest {name}")
+
+
+class NotAManifestError(SpegelGossipError):
+    """The digest exists, but its content is not a manifest."""
+
+    def __init__(self, digest: Digest) -> None:
+        self.digest = digest
+        super().__init__(f"{digest} is not a manifest")
+
+
+class NotHereError(NoHolderError):
+    """A standalone registry does not have the requested content."""
+
+    def __str__(self) -> str:
+        """Omit the cluster and the upstream registry, which do not exist here."""
+        key = self.key
+        name = f"{key.repository}:{key.tag}" if isinstance(key, TagName) else key
+        return f"{name} is not in this registry"
+
+
+class UnknownRepositoryError(SpegelGossipError):
+    def __init__(self, repository: str) -> None:
+        self.repository = repository
+        super().__init__(f"there is no {repository} in this registry")
+
+
+class InvalidPageError(SpegelGossipError):
+    """The page size of a tag list is not a non-negative integer."""
+
+    def __init__(self, count: str) -> None:
+        self.count = count
+        super().__init__(f"n={count!r} is not a valid page size")
+
+
+class MethodNotAllowedError(SpegelGossipError):
+    def __init__(self, method: str) -> None:
+        self.method = method
+        super().__init__(f"method {method} is not allowed")
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorResponse:
+    """The response for one class of exception."""
+
+    status: int
+    code: str
+    """The distribution-spec error code.
+
+    If empty, it is MANIFEST_UNKNOWN or BLOB_UNKNOWN, to match the request.
+    """
+
+    advice: str
+    """What the reader should do next."""
+
+    outcome: ResponseOutcome = ResponseOutcome.MISS
+
+
+_UPSTREAM = "the client should fall back to the registry"
+_FIX_REQUEST = "correct the request"
+
+_FILL_LAYOUT = "add images to the layout with `spegel-gossip pull`"
+
+ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
+    (NotHereError, ErrorResponse(404, "", _FILL_LAYOUT)),
+    (UnknownRepositoryError, ErrorResponse(404, "NAME_UNKNOWN", _FILL_LAYOUT)),
+    (InvalidPageError, ErrorResponse(400, "PAGINATION_NUMBER_INVALID", _FIX_REQUEST, ResponseOutcome.ERROR)),
+    (NoHolderError, ErrorResponse(404, "", _UPSTREAM)),
+    (OwnersUnreachableError, ErrorResponse(404, "", f"{_UPSTREAM}; check `spegel-gossip members`")),
+    (AllHoldersFailedError, ErrorResponse(404, "", f"{_UPSTREAM}; `detail` lists the failed attempts")),
+    (NotAManifestError, ErrorResponse(404, "MANIFEST_UNKNOWN", "request it under /blobs/")),
+    (TagPolicyError, ErrorResponse(404, "MANIFEST_UNKNOWN", _UPSTREAM)),
+    (DeferredToRegistryError, ErrorResponse(404, "", _UPSTREAM)),
+    (ForeignManifestError, ErrorResponse(404, "", _UPSTREAM)),
+    (
+        RegistryDownError,
+        ErrorResponse(503, "UNAVAILABLE", "check the registry, or import the image on a node"),
+    ),
+    (
+        MissingPlatformError,
+        ErrorResponse(404, "MANIFEST_BLOB_UNKNOWN", "retry the pull, which then uses the registry"),
+    ),
+    (InvalidTagError, ErrorResponse(404, "MANIFEST_UNKNOWN", _FIX_REQUEST, ResponseOutcome.ERROR)),
+    (OutOfScopeError, ErrorResponse(404, "", _UPSTREAM, ResponseOutcome.FILTERED)),
+    (FilteredError, ErrorResponse(404, "NAME_UNKNOWN", _UPSTREAM, ResponseOutcome.FILTERED)),
+    (
+        InvalidRangeError,
+        ErrorResponse(416, "RANGE_INVALID", "request a range within the blob", ResponseOutcome.ERROR),
+    ),
+    (InvalidDigestError, ErrorResponse(400, "DIGEST_INVALID", _FIX_REQUEST, ResponseOutcome.ERROR)),
+    (InvalidReferenceError, ErrorResponse(400, "NAME_INVALID", _FIX_REQUEST, ResponseOutcome.ERROR)),
+    (
+        UnknownEndpointError,
+        ErrorResponse(
+            404,
+            "UNSUPPORTED",
+            "the mirror serves only manifests and blobs; send other requests to the registry",
+            ResponseOutcome.ERROR,
+        ),
+    ),
+    (
+        MethodNotAllowedError,
+        ErrorResponse(
+            405,
+            "UNSUPPORTED",
+            "the mirror is read-only, so send the request to the registry",
+            ResponseOutcome.ERROR,
+        ),
+    ),
+    (
+        Exception,
+        ErrorResponse(500, "UNKNOWN", "check this node's log and report the bug", ResponseOutcome.ERROR),
+    ),
+)
+"""The first match wins. Only a bug reaches the last row."""
+
+_UNKNOWN_CODES = {Kind.MANIFEST: "MANIFEST_UNKNOWN", Kind.BLOB: "BLOB_UNKNOWN", Kind.OTHER: "UNSUPPORTED"}
+
+
+def error_response(failure: Exception, kind: Kind) -> RegistryResponse:
+    """Return the error response for an exception. An unexpected one becomes a 500 that hides its message."""
+    response = next(
+        response for failure_type, response in ERROR_RESPONSES if isinstance(failure, failure_type)
+    )
+    what = "internal error" if response.status == 500 else failure
+    headers = {"Content-Type": "application/json"}
+    error: dict[str, object] = {
+        "code": response.code or _UNKNOWN_CODES[kind],
+        "message": f"{what}; {response.advice}",
+    }
+    if isinstance(failure, AllHoldersFailedError):
+        error["detail"] = list(failure.attempts)
+    elif isinstance(failure, InvalidRangeError):
+        headers |= {"Accept-Ranges": "bytes", "Content-Range": unsatisfied_content_range(failure.size)}
+    elif isinstance(failure, MethodNotAllowedError):
+        headers["Allow"] = "GET, HEAD"
+    body = json.dumps({"errors": [error]}).encode()
+    reason = quote(str(failure), safe=" :()[]") if isinstance(failure, RegistryDownError) else ""
+    return RegistryResponse(kind, response.status, headers, body, response.outcome, reason)
