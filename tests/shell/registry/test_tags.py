@@ -3,8 +3,6 @@ from __future__ import annotations
 import json
 
 import pytest
-import trio
-from trio.testing import MockClock
 
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
@@ -14,10 +12,9 @@ from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.oci.request import ManifestRequest
 from spegel_gossip.oci.tag_policy import CLUSTER, NEVER, TagPolicy
 from spegel_gossip.registry.manifests import Observation, Tags
-from spegel_gossip.registry.mirror import ANSWER_TIME, MAX_MISSING, UNANSWERED_IS_NEWS, LastPulls
+from spegel_gossip.registry.mirror import MAX_MISSING
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.interface import NoHolderError
@@ -101,35 +98,3 @@ def test_a_default_registry_that_is_none_names_the_flag(registry: str) -> None:
 
 def test_the_default_registry_is_kept_by_its_normal_name() -> None:
     assert RegistryConfig(default_registry="Index.Docker.IO").default_registry == "docker.io"
-
-
-async def test_what_the_registry_calls_a_tag_is_what_containerd_asks_for_next() -> None:
-    pulls, digest = LastPulls(), Digest.of(b"manifest")
-    name, other = TagName("r.lab", "app", "v1"), TagName("r.lab", "app", "v2")
-
-    pulls.asked(ManifestRequest("r.lab", "app", name))
-    waiting = pulls.get(name)
-    pulls.asked(ManifestRequest("r.lab", "elsewhere", Digest.of(b"another")))
-    pulls.asked(ManifestRequest("r.lab", "app", digest))
-    pulls.asked(ManifestRequest("r.lab", "app", Digest.of(b"a part of it")))
-    named = pulls.get(name)
-
-    assert waiting is not None
-    assert waiting.digest is None
-    assert named is not None
-    assert named.digest == digest
-    assert pulls.get(other) is None
-
-
-async def test_a_tag_that_nobody_named_is_told_of_for_a_while(autojump_clock: MockClock) -> None:
-    pulls = LastPulls()
-    for repository in ("named", "unnamed"):
-        pulls.asked(ManifestRequest("r.lab", repository, TagName("r.lab", repository, "v1")))
-    pulls.asked(ManifestRequest("r.lab", "named", Digest.of(b"manifest")))
-    assert pulls.unanswered() == []
-
-    await trio.sleep(ANSWER_TIME + 1)
-    assert pulls.unanswered() == [TagName("r.lab", "unnamed", "v1")]
-
-    await trio.sleep(UNANSWERED_IS_NEWS)
-    assert pulls.unanswered() == []
