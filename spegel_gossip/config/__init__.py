@@ -368,6 +368,15 @@ class NodeConfig:
         default=True,
         has_negative=True,
     )
+    bypass_slow_peers: bool = setting.about(
+        "bypass-slow-peers",
+        None,
+        "",
+        "Fetch a blob from the registry when every peer that has it is more than three times slower. "
+        "Turn this off if the link to the registry is metered.",
+        default=True,
+        has_negative=True,
+    )
     max_uploads: int = setting.about(
         "max-uploads",
         values.parse_count,

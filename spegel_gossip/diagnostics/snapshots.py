@@ -170,6 +170,7 @@ class Snapshots:
             "waiting": leases.waiting(),
             "counts": {
                 "granted": leases.counts["granted"],
+                "bypassed": leases.counts["bypassed"],
                 "stood_in": leases.counts["stood_in"],
                 "attached": leases.counts["attached"],
                 "refused": leases.counts["refused"],

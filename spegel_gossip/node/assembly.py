@@ -38,6 +38,7 @@ from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.reaching import Reacher
 from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
+from spegel_gossip.routing.lookup.sessions import HolderSessions, SwarmSessions
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.content import (
     ContentNotFoundError,
@@ -57,7 +58,6 @@ from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.server import TransferServer
-from spegel_gossip.transfer.sources import SwarmLookups
 from spegel_gossip.util.findings import Diagnosis
 from spegel_gossip.version import __version__
 
@@ -178,10 +178,20 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         pump=pump,
         place_of=lookup.fetches.node.downloads.place_of if config.swarm else None,
         is_given_up=lookup.fetches.node.downloads.is_given_up,
+        measuring=lookup.fetches.measuring,
     )
     reports = Reports(partial(local_manifest, store), store.blobs().__contains__)
-    swarm = SwarmLookups(lookup.fetches, store, is_read=transfer_server.is_read) if config.swarm else None
-    fetcher = PeerBlobFetcher(lookup, peer_client, transfer, zone=config.zone, swarm=swarm, reports=reports)
+    swarm = SwarmSessions(
+        lookup,
+        lookup.fetches,
+        store,
+        is_read=transfer_server.is_read,
+        fallback_registry=lambda blob: (
+            resolver.confirming_registry(blob) if config.bypass_slow_peers else None
+        ),
+    )
+    sessions = swarm if config.swarm else HolderSessions(lookup)
+    fetcher = PeerBlobFetcher(sessions, peer_client, transfer, zone=config.zone, reports=reports)
     readiness = Readiness(
         store=store,
         needs_seed=partial(_needs_seed, config, gossip, advertising),

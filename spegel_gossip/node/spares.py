@@ -17,6 +17,7 @@ from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_off
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.replicator import Replicator
 from spegel_gossip.ring.ring import MAX_MEMBERS
+from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.spares import ContainerdSpares, remove_all
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -38,7 +39,9 @@ def start_spares(parts: Parts, store: ContainerdStore, nursery: trio.Nursery) ->
     cluster = _Cluster(parts)
     spares = ContainerdSpares(store, SpaceLimits(config.min_free_space, config.spare_budget))
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
-    fetcher = PeerBlobFetcher(parts.lookup, parts.peer_client, TransferConfig(), zone=config.zone)
+    fetcher = PeerBlobFetcher(
+        HolderSessions(parts.lookup), parts.peer_client, TransferConfig(), zone=config.zone
+    )
     receiver = Receiver(
         store=spares,
         fetcher=fetcher,

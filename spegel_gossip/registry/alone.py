@@ -47,7 +47,6 @@ class Nobody:
         *,
         start: int = 0,  # noqa: ARG002 - the same
         stop: int | None = None,  # noqa: ARG002 - the same
-        is_range: bool = False,  # noqa: ARG002 - the same
     ) -> BlobStream:
         """Say that nobody has it."""
         raise NotHereError(digest)

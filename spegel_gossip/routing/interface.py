@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
@@ -17,7 +17,7 @@ from spegel_gossip.swim.address import Address
 
 if TYPE_CHECKING:  # commands parse keys here, and need no engine
     from spegel_gossip.routing.swarm.node import SwarmNode
-    from spegel_gossip.routing.swarm.request import SwarmRequest
+    from spegel_gossip.routing.swarm.request import Drip, Fault, Source, SwarmRequest
 
 OPEN_PORTS = "see `spegel-gossip members`, and open the peer port for UDP and TCP to those that do not answer"
 
@@ -232,3 +232,77 @@ class FetchRouter(Protocol):
 
     def left(self, digest: Digest) -> None:
         """Take in that a request which asked whom to read a blob from ended before the blob did."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BlobQuery:
+    """What a session is opened for."""
+
+    digest: Digest
+    purpose: Purpose
+    is_banned: Callable[[str], bool]
+    max_holders: int
+    """Complete copies to try, not counting banned ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """The source to try next."""
+
+    peer: Peer
+    partial: Source | None = None
+    """The owner's terms, if the source is still downloading the blob."""
+    drip: Drip | None = None
+    """With a partial copy: detects that it has almost stopped growing."""
+
+
+class SourceSession(Protocol):
+    """Yields the sources of one blob for one request, and takes the outcomes."""
+
+    size: int
+    """The blob's size according to the directory; 0 if unknown."""
+
+    async def next(self, offset: int) -> Assignment | None:
+        """Return a source for the bytes from `offset` on, or None if all have been tried.
+
+        Raises:
+            RoutingError: there is no first source.
+            SlotYieldedError: the download slot is needed; containerd will retry.
+        """
+
+    def failed(self, source: Assignment, fault: Fault) -> None:
+        """Record why a source was abandoned."""
+
+    def pardon(self, peer: Peer) -> None:
+        """Withdraw a failure, because there is no better source."""
+
+    def transferred(self, peer: Peer, *, moved_bytes: int, seconds: float) -> None:
+        """Record a finished transfer."""
+
+    def put_back(self, peer: Peer) -> None:
+        """Make a source the next one again."""
+
+    def on_interrupt(self, interrupt: Callable[[], None]) -> None:
+        """Set the function that stops the current transfer when the rate rule wants another source."""
+
+    def waited_for_source(self) -> None:
+        """Record that the source, and not the client, limits the transfer."""
+
+    async def begin(self, fetch_first_byte: Callable[[], Awaitable[None]]) -> None:
+        """Run `fetch_first_byte`, or raise `SlotYieldedError` if a lease needs the download slot first."""
+
+    def must_end_midway(self) -> bool:
+        """Return whether the response must end early because a lease needs the download slot."""
+
+    def timed_out(self) -> None:
+        """Raise `SlotYieldedError` if the client tolerates another empty response."""
+
+    def close(self, *, is_abandoned: bool) -> None:
+        """End the session. A blob is abandoned if its request ends before its last byte."""
+
+
+class SourceRouter(Protocol):
+    """All that `transfer` uses of routing. Implemented by `HolderSessions` and `SwarmSessions`."""
+
+    async def open(self, query: BlobQuery) -> SourceSession:
+        """Return a session, which the caller closes."""

@@ -4,7 +4,6 @@ In the order of a pull:
 
     fetcher     gets a blob or a manifest from those who have it (`BlobFetcher`)
     sources     whom to ask next: holders that the router names, or sources in the swarm
-    ranges      the requests for one blob that are open together: one download
     holder      one request to one holder
     stream      a blob from one holder after another, and when one is left for the next
     manifests   read, verified, and fetched once however many ask

@@ -11,16 +11,14 @@ import trio
 
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import AllHoldersFailedError, Purpose, Router
+from spegel_gossip.routing.interface import AllHoldersFailedError, BlobQuery, Purpose, SourceRouter
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import BAN_TIMEOUT, TransferHistory
 from spegel_gossip.transfer.holder import BLOBS_PATH, Wanted, ask
-from spegel_gossip.transfer.interface import SlotYieldedError
 from spegel_gossip.transfer.manifests import SingleFlight, manifest_from
-from spegel_gossip.transfer.ranges import OpenBlob
-from spegel_gossip.transfer.sources import Candidate, Sources, SwarmLookup, SwarmLookups
+from spegel_gossip.transfer.sources import Candidate, Sources
 from spegel_gossip.transfer.stream import PeerBlobStream
 from spegel_gossip.util.findings import Check, Finding, Level, some_of
 
@@ -32,25 +30,21 @@ class PeerBlobFetcher:
 
     def __init__(
         self,
-        router: Router,
+        router: SourceRouter,
         client: PeerClient,
         config: TransferConfig,
         *,
         zone: str = "",
-        swarm: SwarmLookups | None = None,
         reports: Reports | None = None,
     ) -> None:
         """Take the process's router and client, this node's zone, its part in the swarm, and who counts."""
         self._router = router
-        self._swarm = swarm
         self._client = client
         self._config = config
         self._history = TransferHistory(zone, (reports or Reports()).arrivals)
         self._manifests = SingleFlight(self._fetch_manifest)
 
-    async def open(
-        self, digest: Digest, *, start: int = 0, stop: int | None = None, is_range: bool = False
-    ) -> PeerBlobStream:
+    async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> PeerBlobStream:
         """Find a source and begin; returns when its first byte is in.
 
         Raises:
@@ -62,28 +56,17 @@ class PeerBlobFetcher:
         history.arrivals.asked(digest, begun_at)
         if history.empty_answers.are_enough(digest, begun_at):
             raise AllHoldersFailedError(digest, ["its answers ended without a byte, again and again"])
-        sibling = history.open_blobs.join(digest, start, is_open_range=is_range and stop is None)
-        try:
-            # Joined before it is looked: ranges that begin together must see each other.
-            lookup = await self._lookup_for_ingest(digest, start)
-        except BaseException:
-            history.open_blobs.leave(digest, sibling)
-            raise
-        sources = self._sources(digest, Purpose.FETCH, sibling.blob, lookup)
+        sources = await self._sources(digest, Purpose.FETCH)
         stream = PeerBlobStream(
             Wanted(digest, start, stop),
-            sibling,
             sources,
             client=self._client,
             history=history,
             config=self._config,
         )
         try:
-            with metrics.HELD.track_inprogress(), self._in_time(sources, lookup):
-                if lookup is None:
-                    await stream.fetch_first_byte()
-                else:
-                    await lookup.begin(stream.fetch_first_byte, is_sole=sibling.is_sole)
+            with metrics.HELD.track_inprogress(), self._in_time(sources, may_yield=True):
+                await sources.session.begin(stream.fetch_first_byte)
         except BaseException:
             # It may have begun, and its client have left in that moment: nobody else would close it.
             await stream.aclose(delivered=0)
@@ -91,19 +74,16 @@ class PeerBlobFetcher:
         metrics.FIRST_BYTE_SECONDS.labels("blob").observe(trio.current_time() - begun_at)
         return stream
 
-    async def _lookup_for_ingest(self, digest: Digest, start: int) -> SwarmLookup | None:
-        return None if self._swarm is None else await self._swarm.for_ingest(digest, start)
-
     @contextmanager
-    def _in_time(self, sources: Sources, lookup: SwarmLookup | None = None) -> Iterator[None]:
+    def _in_time(self, sources: Sources, *, may_yield: bool = False) -> Iterator[None]:
         """Bound the search for a source; at its end a slot is given back, if containerd bears one more."""
         timeout = self._config.answer_timeout
         try:
             with trio.fail_after(timeout):
                 yield
         except trio.TooSlowError:
-            if lookup is not None and lookup.may_yield():
-                raise SlotYieldedError(sources.digest, lookup.total) from None
+            if may_yield:
+                sources.session.timed_out()
             attempts = [*sources.attempts, f"no source within {timeout:g} s"]
             raise AllHoldersFailedError(sources.digest, attempts) from None
 
@@ -147,7 +127,7 @@ class PeerBlobFetcher:
         Raises:
             RoutingError: as for `open`.
         """
-        sources = self._sources(digest, Purpose.READ)
+        sources = await self._sources(digest, Purpose.READ)
         with self._in_time(sources):
             _, size = await sources.first(partial(self._size_from, digest))
         return size
@@ -170,29 +150,24 @@ class PeerBlobFetcher:
         self._history.arrivals.given(digest, len(content))
         return content
 
-    def _sources(
-        self,
-        digest: Digest,
-        purpose: Purpose,
-        blob: OpenBlob | None = None,
-        lookup: SwarmLookup | None = None,
-    ) -> Sources:
-        return Sources(
-            self._router,
-            digest,
-            purpose,
-            config=self._config,
-            is_banned=self._history.wrong_bytes.is_banned,
-            blob=blob,
-            swarm=lookup,
+    async def _sources(self, digest: Digest, purpose: Purpose) -> Sources:
+        query = BlobQuery(
+            digest=digest,
+            purpose=purpose,
+            is_banned=partial(self._history.wrong_bytes.is_banned, digest),
+            max_holders=self._config.max_sources,
         )
+        session = await self._router.open(query)
+        return Sources(session, query, config=self._config, active_at=self._history.active_at)
 
     async def _fetch_manifest(self, digest: Digest, may_lease: bool) -> bytes:
-        lookup = await self._lookup_for_ingest(digest, 0) if may_lease else None
-        sources = self._sources(digest, Purpose.FETCH if may_lease else Purpose.READ, lookup=lookup)
+        sources = await self._sources(digest, Purpose.FETCH if may_lease else Purpose.READ)
         begun_at = trio.current_time()
-        with metrics.HELD.track_inprogress(), self._in_time(sources):
-            holder, data = await sources.first(partial(manifest_from, digest, self._client))
+        try:
+            with metrics.HELD.track_inprogress(), self._in_time(sources):
+                holder, data = await sources.first(partial(manifest_from, digest, self._client))
+        finally:
+            sources.session.close(is_abandoned=False)
         metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - begun_at)
         self._history.received(digest, holder, len(data))
         return data

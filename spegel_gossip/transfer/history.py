@@ -14,7 +14,6 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.slots import EmptyAnswers
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Arrivals, Origin
-from spegel_gossip.transfer.ranges import OpenBlobs
 from spegel_gossip.transfer.sources import Candidate
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -45,7 +44,8 @@ class TransferHistory:
         self.rates = Rates()
         self.wrong_bytes = WrongBytes(trio.current_time)
         self.empty_answers = EmptyAnswers()
-        self.open_blobs = OpenBlobs()
+        self.active_at: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
+        """When each peer last sent bytes."""
         self.arrivals = arrivals
         self._zones = ZoneCounter(zone)
 
@@ -53,7 +53,7 @@ class TransferHistory:
         """Count bytes that a holder sent."""
         metrics.BYTES.labels("received", "peer").inc(count)
         self._zones.received(count, zone=holder.peer.zone)
-        self.arrivals.received(digest, count, Origin.PARTIAL if holder.growing else Origin.COMPLETE)
+        self.arrivals.received(digest, count, Origin.PARTIAL if holder.partial else Origin.COMPLETE)
 
 
 class WrongBytes:

@@ -67,6 +67,9 @@ class Reason(Enum):
     SLOW = "slow"
     """Bytes came, far fewer than is usual."""
 
+    REROUTED = "rerouted"
+    """The rate rule found one end of the link slow."""
+
     BANNED = "banned"
     """It was not asked: bytes of this blob that it sent, or helped to send, were wrong."""
 
@@ -92,11 +95,11 @@ TROUBLES = frozenset(
 
 def fault_of(reason: Reason, *, is_growing: bool) -> Fault:
     """Return what the owner hears of a source that was given up, whole or still receiving."""
-    if reason is Reason.BUSY:
-        return Fault.BUSY
+    if reason in {Reason.BUSY, Reason.REROUTED}:
+        return Fault.NONE
     if reason is Reason.STALLED or (is_growing and reason in {Reason.SLOW, Reason.MISS, Reason.EMPTY}):
         return Fault.SILENT  # a growing source may wait for its own turn
-    return Fault.USELESS
+    return {Reason.UNREACHABLE: Fault.UNREACHABLE, Reason.MISS: Fault.MISSING}.get(reason, Fault.USELESS)
 
 
 class HolderFailedError(SpegelGossipError):

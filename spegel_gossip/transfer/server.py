@@ -8,20 +8,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 
 import structlog
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.net.http.head import NO_HEADERS
-from spegel_gossip.net.splice.delivery import Ending, Throttle
+from spegel_gossip.net.splice.delivery import Ending, Outlet, Throttle
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidRangeError
 from spegel_gossip.oci.media_type import OCTET_STREAM
 from spegel_gossip.oci.range import ByteRange, parse_range, unsatisfied_content_range
+from spegel_gossip.routing.swarm.uplink import Upload
 from spegel_gossip.stores.content import (
     BlobReader,
     ContentNotFoundError,
@@ -73,6 +74,7 @@ class TransferServer:
         pump: Pump,
         place_of: PlaceOf | None = None,
         is_given_up: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
+        measuring: Callable[[Upload], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         """Register the two paths; nothing runs but what the server calls.
 
@@ -83,7 +85,9 @@ class TransferServer:
             pump: the process's one
             place_of: how far this node is with a blob; None: growing copies are not sent
             is_given_up: whether nobody need wait for more of an ingest here than so many bytes
+            measuring: samples an upload's rate while it lasts
         """
+        self._measuring = measuring
         self._readers = Readers(config.max_partial_uploads)
         self._store = store
         self._place_of = place_of
@@ -181,6 +185,17 @@ class TransferServer:
         is_waiting = status.offset <= child.offset and status.offset < status.total
         return is_waiting and self._is_given_up(digest, status.offset)
 
+    def _measure(
+        self, reader: str, source: BlobReader | PartialBlob, body: ByteRange, outlet: Outlet
+    ) -> AbstractContextManager[object]:
+        def poll() -> tuple[int, int]:
+            if is_committed(source):
+                return outlet.acknowledged(), body.length
+            status = source.poll()
+            return outlet.acknowledged(), 0 if status is None else min(status.offset, body.stop) - body.start
+
+        return self._measuring(Upload(reader, poll))
+
     async def _answer(
         self, request: PeerRequest, exchange: PeerExchange, digest: Digest, source: BlobReader | PartialBlob
     ) -> None:
@@ -203,17 +218,24 @@ class TransferServer:
         if part is not None:
             headers["Content-Range"] = part.content_range(size)
         status, body = (200, ByteRange(0, size)) if part is None else (206, part)
+        measure = partial(self._measure, request.sender, source, body)
         with self._readers.reading(str(digest), request.sender, is_partial=not is_committed(source)):
             if is_committed(source):
                 kind = "read" if source.fileno() is None else "file"
                 delivery = await self._pump.answer(
-                    exchange, status, headers, source, body, throttle=self._throttle
+                    exchange, status, headers, source, body, throttle=self._throttle, observer=measure
                 )
             else:
                 kind, is_over = GROWING, partial(self._is_given_up, digest)
                 sock = await exchange.start(status, headers, content_length=body.length)
                 delivery = await self._pump.send_growing(
-                    sock, source, body.start, body.length, is_over=is_over, throttle=self._throttle
+                    sock,
+                    source,
+                    body.start,
+                    body.length,
+                    is_over=is_over,
+                    throttle=self._throttle,
+                    observer=measure,
                 )
                 exchange.finish(sent=delivery.moved)
         metrics.BYTES.labels("sent", kind).inc(delivery.moved)

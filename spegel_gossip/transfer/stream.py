@@ -9,12 +9,10 @@ from __future__ import annotations
 import math
 import select
 import socket
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import partial
-from typing import Final
 
 import trio
 
@@ -22,17 +20,13 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.routing.interface import AllHoldersFailedError
-from spegel_gossip.routing.swarm.request import Drip
+from spegel_gossip.routing.swarm.request import Drip, Fault
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import Rates, TransferHistory
 from spegel_gossip.transfer.holder import HolderFailedError, Opened, Reason, Wanted, open_blob
 from spegel_gossip.transfer.interface import SlotYieldedError
-from spegel_gossip.transfer.ranges import Sibling
 from spegel_gossip.transfer.sources import Candidate, Sources
-
-CLOSE_GRACE: Final = 0.5
-"""Seconds that a client has to close a range where the next one begins, before more of it is fetched."""
 
 
 class PeerBlobStream:
@@ -45,7 +39,6 @@ class PeerBlobStream:
     def __init__(
         self,
         wanted: Wanted,
-        sibling: Sibling,
         sources: Sources,
         *,
         client: PeerClient,
@@ -54,7 +47,6 @@ class PeerBlobStream:
     ) -> None:
         """Take what to ask for, and whom; nobody is asked yet."""
         self._wanted = wanted
-        self._sibling = sibling
         self._sources = sources
         self._client = client
         self._history = history
@@ -113,8 +105,7 @@ class PeerBlobStream:
 
         Raises:
             SlotYieldedError: it ends here, as it was told to.
-            AllHoldersFailedError: no source is left; end the answer short. With several
-                streams of one blob it is raised for the lowest offset first.
+            AllHoldersFailedError: no source is left; end the answer short.
         """
         if (segment := self._segment) is not None:
             if not self._is_handed_out:
@@ -124,15 +115,11 @@ class PeerBlobStream:
                 raise SlotYieldedError(self.digest, self.size)
             if segment.verdict is Judgement.SLOW:
                 return await self._replace_slow(segment, offset)
-            if offset < segment.opened.stop:
-                self._leave(segment, offset, segment.failure())
-            else:
-                await self._end_piece(segment, offset)
+            self._leave(segment, offset, segment.failure())
         try:
             return await self._open(offset)
         except AllHoldersFailedError:
             self._is_exhausted = True
-            await self._sibling.wait_for_turn()
             raise
 
     async def aclose(self, *, delivered: int) -> None:
@@ -153,35 +140,24 @@ class PeerBlobStream:
         if has_begun:
             metrics.IN_FLIGHT.labels("received").dec()
             self._history.arrivals.closed(self.digest)
-        self._history.open_blobs.leave(self.digest, self._sibling)
         is_whole = has_begun and offset >= self.stop
-        if self._sources.swarm is not None and not (is_whole or self._sibling.blob.members):
-            self._sources.swarm.left()
+        self._sources.session.close(is_abandoned=not is_whole)
 
     async def _open(self, offset: int) -> PeerSegment:
         """Go on with the first holder that sends the byte at an offset, and leave one that was only slow."""
-        stops = [stop for stop in (self._sibling.piece_end(offset), self._wanted.stop) if stop is not None]
-        wanted = replace(self._wanted, start=offset, stop=min(stops, default=None))
+        wanted = replace(self._wanted, start=offset)
         holder, opened = await self._sources.first(partial(self._ask, wanted), offset=offset)
         if self._segment is not None:
             self._leave(self._segment, offset, self._segment.failure())
-        self._source = self._sibling.holder = holder.peer.name
-        if holder.growing is None:
+        self._source = holder.peer.name
+        if holder.partial is None:
             pace = Pace(self._config, rates=self._history.rates)
         else:  # it is as fast as what it receives from
             pace = Pace(self._config, drip=holder.drip, patience=holder.stall_timeout)
-        must_end = self._must_end if holder.growing is None else None
         now = trio.current_time()
-        self._segment = PeerSegment(holder, opened, pace, must_end, now, opened.start)
+        self._segment = PeerSegment(holder, opened, pace, now, opened.start, self._sources, judged_at=now)
+        self._sources.session.on_interrupt(self._interrupt)
         return self._segment
-
-    async def _end_piece(self, segment: PeerSegment, offset: int) -> None:
-        self._leave(segment, offset)
-        self._sources.put_back(segment.holder.peer)
-        if segment.opened.start > self.start:
-            # All pieces but the first end where another range begins. As a rule the client has what it
-            # wanted, and closes; what was fetched beyond would be wasted.
-            await trio.sleep(CLOSE_GRACE)
 
     async def _ask(self, wanted: Wanted, holder: Candidate) -> Opened:
         tail = holder.tail_request(wanted.start)
@@ -190,28 +166,28 @@ class PeerBlobStream:
                 self._client, holder.peer, wanted, patience=holder.first_byte_timeout, tail=tail
             )
         except InvalidRangeError as exc:
-            if wanted.start >= max(self._sources.size, wanted.size or 0):
+            if wanted.start >= max(self._sources.session.size, wanted.size or 0):
                 raise
             # The directory, or a first holder, knows the blob to be longer than this one's copy.
             raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
 
     async def _replace_slow(self, slow: PeerSegment, offset: int) -> PeerSegment:
         """Return a segment from another holder, or the slow one again where there is no other."""
-        self._sources.avoid(slow.holder.peer)
+        self._sources.session.failed(slow.holder, Fault.USELESS)
         with suppress(AllHoldersFailedError), trio.move_on_after(self._config.stall_timeout):
             return await self._open(offset)
-        self._sources.avoid_no_more(slow.holder.peer)
+        self._sources.session.pardon(slow.holder.peer)
         slow.keep(offset)
         return slow
 
-    def _must_end(self) -> bool:
-        swarm = self._sources.swarm
-        return swarm is not None and swarm.must_end_midway(is_sole=self._sibling.is_sole)
+    def _interrupt(self) -> None:
+        if self._segment is not None:
+            self._segment.interrupt()
 
     def _leave(self, segment: PeerSegment, offset: int, failure: HolderFailedError | None = None) -> None:
         """Count what a holder sent up to an offset, and say why it is left if it failed."""
-        self._segment, self._sibling.holder = None, ""
-        segment.opened.response.close(drained=offset == segment.opened.stop)
+        self._segment = None
+        segment.opened.response.close(drained=offset == segment.opened.stop and not segment.is_interrupted)
         moved = max(0, offset - segment.opened.start)
         seconds = trio.current_time() - segment.begun_at
         self._history.received(self.digest, segment.holder, moved)
@@ -246,14 +222,14 @@ class PeerSegment:
     holder: Candidate
     opened: Opened
     pace: Pace
-    must_end: Callable[[], bool] | None
-    """Says whether the answer is to end in its middle, for the sake of another blob."""
-
     begun_at: float
     start: int
     """Offset in the blob of the next byte; later than `opened.start` once it was taken up again."""
 
+    sources: Sources
+    judged_at: float
     verdict: Judgement = Judgement.FINE
+    is_interrupted: bool = False
 
     @property
     def source(self) -> str:
@@ -285,10 +261,27 @@ class PeerSegment:
 
     def keeps_pace(self, *, waited: float, moved: int) -> bool:
         """Judge the holder's pace; False ends the reading from it."""
+        if self.is_interrupted:
+            return False
+        since, self.judged_at = self.judged_at, trio.current_time()
+        if 2 * waited >= self.judged_at - since:
+            self.sources.session.waited_for_source()
+        if moved:
+            self.sources.received_from(self.holder)
         self.verdict = self.pace.judge(waited=waited, moved=moved)
-        if self.must_end is not None and self.verdict is Judgement.FINE and self.must_end():
+        if (
+            self.holder.partial is None
+            and self.verdict is Judgement.FINE
+            and self.sources.session.must_end_midway()
+        ):
             self.verdict = Judgement.ENOUGH
         return self.verdict is Judgement.FINE
+
+    def interrupt(self) -> None:
+        """Make the reader see the end of the stream, so that it asks for the next segment."""
+        self.is_interrupted = True
+        with suppress(OSError):  # already closed by the peer
+            self.opened.response.socket.shutdown(socket.SHUT_RDWR)
 
     def keep(self, offset: int) -> None:
         """Go on from an offset though it is slow: there is no other."""
@@ -297,6 +290,8 @@ class PeerSegment:
 
     def failure(self) -> HolderFailedError:
         """Say why it is left: its pace, or else whether its socket is silent or has ended."""
+        if self.is_interrupted:
+            return HolderFailedError(Reason.REROUTED, "looking for a faster path")
         if self.verdict is Judgement.FALLEN_BEHIND:
             # Need not be its own fault: it may have no more to send.
             return HolderFailedError(Reason.STALLED, "its bytes come far more slowly than before")

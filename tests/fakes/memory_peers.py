@@ -113,7 +113,6 @@ class MemoryFetcher:
         *,
         start: int = 0,
         stop: int | None = None,
-        is_range: bool = False,
     ) -> ScriptedStream:
         """Begin to send a part of a blob."""
         data, sources = await self._find(digest)

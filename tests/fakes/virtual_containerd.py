@@ -53,7 +53,8 @@ class VirtualContainerd:
             if fetch.offset < self._swarm.sizes[fetch.blob]:
                 fetch.turn += 1
                 fetch.requests += 1
-                fetch.source, fetch.is_open = "", False
+                fetch.is_open = False
+                self._swarm.mirror.leave(node, fetch)
                 node.swarm.cancel(fetch.request)
                 node.downloads.ended(self._swarm.digests[fetch.blob], is_done=False)
         self._swarm.flush(node)
@@ -91,7 +92,7 @@ class VirtualContainerd:
                 if not swarm.keeps_ingests:
                     one.offset = 0
                 # Either way its file is closed, and whoever reads it hears so.
-                node.downloads.ended(swarm.digests[one.blob], is_done=False)
+                node.swarm.ingest_ended(swarm.digests[one.blob], is_done=False, now=swarm.now)
                 swarm.flush(node)
                 swarm.mirror.copy_ended(node, one)
         node.queue.clear()
@@ -116,14 +117,19 @@ class VirtualContainerd:
             total=swarm.sizes[fetch.blob],
             can_serve_partial=node.can_serve_partial,
         )
+        request.registry = REGISTRY if swarm.is_confirmed else None
         # What goes on in the middle may be one range of several.
-        node.swarm.watch_slot(request, swarm.now, is_sole=not fetch.asked_with)
+        node.swarm.watch_slot(request, swarm.now)
         swarm.mirror.ask(node, fetch)
         swarm.after(request.check_at - swarm.now, partial(self._look, node, fetch, fetch.requests))
 
     def give_way(self, node: VirtualNode, fetch: Fetch) -> None:
         """Give a slot back that leases wait for."""
         self._swarm.after(YIELD_TIME, partial(self._yield_slot, node, fetch, fetch.requests))
+
+    def reopen(self, node: VirtualNode, fetch: Fetch) -> None:
+        """End a response that has bytes. It cannot become a 404, so containerd requests the rest."""
+        self._yield_slot(node, fetch, fetch.requests, is_byteless=False)
 
     def _look(self, node: VirtualNode, fetch: Fetch, request: int) -> None:
         """Give a slot back that a lease waits for, of a whole copy in its middle; end what is stuck."""
@@ -152,7 +158,7 @@ class VirtualContainerd:
         if source is None or not source.fetches[fetch.blob].is_done:
             return False
         is_read = bool(node.readers.get(fetch.blob))
-        return node.swarm.must_end_midway(fetch.request, now, is_sole=not fetch.asked_with, is_read=is_read)
+        return node.swarm.must_end_midway(fetch.request, now, is_read=is_read)
 
     def _yield_slot(self, node: VirtualNode, fetch: Fetch, request: int, *, is_byteless: bool = True) -> None:
         """End an answer early: containerd asks again, at the end of the line for slots."""

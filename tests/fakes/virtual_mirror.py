@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from fakes.virtual_node import REGISTRY, Fetch, VirtualNode
 from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
+from spegel_gossip.routing.swarm.uplink import Upload
 from spegel_gossip.stores.content import PartialStatus
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import Reason, TailRequest, fault_of, is_ahead
@@ -51,6 +52,9 @@ class VirtualMirror:
                 return
             case NextAction.FETCH:
                 swarm.leased(node, fetch)
+                if request.has_bytes:
+                    swarm.containerd.reopen(node, fetch)
+                    return
             case NextAction.FETCH_UNLEASED:
                 swarm.left_alone(node, fetch)
             case _:
@@ -72,11 +76,15 @@ class VirtualMirror:
         parent = self._swarm.nodes.get(fetch.source)
         if parent is not None:
             parent.readers.get(fetch.blob, {}).pop(node.name, None)
-        fetch.source = ""
+            if fetch.upload is not None:
+                parent.swarm.steering.uplink.closed(fetch.upload, delivered=fetch.upload.poll()[0])
+        node.swarm.steering.detached(fetch.request)
+        fetch.source, fetch.upload, fetch.buffered = "", None, 0
 
     def _read_from(self, node: VirtualNode, fetch: Fetch) -> None:
         swarm, source = self._swarm, fetch.request.source
         assert source is not None
+        node.swarm.steering.attached(fetch.request, source, swarm.now)
         fetch.source, fetch.stamp, fetch.grown_at, fetch.turn = (
             source.name,
             source.stamp,
@@ -85,6 +93,13 @@ class VirtualMirror:
         )
         fetch.looked_at, fetch.had = swarm.now, fetch.offset
         swarm.after(LATENCY, partial(self._open, node, fetch, fetch.turn))
+        fetch.request.interrupt = partial(swarm.after, 0.0, partial(self._move, node, fetch, fetch.turn))
+
+    def _move(self, node: VirtualNode, fetch: Fetch, turn: int) -> None:
+        if fetch.turn == turn:
+            self._swarm.moves += 1
+            fetch.offset, fetch.buffered = fetch.delivered, 0
+            self.ask(node, fetch)
 
     def _open(self, node: VirtualNode, fetch: Fetch, turn: int) -> None:
         """Reach the source, which may refuse: it looks itself whether it is ahead, and has room."""
@@ -106,6 +121,10 @@ class VirtualMirror:
                 self._left(node, fetch, Reason.BUSY)
                 return
             parent.readers.setdefault(fetch.blob, {})[node.name] = None
+        start = fetch.offset
+        fetch.upload = Upload(node.name, lambda: (fetch.delivered - start, held.offset - start))
+        parent.swarm.steering.uplink.opened(fetch.upload, swarm.now)
+        swarm.flush(parent)
         self.tail(node, fetch, turn)
 
     def _left(self, node: VirtualNode, fetch: Fetch, reason: Reason) -> None:
@@ -149,11 +168,12 @@ class VirtualMirror:
         """Leave sources that sent nothing for too long, or far less than came before."""
         swarm = self._swarm
         for fetch in list(node.fetches.values()):
-            waited, moved = swarm.now - fetch.looked_at, fetch.offset - fetch.had
-            fetch.looked_at, fetch.had = swarm.now, fetch.offset
+            waited, moved = swarm.now - fetch.looked_at, fetch.delivered - fetch.had
+            fetch.looked_at, fetch.had = swarm.now, fetch.delivered
             source = fetch.request.source
             if fetch.is_done or not fetch.is_open or fetch.source in {"", REGISTRY} or source is None:
                 continue
+            fetch.request.starved_at = swarm.now
             patience = source.patience or CONFIG.stall_timeout
             is_gone = swarm.is_cut(node.name, fetch.source)
             is_silent = (is_gone or fetch.drips_until <= swarm.now) and (

@@ -10,6 +10,7 @@ from typing import Final
 from spegel_gossip.routing.swarm.downloads import Downloads
 from spegel_gossip.routing.swarm.node import SwarmNode
 from spegel_gossip.routing.swarm.request import SwarmRequest
+from spegel_gossip.routing.swarm.uplink import Upload
 
 SLOTS: Final = 3
 """Requests at once, as containerd has it."""
@@ -56,6 +57,10 @@ class Fetch:
     """From when the patience with the source counts."""
     drips_until: float = 0.0
     """Until when bytes of a step come from a node: to whoever waits for a byte it is not silent."""
+    buffered: int = 0
+    """Bytes of the next step that have arrived from a peer."""
+    upload: Upload | None = None
+    """The source's view of this transfer."""
     looked_at: float = 0.0
     had: int = 0
     """What it had then."""
@@ -73,6 +78,11 @@ class Fetch:
     """Its present request to the registry brought bytes."""
     is_open: bool = False
     """A request to the mirror is open."""
+
+    @property
+    def delivered(self) -> int:
+        """The offset, including bytes that containerd has not written yet."""
+        return self.offset + self.buffered
 
     @property
     def waits_since(self) -> float:

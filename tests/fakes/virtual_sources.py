@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from fakes.virtual_node import REGISTRY, Fetch, VirtualNode
-from spegel_gossip.routing.swarm.owner import SILENCE_TIMEOUT
+from spegel_gossip.routing.swarm.rollout import SILENCE_TIMEOUT
 
 if TYPE_CHECKING:
     from fakes.virtual_swarm import VirtualSwarm
@@ -28,6 +28,8 @@ def has_source(swarm: VirtualSwarm, asker: VirtualNode, asked: Fetch) -> bool:
     rollout = swarm.owners[decider].rollouts.get(swarm.keys[blob]) if decider else None
     known = None if rollout is None else rollout.receivers.get(asker.name)
     # What failed it before its last request, or before a restart, its owner remembers.
+    if rollout is not None and rollout.bypasser == asker.name:
+        return False
     given_up = set() if known is None else {*known.failed}
     for node in swarm.nodes.values():
         fetch = node.fetches.get(blob)

@@ -30,6 +30,9 @@ STEP: Final = 1 << 20
 POLL_DELAY: Final = 0.01
 """Seconds until a tail sees a step, on average."""
 
+TURN_SECONDS: Final = 0.025
+"""The longest that one stream between nodes occupies a link; a slow link splits a step."""
+
 RECORD_DELAY: Final = 0.1
 """Seconds from a commit until the owners have the record."""
 
@@ -76,6 +79,10 @@ class VirtualSwarm:
         self.has_manifest = has_manifest
         self.sizes = [MANIFEST_BYTES, *sizes] if has_manifest else sizes
         self.registry = Link(registry_rate)
+        self.site_link = Link(float("inf"))
+        """Carries all traffic between zones."""
+        self.is_confirmed = True
+        """Whether the registry confirmed the pulls."""
         self.has_shared_slots, self.has_swarm = has_shared_slots, has_swarm
         names = [f"n{number}" for number in range(n)]
         self.names = {name_hash(name): name for name in names}
@@ -96,7 +103,7 @@ class VirtualSwarm:
         self.most_upstream: Counter[int] = Counter()
         """The most fetches of each blob from upstream at the same time, of those under a lease."""
         self.lease_holders: dict[int, dict[str, None]] = {number: {} for number in self.blobs()}
-        self.yields = self.busy = self.uncounted_404s = self.failed_pulls = 0
+        self.moves = self.yields = self.busy = self.uncounted_404s = self.failed_pulls = 0
         self.needless_404s: list[tuple[float, str, int]] = []
         """Of them and of the leases: those given while another node had it all, or more of it and growing."""
         self.is_split_known = False
@@ -176,8 +183,11 @@ class VirtualSwarm:
 
     def after(self, delay: float, action: Callable[[], None]) -> None:
         """Do something later."""
+        self._at(self.now + delay, action)
+
+    def _at(self, when: float, action: Callable[[], None]) -> None:
         self._count += 1
-        heapq.heappush(self._events, (self.now + delay, self._count, action))
+        heapq.heappush(self._events, (when, self._count, action))
 
     def wanted(self, blobs: list[int]) -> list[int]:
         """Return blobs in the order in which a containerd asks for them."""
@@ -226,7 +236,7 @@ class VirtualSwarm:
         timer_at = node.swarm.next_timer_at()
         if timer_at is not None and max(timer_at, self.now) < node.wakes_at:
             node.wakes_at = max(timer_at, self.now)
-            self.after(node.wakes_at - self.now, partial(self._wake, node, node.wakes_at))
+            self._at(node.wakes_at, partial(self._wake, node, node.wakes_at))
 
     def _wake(self, node: VirtualNode, at: float) -> None:
         if node.wakes_at == at and node.is_alive:
@@ -276,17 +286,21 @@ class VirtualSwarm:
             return
         size = self.sizes[fetch.blob]
         count = min(self._step, (size if available is None else available) - fetch.offset)
-        link = self.registry if parent is None else parent.uplink
-        piece = count - sent if parent is not None else min(count - sent, self.registry_piece)
-        done_at = max(link.send(piece, self.now), node.downlink.send(piece, self.now))
         if parent is None:
+            piece = min(count - sent, self.registry_piece)
+            done_at = max(link.send(piece, self.now) for link in (self.registry, node.downlink))
             done_at = max(done_at, self.now + piece / node.upstream_rate)
-            if sent + piece < count:
-                rest = partial(self.step, node, fetch, turn, None, sent=sent + piece)
-                self.after(done_at - self.now, rest)
-                return
         else:
-            fetch.drips_until = done_at
+            links = [parent.uplink, node.downlink]
+            links += [self.site_link] * (self.zones[parent.name] != self.zones[node.name])
+            piece = min(count - sent, int(min(link.rate for link in links) * TURN_SECONDS))
+            done_at = fetch.drips_until = max(link.send(piece, self.now) for link in links)
+            fetch.buffered = sent
+        if sent + piece < count:
+            self._at(
+                done_at, partial(self.step, node, fetch, turn, parent, available=available, sent=sent + piece)
+            )
+            return
         self.after(done_at - self.now, partial(self._arrived, node, fetch, turn, parent, count))
 
     def _arrived(
@@ -294,7 +308,7 @@ class VirtualSwarm:
     ) -> None:
         if fetch.turn != turn or not node.is_alive or (parent and self.is_cut(node.name, parent.name)):
             return
-        fetch.offset += count
+        fetch.offset, fetch.buffered = fetch.offset + count, 0
         if parent is not None and fetch.is_byteless:
             node.swarm.first_byte_received(fetch.request)
         is_first = fetch.offset == count
@@ -313,7 +327,7 @@ class VirtualSwarm:
 
     def _grown(self, node: VirtualNode, fetch: Fetch) -> None:
         digest, size = self.digests[fetch.blob], self.sizes[fetch.blob]
-        node.downloads.changed(digest, offset=fetch.offset, total=size, now=self.now)
+        node.swarm.ingest_changed(digest, offset=fetch.offset, total=size, now=self.now)
         self.most_partial_uploads = max(self.most_partial_uploads, node.partial_uploads)
         self.flush(node)
         for wake in node.tails.pop(fetch.blob, []):

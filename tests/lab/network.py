@@ -137,10 +137,11 @@ class Namespace:
             answer = connection.getresponse()
             return answer.status, answer.read()
 
-    def limit_bandwidth(self, megabits: float) -> None:
-        """Shape both directions of the link, for each `megabits` per second (tbf)."""
-        rate = ("root", "tbf", "rate", f"{megabits}mbit", "burst", "256kb", "latency", "50ms")
-        for inside, device in ((self.name, "eth0"), (self._network.bridge_namespace, self._bridge_port)):
+    def limit_bandwidth(self, megabits: float, *, upload: float | None = None) -> None:
+        """Shape both directions of the link to `megabits` per second (tbf), or the outgoing to `upload`."""
+        ends = ((self.name, "eth0"), (self._network.bridge_namespace, self._bridge_port))
+        for (inside, device), limit in zip(ends, (upload or megabits, megabits), strict=True):
+            rate = ("root", "tbf", "rate", f"{limit}mbit", "burst", "256kb", "latency", "50ms")
             run("tc", "-n", inside, "qdisc", "replace", "dev", device, *rate)
 
     def trickle(self, port: int, bytes_a_second: int) -> None:

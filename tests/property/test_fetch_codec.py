@@ -14,8 +14,11 @@ from spegel_gossip.routing.swarm.messages import (
     FetchNeed,
     FetchRequest,
     FetchResponse,
+    LinkReport,
     Progress,
     ProgressItem,
+    Role,
+    SlowNotice,
 )
 
 MAX_DATAGRAM = 1_100
@@ -28,6 +31,10 @@ needs = st.builds(
     stalled=st.lists(u64, max_size=MAX_FAILED_SOURCES).map(tuple),
     can_serve_partial=st.booleans(),
     missing_bytes=u64,
+    slow=st.lists(u64, max_size=MAX_FAILED_SOURCES).map(tuple),
+    slower_than_registry=st.lists(u64, max_size=MAX_FAILED_SOURCES).map(tuple),
+    is_slow=st.booleans(),
+    role=st.sampled_from(Role),
     is_lease_only=st.booleans(),
 )
 asks = st.builds(FetchRequest, u64, keys, u64, needs, st.booleans())
@@ -36,25 +43,26 @@ told = st.builds(
     *(u64, st.integers(0, 255), st.lists(u64, max_size=MAX_SOURCES).map(tuple), u64, u64, u64, u64),
 )
 items = st.builds(ProgressItem, keys, u64, u64, u64, st.integers(0, 255))
+rates = st.builds(LinkReport, *[u64] * 8) | st.builds(SlowNotice, u64, u64, u64)
 reports = st.builds(
     Progress,
     *(u64, st.integers(0, 65_535), st.booleans(), st.lists(items, max_size=MAX_PROGRESS_ITEMS).map(tuple)),
 )
 
 
-@given(st.one_of(asks, told, reports))
+@given(st.one_of(asks, told, reports, rates))
 def test_what_was_encoded_is_decoded(message: FetchMessage) -> None:
     data = encode_fetch(message)
     assert is_fetch_message(data)
     assert decode_fetch_untrusted(data) == message
 
 
-@given(st.one_of(asks, told, reports))
+@given(st.one_of(asks, told, reports, rates))
 def test_every_message_fits_into_a_datagram(message: FetchMessage) -> None:
     assert len(encode_fetch(message)) <= MAX_DATAGRAM
 
 
-@given(st.one_of(asks, told, reports), st.integers(0, 40))
+@given(st.one_of(asks, told, reports, rates), st.integers(0, 40))
 def test_a_message_of_a_later_release_with_more_fields_is_one_too(message: FetchMessage, more: int) -> None:
     longer = msgpack.packb([*msgpack.unpackb(encode_fetch(message)), *range(more)])
     assert is_fetch_message(longer)

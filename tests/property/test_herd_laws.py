@@ -198,3 +198,27 @@ def test_without_a_registry_one_whole_copy_that_lives_is_enough(
     run_watched(swarm, LONG)
     assert_all_done(swarm)
     assert swarm.registry.sent == 0
+
+
+megabits = st.sampled_from([400, 400, 400, 100, 20])
+
+
+@settings(max_examples=25)
+@given(
+    images,
+    st.lists(st.tuples(megabits, megabits, st.sampled_from("aab")), min_size=NODES, max_size=NODES),
+    st.booleans(),
+    st.integers(0, 1_000),
+)
+def test_uneven_links_cost_at_most_one_more_copy_and_none_without_confirmation(
+    sizes, links, is_confirmed, seed
+):
+    swarm = herd(NODES, sizes, seed=seed, registry_rate=GBIT)
+    swarm.is_confirmed, swarm.asks_in_order = is_confirmed, False
+    for node, (upload, download, zone) in zip(swarm.nodes.values(), links, strict=True):
+        node.uplink.rate, node.downlink.rate = upload * GBIT / 1000, download * GBIT / 1000
+        swarm.zones[node.name] = zone
+    swarm.pull(spread=0.5)
+    run_watched(swarm, LONG)
+    assert_all_done(swarm)
+    assert swarm.egress <= (2 if is_confirmed else 1)

@@ -218,6 +218,7 @@ class LeaseCountsShape(TypedDict):
     """This node's decisions as an owner since it started."""
 
     granted: int
+    bypassed: int
     stood_in: int
     """Leases granted on behalf of an unresponsive first owner."""
 

@@ -8,9 +8,12 @@ whether it deserves a log line, another source, or nothing.
 
 from __future__ import annotations
 
+import fcntl
 import math
 import select
 import socket
+import sys
+import termios
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -188,6 +191,14 @@ class Outlet:
         self._limit_queue()
         self.moved += count
         self._progress_at = trio.current_time()
+
+    def acknowledged(self) -> int:
+        """Return the bytes that have left the socket's send queue."""
+        try:
+            queued = fcntl.ioctl(self.fileno(), termios.TIOCOUTQ, bytes(4))
+        except (OSError, ValueError):  # closed, or a sandbox without this call
+            return self.moved
+        return max(0, self.moved - int.from_bytes(queued, sys.byteorder))
 
     def check_open(self) -> None:
         """Look whether the client is still there, while there is nothing to send.

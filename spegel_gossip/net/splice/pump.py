@@ -6,6 +6,7 @@ One pump for the whole process, because all transfers stand in one line, whichev
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
@@ -64,6 +65,9 @@ class Answering(Protocol):
     def finish(self, *, sent: int) -> None:
         """Say how many bytes of the body went out."""
 
+
+Observer = Callable[[Outlet], AbstractContextManager[object]]
+"""Entered while a body is sent, to measure it."""
 
 READ_CHUNK = 256 << 10
 """Bytes per `read_at` where a blob has no descriptor; containerd's Read sends 1 MiB messages at most."""
@@ -124,6 +128,7 @@ class Pump:
         *,
         throttle: Throttle | None = None,
         place: Place | None = None,
+        observer: Observer = nullcontext,
     ) -> Delivery:
         """Answer a request with a part of a blob, and close the source; the rest is as for `send`.
 
@@ -146,7 +151,13 @@ class Pump:
         begun, delivery = len(first), Delivery(0, Ending.COMPLETE)
         if begun < part.length:
             delivery = await self.send(
-                sock, source, part.start + begun, part.length - begun, throttle=throttle, place=place
+                sock,
+                source,
+                part.start + begun,
+                part.length - begun,
+                observer=observer,
+                throttle=throttle,
+                place=place,
             )
         else:
             await close_source(source, delivered=begun)
@@ -162,6 +173,7 @@ class Pump:
         *,
         throttle: Throttle | None = None,
         place: Place | None = None,
+        observer: Observer = nullcontext,
     ) -> Delivery:
         """Send `count` bytes of a blob from `offset`, and close the source.
 
@@ -178,7 +190,8 @@ class Pump:
         else:
             work = partial(self._push_reads, outlet, source, offset, count)
         try:
-            return await self._deliver(outlet, work)
+            with observer(outlet):
+                return await self._deliver(outlet, work)
         finally:
             await close_source(source, delivered=outlet.moved)
 
@@ -191,6 +204,7 @@ class Pump:
         *,
         is_over: Callable[[int], bool] = lambda _offset: False,
         throttle: Throttle | None = None,
+        observer: Observer = nullcontext,
     ) -> Delivery:
         """Send `count` bytes from `offset` of a blob that is still arriving, as they arrive, and close it.
 
@@ -207,7 +221,8 @@ class Pump:
                 files=self._files,
                 is_over=is_over,
             )
-            return await self._deliver(outlet, work)
+            with observer(outlet):
+                return await self._deliver(outlet, work)
         finally:
             with trio.move_on_after(CLOSE_TIMEOUT, shield=True):
                 await growing.aclose()

@@ -99,7 +99,7 @@ class Resolver:
             pull_sources=pull_sources,
         )
         self._pulls = PullTracker()
-        self._confirmed_blobs: BoundedTable[Digest, bool] = BoundedTable(MAX_TRACKED_BLOBS)
+        self._confirmed_blobs: BoundedTable[Digest, str | None] = BoundedTable(MAX_TRACKED_BLOBS)
         self._images: dict[Reference, ImageChanged] = {}
         self._tag_counts: Counter[Reference] = Counter()
         self._published: dict[Reference, dict[FactKey, Fact]] = {}
@@ -220,11 +220,11 @@ class Resolver:
             raise DeferredToRegistryError(_REGISTRY_DECIDES)
         if not await self.scope.allows_as_blob(name, digest):
             raise ForeignManifestError(name)
-        self._confirmed_blobs[digest] = self._pulls.is_deferred(name)
+        self._confirmed_blobs[digest] = name.registry if self._pulls.is_deferred(name) else None
 
-    def is_confirmed(self, digest: Digest) -> bool:
-        """Whether the registry resolved the pull that last requested this blob, and so can send it."""
-        return self._confirmed_blobs.get(digest, False)
+    def confirming_registry(self, digest: Digest) -> str | None:
+        """The registry that resolved the pull that last requested this blob, and so can send it."""
+        return self._confirmed_blobs.get(digest)
 
     def _defer(self, name: Reference, registry: Assessment) -> None:
         is_down = registry.state is RegistryState.DOWN

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import structlog
@@ -26,11 +27,13 @@ from spegel_gossip.routing.directory.messages import Outgoing, PurgeItem
 from spegel_gossip.routing.interface import FetchLeasedError, Holders, NoHolderError, OwnersUnreachableError
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.choice import HolderChoice
+from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.queries import DirectoryClient, unix_ms
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
 from spegel_gossip.routing.swarm.codec import decode_fetch_untrusted, encode_fetch, is_fetch_message
 from spegel_gossip.routing.swarm.node import SwarmNode
 from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
+from spegel_gossip.routing.swarm.uplink import Upload
 from spegel_gossip.stores.content import BlobAdded, ContentEvent, PartialChanged, PartialLeft, PartialRemoved
 from spegel_gossip.transfer.interface import SlotYieldedError
 
@@ -73,12 +76,10 @@ class FetchDriver:
         self._has = has
         self._set_note = set_note
         self._on_purged = on_purged
-        self.asker = DirectoryClient(directory, transport, self.wake_for_streams)
+        self._pending = PendingRequests(self.wake_if_due)
+        self.asker = DirectoryClient(directory, transport, self._pending)
         self.node = SwarmNode(directory, first_id=first_id, can_yield=can_yield, can_reach=self.can_reach)
         directory.look_after_spreads_by(self.node.describe, self.node.holder_added)
-        self._requests: dict[SwarmRequest, trio.Event] = {}
-        """Those that wait for an owner's word."""
-
         self._rechecks: deque[PackedKey] = deque()
         self._streaming = 0
         self._is_changing_ring = False
@@ -101,6 +102,7 @@ class FetchDriver:
                     nursery.start_soon(self._change_ring)
                 self._directory.handle_timer(now)
                 self.node.handle_timer(now, unix_ms())
+                self._pending.handle_timer(now)
                 self._flush()
                 self._start_waiting(nursery)
                 self._count()
@@ -112,11 +114,6 @@ class FetchDriver:
     def wake(self) -> None:
         """Have `run` look at the engine again: a deadline may have moved, or something wait."""
         self._wakeup.set()
-
-    def wake_for_streams(self) -> None:
-        """Wake `run` where requests wait to be sent."""
-        if self._transport.streams:
-            self.wake()
 
     def wake_if_due(self) -> None:
         """Wake `run` where something waits for it, or a deadline moved.
@@ -138,14 +135,12 @@ class FetchDriver:
             NoHolderError: nobody has it, and this node may fetch it or not.
             OwnersUnreachableError: no owner answers such a question.
         """
-        decided = self._requests[request] = trio.Event()
         try:
             self.node.ask(request, trio.current_time(), unix_ms())
             self._flush_swarm()
-            self.wake_if_due()
-            await decided.wait()
+            # The engine retries one owner at a time: a hedged request could be granted two leases.
+            await self._pending.wait(request, lambda _now: None if request.next_action else math.inf)
         finally:
-            del self._requests[request]
             self.node.cancel(request)
         digest, source = request.digest, request.source
         match request.next_action:
@@ -167,6 +162,17 @@ class FetchDriver:
         self.node.downloads.left(digest)
         self.wake()
 
+    @contextmanager
+    def measuring(self, upload: Upload) -> Iterator[None]:
+        """Sample an upload's rate while it lasts."""
+        uplink = self.node.steering.uplink
+        uplink.opened(upload, trio.current_time())
+        self.wake_if_due()
+        try:
+            yield
+        finally:
+            uplink.closed(upload, delivered=upload.poll()[0])
+
     def can_reach(self, name: str) -> bool:
         """Return whether a member can be read from, as far as this node knows."""
         peer = self._transport.peer(name)
@@ -174,15 +180,14 @@ class FetchDriver:
 
     def on_content(self, event: ContentEvent) -> None:
         """Follow the ingests of the local store."""
-        downloads = self.node.downloads
+        now = trio.current_time()
         match event:
             case PartialChanged(digest, status):
-                now = trio.current_time()
-                downloads.changed(digest, offset=status.offset, total=status.total, now=now)
+                self.node.ingest_changed(digest, offset=status.offset, total=status.total, now=now)
             case BlobAdded(digest):
-                downloads.ended(digest, is_done=True)
+                self.node.ingest_ended(digest, is_done=True, now=now)
             case PartialRemoved(digest) | PartialLeft(digest):
-                downloads.ended(digest, is_done=False)
+                self.node.ingest_ended(digest, is_done=False, now=now)
             case _:
                 return
         # An ingest grows fifty times a second, and is told of twice.
@@ -268,8 +273,7 @@ class FetchDriver:
         for to, message in self.node.messages_to_send():
             self._transport.send(Outgoing(to, message.id, encode_fetch(message), by_stream=False), now)
         for request in self.node.decided():
-            if request in self._requests:
-                self._requests[request].set()
+            self._pending.advance(request)
 
     # -- what `run` does ----------------------------------------------------------------------
 
@@ -277,7 +281,7 @@ class FetchDriver:
         return None if self._is_changing_ring else self._directory.ring_change_at()
 
     def _next_timer_at(self) -> float:
-        engines = (self._directory.next_timer_at(), self.node.next_timer_at())
+        engines = (self._directory.next_timer_at(), self.node.next_timer_at(), self._pending.next_timer_at())
         return min(at for at in (*engines, self._ring_change_at(), self._count_at) if at is not None)
 
     async def _change_ring(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,6 +20,7 @@ from spegel_gossip.routing.directory.keys import Key, PackedKey, is_tag, pack_ke
 from spegel_gossip.routing.directory.messages import Answered, AskedFor, KeyAnswer, Outgoing
 from spegel_gossip.routing.interface import NoHolderError, OwnersUnreachableError, Purpose
 from spegel_gossip.routing.lookup import metrics
+from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.transport import Transport
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -28,7 +30,8 @@ MAX_OPEN_QUESTIONS: Final = 4_096
 ANYBODY_TIMEOUT: Final = 0.25
 """Seconds to wait for members that are no owners: who lives answers in a few milliseconds."""
 
-_Receive = Callable[[str, KeyAnswer], None]
+_Receive = Callable[[str, KeyAnswer | None], None]
+"""Takes a member's response, or None if the request could not be delivered."""
 
 CACHE_INTERVAL: Final = 1.0
 """Seconds an answer is used for."""
@@ -154,52 +157,38 @@ class AnswerCache:
 class DirectoryClient:
     """Asks owners, this node among them, in the name of whoever waits."""
 
-    def __init__(self, directory: Directory, transport: Transport, wake_driver: Callable[[], None]) -> None:
+    def __init__(self, directory: Directory, transport: Transport, pending: PendingRequests) -> None:
         self._directory = directory
         self._transport = transport
-        self._wake_driver = wake_driver
-        self._asked: dict[int, _Asked] = {}
+        self._pending = pending
+        self._asked: dict[int, _Sent] = {}
 
     async def inquire(
         self, key: PackedKey, order: Sequence[str], purpose: AskedFor = AskedFor.READ
     ) -> tuple[KeyAnswer, LookupOutcome]:
         """Return what the owners say of a key; at once and without a packet where this node can tell."""
         lookup = HedgedLookup(order, trio.current_time())
-        changed = trio.Event()
-        ids: list[int] = []
 
-        def receive(owner: str, answer: KeyAnswer) -> None:
-            lookup.answered(owner, answer)
-            changed.set()
-
-        def fail(owner: str) -> None:
-            lookup.failed(owner)
-            changed.set()
-
-        def ask(owner: str, *, by_stream: bool) -> None:
-            if owner == self._directory.name:
-                answer = self._directory.ask_self(key, trio.current_time(), unix_ms(), purpose)
-                lookup.answered(owner, answer)
+        def receive(owner: str, answer: KeyAnswer | None) -> None:
+            if answer is None:
+                lookup.failed(owner)
             else:
-                ids.append(self._ask(owner, key, purpose, receive, fail, by_stream=by_stream))
+                lookup.answered(owner, answer)
 
-        try:
-            while True:
-                while due := lookup.owners_to_ask(trio.current_time()):
-                    for owner in due:
-                        ask(owner, by_stream=False)
-                for owner in lookup.owners_to_repeat(trio.current_time()):
-                    ask(owner, by_stream=True)
-                lookup.handle_timer(trio.current_time())
-                if lookup.outcome is not None:
-                    return lookup.outcome
-                with trio.move_on_at(lookup.next_timer_at()):
-                    await changed.wait()
-                changed = trio.Event()
-        finally:
-            metrics.HEDGES.inc(lookup.hedges)
-            for id_ in ids:
-                self._asked.pop(id_, None)
+        def step(now: float) -> float | None:
+            while due := lookup.owners_to_ask(now):
+                for owner in due:
+                    self._ask(_Sent(owner, receive), key, purpose, sent)
+            for owner in lookup.owners_to_repeat(now):
+                self._ask(_Sent(owner, receive, by_stream=True), key, purpose, sent)
+            lookup.handle_timer(now)
+            return None if lookup.outcome else lookup.next_timer_at()
+
+        with ExitStack() as sent:
+            while lookup.outcome is None:
+                await self._pending.wait(receive, step)
+        metrics.HEDGES.inc(lookup.hedges)
+        return lookup.outcome
 
     async def ask_any(self, key: PackedKey, members: Sequence[str]) -> KeyAnswer | None:
         """Ask members that are no owners at once, and return the best answer; None if nobody has it.
@@ -207,28 +196,21 @@ class DirectoryClient:
         For a digest the first who has it will do; of a tag, the newest observation within
         the time there is.
         """
-        changed = trio.Event()
-        heard: dict[str, KeyAnswer] = {}
+        silent, found = set(members), list[KeyAnswer]()
+        deadline = trio.current_time() + ANYBODY_TIMEOUT
 
-        def receive(member: str, answer: KeyAnswer) -> None:
-            heard[member] = answer
-            changed.set()
+        def receive(member: str, answer: KeyAnswer | None) -> None:
+            silent.discard(member)
+            if answer is not None and not answer.is_nobody:
+                found.append(answer)
 
-        ids = [
-            self._ask(member, key, AskedFor.READ, receive, lambda _member: None, by_stream=False)
-            for member in members
-        ]
-        try:
-            with trio.move_on_after(ANYBODY_TIMEOUT):
-                while len(heard) < len(members):
-                    await changed.wait()
-                    changed = trio.Event()
-                    if not is_tag(key) and any(not answer.is_nobody for answer in heard.values()):
-                        break
-        finally:
-            for id_ in ids:
-                self._asked.pop(id_, None)
-        found = [answer for answer in heard.values() if not answer.is_nobody]
+        def step(now: float) -> float | None:
+            return None if not silent or now >= deadline or (found and not is_tag(key)) else deadline
+
+        with ExitStack() as sent:
+            for member in members:
+                self._ask(_Sent(member, receive), key, AskedFor.READ, sent)
+            await self._pending.wait(receive, step)
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
     async def ask_one(self, key: PackedKey, owner: str) -> KeyAnswer | None:
@@ -244,39 +226,33 @@ class DirectoryClient:
         if asked.by_stream:
             self._transport.only_streams_reach(asked.owner, trio.current_time())
         asked.receive(answer.owner, answer.answers[0])
+        self._pending.advance(asked.receive)
 
     def failed(self, id_: int) -> None:
         """Take in that a question did not reach its owner."""
         asked = self._asked.get(id_)
         if asked is not None:
-            asked.fail(asked.owner)
+            asked.receive(asked.owner, None)
+            self._pending.advance(asked.receive)
 
-    def _ask(
-        self,
-        owner: str,
-        key: PackedKey,
-        purpose: AskedFor,
-        receive: _Receive,
-        fail: Callable[[str], None],
-        *,
-        by_stream: bool,
-    ) -> int:
-        id_, body = self._directory.question(key, purpose)
-        if len(self._asked) < MAX_OPEN_QUESTIONS:
-            self._asked[id_] = _Asked(owner, receive, fail, by_stream)
-            self._transport.send(Outgoing(owner, id_, body, by_stream), trio.current_time())
-            self._wake_driver()
-        return id_
+    def _ask(self, message: _Sent, key: PackedKey, purpose: AskedFor, sent: ExitStack) -> None:
+        now = trio.current_time()
+        if message.owner == self._directory.name:
+            message.receive(message.owner, self._directory.ask_self(key, now, unix_ms(), purpose))
+        elif len(self._asked) < MAX_OPEN_QUESTIONS:
+            id_, body = self._directory.question(key, purpose)
+            self._asked[id_] = message
+            sent.callback(self._asked.pop, id_)
+            self._transport.send(Outgoing(message.owner, id_, body, message.by_stream), now)
 
 
-@dataclass(slots=True)
-class _Asked:
-    """A question that waits for its answer."""
+@dataclass(frozen=True, slots=True)
+class _Sent:
+    """Routes the response to one message."""
 
     owner: str
     receive: _Receive
-    fail: Callable[[str], None]
-    by_stream: bool
+    by_stream: bool = False
 
 
 def unix_ms() -> int:

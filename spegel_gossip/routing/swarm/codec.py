@@ -1,4 +1,4 @@
-"""Fetch messages as bytes: one msgpack array each, kind and id in front, as in `codec`."""
+"""Encodes each swarm message as a msgpack array that starts with its kind and id."""
 
 from __future__ import annotations
 
@@ -16,27 +16,32 @@ from spegel_gossip.routing.swarm.messages import (
     FetchNeed,
     FetchRequest,
     FetchResponse,
+    LinkReport,
     Progress,
     ProgressItem,
+    Role,
+    SlowNotice,
 )
 from spegel_gossip.swim.fields import U16, U64, integer
 
 MAX_FETCH_BYTES: Final = 4_096
-"""Longest message looked at; they are all made to fit into a datagram."""
+"""The longest message that is parsed. All valid ones fit in a datagram."""
 
 _MAX_FIELDS = 64
 _FLAG_MUST_DECIDE = 1
 _FLAG_NO_PARTIAL = 8
 _FLAG_LEASE_ONLY = 16
+_FLAG_SLOW = 32
+_ROLE_FLAGS: Final = {Role.RELAY: 64, Role.LEAF: 128}
 _SHORT_ARRAY = 0x90
-"""msgpack's head of an array of up to 15 items, the number in its lower half."""
+"""msgpack's fixarray marker; the low four bits hold the length."""
 
 _LONG_ARRAY = 0xDC
-"""That of a longer one, with the number in two bytes behind it."""
+"""msgpack's array 16 marker; two length bytes follow."""
 
 
 def is_fetch_message(data: bytes) -> bool:
-    """Return whether a directory message is one of these, by its kind: the first item of its array."""
+    """Return whether a message belongs to the swarm rather than the directory, judging by its kind."""
     if not data:
         return False
     head = 3 if data[0] == _LONG_ARRAY else 1
@@ -45,28 +50,41 @@ def is_fetch_message(data: bytes) -> bool:
 
 
 def encode_fetch(message: FetchMessage) -> bytes:
-    """Return a message as it stands in a datagram or a request body."""
+    """Encode a message for a datagram or a request body."""
     match message:
         case FetchRequest():
             need = message.need
             fields: list[object] = [message.key, message.view, need.offset, need.total, _flags(message)]
-            # The zeros are for what older releases want to know, and this one does not say.
-            fields += [list(need.failed), list(need.stalled), 0, [], need.missing_bytes]
-            return pack(FetchKind.ASK, message.id, fields)
+            # Only 0.1.0 reads the empty fields. It accepts 15 items, and this message has that many.
+            fields += [list(need.failed), list(need.stalled), 0, [], need.missing_bytes, []]
+            fields += [list(need.slow), list(need.slower_than_registry)]
+            return pack(FetchKind.REQUEST, message.id, fields)
         case FetchResponse():
             numbers = [message.size, message.token, message.stamp, message.depth]
-            return pack(FetchKind.TOLD, message.id, [message.verdict, list(message.sources), *numbers])
+            return pack(FetchKind.RESPONSE, message.id, [message.verdict, list(message.sources), *numbers])
         case Progress():
             items = [
                 [one.key, one.token, one.offset, one.total, int(one.state), one.parent]
                 for one in message.items
             ]
             return pack(FetchKind.PROGRESS, message.id, [message.sharing, int(message.is_growing), items])
+        case LinkReport():
+            sent = [message.rate, message.upload_rate, message.peak_upload_rate, message.fair_rate]
+            rest = [message.saturated_readers, message.download_rate, message.registry_rate]
+            return pack(FetchKind.LINK_REPORT, message.id, [*sent, *rest])
+        case SlowNotice():
+            return pack(FetchKind.SLOW_NOTICE, message.id, [message.node, message.upload_rate])
 
 
-def _flags(ask: FetchRequest) -> int:
-    own = _FLAG_NO_PARTIAL * (not ask.need.can_serve_partial) | _FLAG_LEASE_ONLY * ask.need.is_lease_only
-    return own | _FLAG_MUST_DECIDE * ask.must_decide
+def _flags(request: FetchRequest) -> int:
+    need = request.need
+    return (
+        _FLAG_MUST_DECIDE * request.must_decide
+        | _FLAG_NO_PARTIAL * (not need.can_serve_partial)
+        | _FLAG_LEASE_ONLY * need.is_lease_only
+        | _FLAG_SLOW * need.is_slow
+        | _ROLE_FLAGS.get(need.role, 0)
+    )
 
 
 def decode_fetch_untrusted(data: bytes) -> FetchMessage:
@@ -77,26 +95,30 @@ def decode_fetch_untrusted(data: bytes) -> FetchMessage:
     """
     kind, id_, fields = unpack_untrusted(data, MAX_FETCH_BYTES)
     if (decoder := _DECODERS.get(kind)) is None:
-        raise DecodeError(f"not a fetch message, but of kind {kind}")
+        raise DecodeError(f"unknown swarm message kind {kind}")
     return decoder(id_, fields)
 
 
-def _decode_ask(id_: int, fields: Sequence[object]) -> FetchMessage:
+def _decode_request(id_: int, fields: Sequence[object]) -> FetchMessage:
     key, view, offset, total, flags, failed, stalled, *more = array(fields, at_least=7, at_most=_MAX_FIELDS)
-    said = integer(flags, U16)
+    bits = integer(flags, U16)
     need = FetchNeed(
         integer(offset, U64),
         integer(total, U64),
         failed=_numbers(failed, MAX_FAILED_SOURCES),
         stalled=_numbers(stalled, MAX_FAILED_SOURCES),
-        can_serve_partial=not said & _FLAG_NO_PARTIAL,
+        can_serve_partial=not bits & _FLAG_NO_PARTIAL,
         missing_bytes=integer(more[2], U64) if len(more) > 2 else 0,
-        is_lease_only=bool(said & _FLAG_LEASE_ONLY),
+        is_lease_only=bool(bits & _FLAG_LEASE_ONLY),
+        slow=_numbers(more[4], MAX_FAILED_SOURCES) if len(more) > 4 else (),
+        slower_than_registry=_numbers(more[5], MAX_FAILED_SOURCES) if len(more) > 5 else (),
+        is_slow=bool(bits & _FLAG_SLOW),
+        role=next((role for role, flag in _ROLE_FLAGS.items() if bits & flag), Role.ANY),
     )
-    return FetchRequest(id_, packed_key(key), integer(view, U64), need, bool(said & _FLAG_MUST_DECIDE))
+    return FetchRequest(id_, packed_key(key), integer(view, U64), need, bool(bits & _FLAG_MUST_DECIDE))
 
 
-def _decode_told(id_: int, fields: Sequence[object]) -> FetchMessage:
+def _decode_response(id_: int, fields: Sequence[object]) -> FetchMessage:
     verdict, sources, size, token, stamp, depth, *_ = array(fields, at_least=6, at_most=_MAX_FIELDS)
     return FetchResponse(
         id_,
@@ -111,10 +133,10 @@ def _decode_told(id_: int, fields: Sequence[object]) -> FetchMessage:
 
 def _decode_progress(id_: int, fields: Sequence[object]) -> FetchMessage:
     sharing, is_growing, items, *_ = array(fields, at_least=3, at_most=_MAX_FIELDS)
-    told = []
+    decoded = []
     for one in array(items, at_most=MAX_PROGRESS_ITEMS):
         key, token, offset, total, state, *parent = array(one, at_least=5, at_most=_MAX_FIELDS)
-        told.append(
+        decoded.append(
             ProgressItem(
                 packed_key(key),
                 token=integer(token, U64),
@@ -128,14 +150,26 @@ def _decode_progress(id_: int, fields: Sequence[object]) -> FetchMessage:
         id_,
         integer(sharing, U16),
         bool(integer(is_growing, U16)),
-        tuple(told),
+        tuple(decoded),
     )
 
 
+def _decode_link_report(id_: int, fields: Sequence[object]) -> FetchMessage:
+    numbers = array(fields, at_least=7, at_most=_MAX_FIELDS)[:7]
+    return LinkReport(id_, *(integer(one, U64) for one in numbers))
+
+
+def _decode_slow_notice(id_: int, fields: Sequence[object]) -> FetchMessage:
+    node, upload_rate, *_ = array(fields, at_least=2, at_most=_MAX_FIELDS)
+    return SlowNotice(id_, integer(node, U64), integer(upload_rate, U64))
+
+
 _DECODERS: Final[dict[int, Callable[[int, Sequence[object]], FetchMessage]]] = {
-    FetchKind.ASK: _decode_ask,
-    FetchKind.TOLD: _decode_told,
+    FetchKind.REQUEST: _decode_request,
+    FetchKind.RESPONSE: _decode_response,
     FetchKind.PROGRESS: _decode_progress,
+    FetchKind.LINK_REPORT: _decode_link_report,
+    FetchKind.SLOW_NOTICE: _decode_slow_notice,
 }
 
 

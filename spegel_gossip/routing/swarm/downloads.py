@@ -74,7 +74,7 @@ class Download:
     @property
     def is_byteless(self) -> bool:
         """Whether nothing came of it since it was first asked for, or leased."""
-        return self.is_open and self.offset == self.begun_at
+        return self.is_open and self.offset <= self.begun_at
 
     @property
     def is_whole(self) -> bool:
@@ -228,6 +228,10 @@ class Downloads:
         return None if one is None or one.state is ProgressState.DONE else one
 
     # -- what others read here ----------------------------------------------------------------
+
+    def get(self, digest: Digest) -> Download | None:
+        """Return a blob's download, if it is tracked."""
+        return self._downloads.get(digest)
 
     def place_of(self, digest: Digest) -> tuple[int, int]:
         """Return how many bytes of a blob are here, and this node's stamp among its receivers."""

@@ -1,156 +1,200 @@
-"""What askers and owners send each other while a blob is fetched: asked, told, and how far it is.
-
-They travel as directory messages do, in the same numbering (`directory.messages.DirectoryKind`).
-"""
+"""The swarm's messages. They share the directory's transport and its numbering of kinds."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import Final
 
 from spegel_gossip.routing.directory.keys import PackedKey
 
 MAX_FAILED_SOURCES: Final = 8
-"""Sources that an asker names as failed, the last ones of more."""
+"""Length of each list of sources in a request; the latest are kept."""
 
 MAX_SOURCES: Final = 8
-"""Sources named in one answer; whoever needs another asks again."""
+"""Sources in one response."""
 
 MAX_PROGRESS_ITEMS: Final = 16
-"""Ingests in one report, so that it fits into a datagram."""
+"""Downloads in one report, so that it fits in a datagram."""
 
 
 class FetchKind(IntEnum):
-    """The first field of a message, above those of `directory.messages.DirectoryKind`: only append."""
+    """A message's first field, numbered above `DirectoryKind`. Append only."""
 
-    ASK = 32
-    TOLD = 33
+    REQUEST = 32
+    RESPONSE = 33
     PROGRESS = 34
+    LINK_REPORT = 35
+    SLOW_NOTICE = 36
 
 
 class Verdict(IntEnum):
-    """What an asker is to do. The numbers are on the wire: only append."""
+    """What the requester must do. The numbers are on the wire: append only."""
 
     READ = 1
-    """Read from the sources, which have it all."""
+    """Read the source's complete copy."""
 
     ATTACH = 2
-    """Read from the source as its own copy grows, and count as its child."""
+    """Read the source's partial copy as it grows."""
 
     LEASE = 3
-    """Fetch from upstream: this is the leave for it."""
+    """Fetch from the registry on behalf of the cluster."""
 
     WAIT = 4
-    """Wait: the owner speaks up again, under the same id, as soon as it can."""
+    """Wait for a second response with the same id."""
 
     REFUSED = 5
-    """Do without: fetch from upstream, uncounted."""
+    """Fetch from the registry without a lease."""
 
     YOUNG = 6
-    """Ask another owner: holders may exist that have not told this one."""
+    """Ask another owner: this one may not know all holders yet."""
+
+
+class Role(Enum):
+    """A node's part in one blob's tree when several large layers are in flight."""
+
+    ANY = auto()
+    RELAY = auto()
+    LEAF = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class FetchNeed:
-    """What this node lacks of a blob that its containerd is fetching."""
+    """The state of the requester's download. Sources are given as name hashes."""
 
     offset: int
-    """Bytes that are here."""
+    """Bytes received."""
 
     total: int
-    """Bytes in all; 0 if unknown."""
+    """The blob's size; 0 if unknown."""
 
     failed: tuple[int, ...] = ()
-    """Name hashes of the sources that are of no use to it, the last ones of many."""
+    """Sources that the requester cannot use."""
 
     stalled: tuple[int, ...] = ()
-    """Of those that sent nothing, or hardly anything, which need not be their fault."""
+    """Sources that stopped sending, possibly because they had nothing to send."""
 
     can_serve_partial: bool = True
-    """Whether nobody can read what is here before it is whole: the content root cannot be read."""
+    """False if the mirror cannot read containerd's content directory."""
 
     missing_bytes: int = 0
-    """Bytes that it lacked of the image when it began; 0 if unknown."""
+    """Bytes of the whole image that were missing when the pull started; 0 if unknown."""
 
     is_lease_only: bool = False
-    """Whether its slot is wanted here: it takes a lease, and neither waits nor reads.
+    """The download slot is needed: accept a lease, but do not wait or read. 0.1.0 may name a source."""
 
-    An older owner may have it read, too.
-    """
+    slow: tuple[int, ...] = ()
+    """Sources to use only as a last resort."""
+
+    slower_than_registry: tuple[int, ...] = ()
+    """Slow sources to which the requester prefers a lease."""
+
+    is_slow: bool = False
+    """Whether the requester is slow itself, and should be a leaf."""
+
+    role: Role = Role.ANY
 
 
 @dataclass(frozen=True, slots=True)
 class FetchRequest:
-    """Asker to owner: I have an open ingest of this; from whom do I get the bytes?"""
+    """Node to owner: asks for a source of a blob that containerd is ingesting."""
 
     id: int
     key: PackedKey
     view: int
-    """Hash of the key's preference list as the asker sees it."""
+    """Hash of the key's preference list as the requester sees it."""
     need: FetchNeed
     must_decide: bool = False
-    """The owners before this one are silent, or all are young: this one decides."""
+    """The preceding owners timed out, or all owners are young."""
 
 
 @dataclass(frozen=True, slots=True)
 class FetchResponse:
-    """Owner to asker: what to do."""
+    """Owner to node: the decision."""
 
     id: int
     verdict: int
-    """A Verdict, or the number of a later release."""
+    """A `Verdict`, or a number from a later release."""
     sources: tuple[int, ...] = ()
-    """Name hashes, the one to try first in front."""
+    """Name hashes, best first."""
     size: int = 0
     token: int = 0
-    """With a lease: by which its progress is known."""
+    """Identifies the lease in progress reports."""
     stamp: int = 0
-    """With a source that is still receiving: the asker's place among those who receive."""
+    """The requester's position in the order of receivers."""
     depth: int = 0
-    """How many receiving nodes stand between upstream and the asker; 0 where the source has it all."""
+    """Hops from the registry to the requester; 0 if the source has a complete copy."""
     why: str = ""
-    """The reason, for people. It is sent to whoever has a blob explained, and to nobody else."""
+    """The reason, shown by `explain`. It is not encoded in this message."""
 
 
 class ProgressState(IntEnum):
-    """What became of an ingest. The numbers are on the wire: only append."""
+    """The state of a download. The numbers are on the wire: append only."""
 
     ARRIVING = 0
     DONE = 1
     ENDED = 2
 
     IDLE = 3
-    """Its request ended, or its lease was given back: its sender reads from nobody until it asks again.
-
-    Releases that do not know this take it for ARRIVING, and keep a place for the sender for a while.
-    """
+    """The request ended or the lease was released. The node has no source until it asks again."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProgressItem:
-    """One ingest of the sender's."""
+    """The progress of one download."""
 
     key: PackedKey
     token: int
-    """Of the lease it is fetched under; 0 where it is read from another node."""
+    """The lease token; 0 when reading from a peer."""
     offset: int
     total: int
     state: int = ProgressState.ARRIVING
     parent: int = 0
-    """Name hash of the node that it is read from, for owners that did not name it; 0 for none."""
+    """The source's name hash, for owners that did not assign it; 0 for none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Receiver to owner: how far my ingests are."""
+    """Node to owner: the progress of its downloads. Only 0.1.0 reads `sharing` and `is_growing`."""
 
     id: int
     sharing: int
-    """Blobs of the sender's that share its line: without a step yet, or fetched from upstream."""
+    """Downloads that are leased or have no bytes yet."""
     is_growing: bool
-    """Whether any fetch of the sender's from upstream grew since its last report."""
+    """Whether any download grew since the last report."""
     items: tuple[ProgressItem, ...]
 
 
-FetchMessage = FetchRequest | FetchResponse | Progress
+@dataclass(frozen=True, slots=True)
+class LinkReport:
+    """Source to reader: the link between them is saturated. Rates are in bytes per second."""
+
+    id: int
+    rate: int
+    """To this reader, over all blobs."""
+    upload_rate: int = 0
+    """To all readers."""
+    peak_upload_rate: int = 0
+    """The best recent `upload_rate`."""
+    fair_rate: int = 0
+    """This reader's part of that peak, if all uploads got equal shares."""
+    saturated_readers: int = 1
+    """Different readers whose links were saturated recently."""
+    download_rate: int = 0
+    """The source's best recent download rate."""
+    registry_rate: int = 0
+    """The rate at which the source is fetching under leases; 1 if not measured yet, 0 if it has none."""
+
+
+@dataclass(frozen=True, slots=True)
+class SlowNotice:
+    """Names a bottleneck: from a reader to its slow source, or from a slow node to its readers."""
+
+    id: int
+    node: int
+    """The slow node's name hash."""
+    upload_rate: int = 0
+    """Its upload rate in bytes per second; 0 if only its downloads are slow."""
+
+
+FetchMessage = FetchRequest | FetchResponse | Progress | LinkReport | SlowNotice

@@ -6,6 +6,7 @@ Messages, events and the time go in. Messages come out, and each request says wh
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
@@ -24,24 +25,21 @@ from spegel_gossip.routing.swarm.messages import (
     FetchMessage,
     FetchRequest,
     FetchResponse,
+    LinkReport,
     Progress,
     ProgressItem,
     ProgressState,
+    SlowNotice,
     Verdict,
 )
-from spegel_gossip.routing.swarm.owner import BlobRecord, Owner
+from spegel_gossip.routing.swarm.owner import Owner
 from spegel_gossip.routing.swarm.request import NextAction, Source, SwarmRequest, stall_patience
+from spegel_gossip.routing.swarm.rollout import BlobRecord
 from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, Slots
-from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.routing.swarm.steering import Steering
 
 PROGRESS_OWNERS: Final = 2
 """Owners that hear how far a blob is: the one that decides, and the one that would after it."""
-
-MAX_PARTS: Final = 4_096
-"""Parts of images remembered; those named longest ago are forgotten first."""
-
-MAX_MISSING_BYTES: Final = 1 << 62
-"""Bytes, at most: sizes are what manifests say, and those come from anybody."""
 
 
 class SwarmNode:
@@ -69,14 +67,12 @@ class SwarmNode:
         self._unix_ms = 0
         self._ids = count(first_id + 1)
         self._silent_until: dict[str, float] = {}
-        self._missing_bytes: BoundedTable[Digest, int] = BoundedTable(MAX_PARTS)
-        """How much was lacked of the image that a blob is part of."""
-
         self._asking: dict[SwarmRequest, LeaseRequest] = {}
         self._decided: list[SwarmRequest] = []
         self._outbox: list[tuple[str, FetchMessage]] = []
         self.downloads = Downloads()
         self.slots = Slots(self.downloads, can_yield=can_yield)
+        self.steering = Steering(directory.name, self.downloads, ids=self._ids, send=self._send)
         self.owner = Owner(self._known, directory.members, first_id, directory.name_of)
         self.verdicts: Counter[str] = Counter()
         """What owners said since the start; `wait` once a request, before what they said in the end."""
@@ -84,31 +80,51 @@ class SwarmNode:
     # -- requests -----------------------------------------------------------------------------
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
-        """Take in what this node lacks of an image that it is about to pull, with the sizes in bytes."""
-        together = min(sum(parts.values()), MAX_MISSING_BYTES)
-        for digest in parts:
-            self._missing_bytes[digest] = together
+        """Record the sizes of the blobs that a starting pull needs."""
+        position = sum(name < self._directory.name for name in self._directory.members)
+        self.steering.pulls.add(parts, position=position)
 
-    def watch_slot(self, request: SwarmRequest, now: float, *, is_sole: bool = True) -> None:
+    def ingest_changed(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
+        """Record how much of a blob containerd has written."""
+        download = self.downloads.get(digest)
+        if download is not None and offset > download.offset:
+            self.steering.received(digest, offset - download.offset, now, is_leased=bool(download.token))
+        self.downloads.changed(digest, offset=offset, total=total, now=now)
+
+    def ingest_ended(self, digest: Digest, *, is_done: bool, now: float) -> None:
+        """Record that containerd committed a blob, or abandoned it."""
+        download = self.downloads.get(digest)
+        if download is not None and download.is_open and not download.is_whole:
+            if is_done:
+                self.ingest_changed(digest, offset=max(download.offset, download.total), total=0, now=now)
+            elif download.token:
+                self.steering.pulls.of(digest).upstream.failed(now)
+        self.downloads.ended(digest, is_done=is_done)
+
+    def watch_slot(self, request: SwarmRequest, now: float) -> None:
         """Begin to look whether a request is to give its slot back.
 
         Args:
             request: it has no byte yet
             now: the time
-            is_sole: whether its blob has no other; of several, one may have made room for another
         """
-        request.is_lease_only = is_sole and self.slots.is_lease_only(request.digest, now)
+        request.is_lease_only = self.slots.is_lease_only(request.digest, now)
         request.check_at = now + HOLD_TIMEOUT
 
     def ask(self, request: SwarmRequest, now: float, unix_ms: int) -> None:
         """Have the owners asked from whom a request reads next; `decided` says when that is known."""
         self._set_time(now, unix_ms)
+        if request.has_bytes and request.registry and self.slots.must_end_midway(request.digest, now):
+            # Slow or stalled responses could hold every slot, and keep the lease from starting.
+            request.next_action = NextAction.YIELD_SLOT
+            self._decided.append(request)
+            return
         if not request.is_lease_only:
             self._follow(request)
         key = request.key
         asking = self._asking[request] = request.lease_request = LeaseRequest(
             key,
-            request.need(missing_bytes=self._missing_bytes.get(request.digest, 0)),
+            self.steering.prepare(request, now),
             self._directory.live_owners(key),
             former=self._directory.former_owner(key, now),
             silent_until=self._silent_until,
@@ -133,19 +149,18 @@ class SwarmNode:
 
     def first_byte_received(self, request: SwarmRequest) -> None:
         """Take in the first byte of a request."""
-        request.is_lease_only = False
+        request.is_lease_only, request.has_bytes = False, True
         self.slots.began(request.digest)
 
-    def must_end_midway(self, request: SwarmRequest, now: float, *, is_sole: bool, is_read: bool) -> bool:
+    def must_end_midway(self, request: SwarmRequest, now: float, *, is_read: bool) -> bool:
         """Return whether an answer from a whole copy ends in its middle, for a lease that waits long.
 
         Args:
             request: it has bytes
             now: the time
-            is_sole: whether it is its blob's only one
             is_read: whether another node reads what arrives here of it
         """
-        may_end = is_sole and request.can_serve_partial and not is_read
+        may_end = request.can_serve_partial and not (is_read or request.offset)  # a resumed one goes on
         return may_end and self.slots.must_end_midway(request.digest, now)
 
     def decided(self) -> list[SwarmRequest]:
@@ -170,6 +185,10 @@ class SwarmNode:
                 reply = self._answer(sender, message)
             case Progress() if sender in self._directory.members:
                 self.owner.progress(sender, message, now, unix_ms)
+            case LinkReport():
+                self.steering.link_reported(sender, message, now)
+            case SlowNotice():
+                self.steering.notice_received(sender, message, now)
             case _:
                 pass  # of a member that is gone
         self._tell_who_waited()
@@ -198,14 +217,19 @@ class SwarmNode:
 
     def next_timer_at(self) -> float | None:
         """Return when `handle_timer` is due, in the past for at once."""
-        timers = [self.owner.next_timer_at(), self.downloads.next_report_at()]
+        timers = [
+            self.owner.next_timer_at(),
+            self.downloads.next_report_at(),
+            self.steering.uplink.next_sample_at(),
+        ]
         timers += [asking.next_timer_at for asking in self._asking.values()]
-        return min((at for at in timers if at is not None), default=None)
+        return min((at for at in timers if at is not None and at < math.inf), default=None)
 
     def handle_timer(self, now: float, unix_ms: int) -> None:
         """Do all that was due by `now`."""
         self._set_time(now, unix_ms)
         self.owner.handle_timer(now)
+        self.steering.handle_timer(now)
         for request, asking in list(self._asking.items()):
             self._go_on(request, asking)
         self._report()
@@ -257,6 +281,7 @@ class SwarmNode:
             self._follow(request)
         if told.verdict == Verdict.LEASE:
             self.downloads.leased(request.digest, told.token, owner, now=self._now)
+            self.steering.leased(request, self._now)
             return NextAction.FETCH
         if told.verdict not in {Verdict.READ, Verdict.ATTACH}:
             return NextAction.FETCH_UNLEASED
@@ -346,6 +371,9 @@ class SwarmNode:
     def _names(self, hashes: Sequence[int]) -> tuple[str, ...]:
         names = (self._directory.name_of(one) for one in hashes)
         return tuple(name for name in names if name is not None)
+
+    def _send(self, to: str, message: FetchMessage) -> None:
+        self._outbox.append((to, message))
 
     def _set_time(self, now: float, unix_ms: int) -> None:
         self._now, self._unix_ms = now, unix_ms

@@ -8,10 +8,9 @@ the registry sends nothing (`downloads`). Who is silent loses it.
 from __future__ import annotations
 
 import math
-from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from spegel_gossip.routing.directory.keys import PackedKey, token_of
@@ -26,15 +25,11 @@ from spegel_gossip.routing.swarm.messages import (
     ProgressState,
     Verdict,
 )
+from spegel_gossip.routing.swarm.placement import Offer, Placement, Placements
+from spegel_gossip.routing.swarm.rollout import NOBODY, SILENCE_TIMEOUT, BlobRecord, ReceivingNode, Rollout
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
-
-SILENCE_TIMEOUT: Final = 3.0
-"""Seconds without a word after which a node is forgotten, and its lease lost; six reports were due."""
-
-HOP_BYTES: Final = 6_250_000
-"""What a node sends at 1 Gbit/s in the 0.05 s that each node of a chain adds."""
 
 STEP_BYTES: Final = 1 << 20
 """containerd writes a growing blob in steps of this size."""
@@ -54,56 +49,6 @@ MAX_ROLLOUTS: Final = 4_096
 MAX_RECEIVERS: Final = 4_096
 """Nodes followed for one blob; who comes after them fetches for itself."""
 
-_NOBODY: Final = ""
-"""The parent of a node whose source is gone."""
-
-
-@dataclass(frozen=True, slots=True)
-class BlobRecord:
-    """What the directory knows of a blob."""
-
-    holders: tuple[str, ...] = ()
-    """Live members who have it all, never the asker."""
-    size: int = 0
-    is_young: bool = False
-    """Whether holders may exist that have not told this owner."""
-    is_first: bool = True
-    """Whether this is the blob's first live owner."""
-    is_former: bool = False
-    """Whether it was a minute ago, and another is now."""
-
-
-@dataclass(slots=True)
-class ReceivingNode:
-    """A node at which the blob arrives, or is to."""
-
-    name: str
-    stamp: int
-    """Of two that have as many bytes, the one with the lower stamp is ahead."""
-    rank: int
-    """Its place among equals: another one for each blob."""
-    heard_at: float
-    offset: int = 0
-    total: int = 0
-    grew_at: float = -math.inf
-    can_serve_partial: bool = True
-    """Nobody can read its copy before it is whole."""
-    is_done: bool = False
-    """It has it all; its record as a holder is there, or on its way."""
-    token: int = 0
-    """Of its lease; 0 for none."""
-    leased_at: float = 0.0
-    leased_with: int = 0
-    has_lost: bool = False
-    """It gave its lease back: what still comes to it from the registry is too little."""
-    parent: str | None = None
-    depth: int = 1
-    """Nodes between the registry and it, itself with them."""
-    failed: dict[str, None] = field(default_factory=dict)
-    """Sources that are not named to it any more."""
-    question: int | None = None
-    """The id of what it waits to hear."""
-
 
 @dataclass(frozen=True, slots=True)
 class LeaseView:
@@ -115,136 +60,6 @@ class LeaseView:
     total: int
     age: float
     receivers: int
-
-
-@dataclass(slots=True)
-class Rollout:
-    """One blob on its way through the cluster."""
-
-    key: PackedKey
-    receivers: dict[str, ReceivingNode] = field(default_factory=dict)
-    served: Counter[str] = field(default_factory=Counter)
-    """How many were told to read from a node."""
-    missing_bytes: int = 0
-    """The most that any asker lacked of the image, in bytes."""
-    last_stamp: int = 0
-    failures: int = 0
-    """Leases in a row whose pull failed without a byte."""
-    paused_until: float = 0.0
-    turn_at: float = math.inf
-    """When those who wait are answered next."""
-    next_turn_at: float = 0.0
-
-    @property
-    def waiting(self) -> list[ReceivingNode]:
-        """Those who wait for a source, in the order in which they came."""
-        return [one for one in self.receivers.values() if one.question is not None]
-
-    def fed(self, holders: Collection[str], now: float) -> set[str]:
-        """Return all whom bytes reach: from the registry, from a whole copy, or from one whom they reach.
-
-        Who asks reads from nobody, so those behind it are not among them: nobody is sent in a circle.
-        """
-        readers: dict[str, list[str]] = {}
-        ways = list(holders)
-        for one in self.receivers.values():
-            is_growing = one.parent is None and not one.has_lost and one.grew_at + SILENCE_TIMEOUT > now
-            if one.is_done or one.token or is_growing:
-                ways.append(one.name)
-            elif one.parent:
-                readers.setdefault(one.parent, []).append(one.name)
-        fed = set(ways)
-        while ways:
-            behind = [name for name in readers.get(ways.pop(), ()) if name not in fed]
-            fed.update(behind)
-            ways += behind
-        return fed
-
-    def is_fed_unheard(self, one: ReceivingNode, now: float) -> bool:
-        """Return whether bytes reach a node from one of which this owner hears nothing, or nothing yet."""
-        parent = self.receivers.get(one.parent or _NOBODY)
-        is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now
-        return bool(one.parent) and is_unheard and one.grew_at + SILENCE_TIMEOUT > now
-
-
-class _Sources:
-    """Who can be read from at one moment, the best in front: nearest to the registry, then least used."""
-
-    def __init__(
-        self,
-        rollout: Rollout,
-        known: BlobRecord,
-        zones: Mapping[str, str],
-        now: float,
-        failed: Collection[str] = (),
-    ) -> None:
-        """Look who is there; the place of a source that failed somebody is free for that one."""
-        self._rollout = rollout
-        self._zones = zones
-        self._holders = known.holders
-        self.fed = rollout.fed(known.holders, now)
-        self._loads = Counter(
-            one.parent for one in rollout.receivers.values() if one.parent and one.name not in failed
-        )
-        size = max((one.total for one in rollout.receivers.values()), default=0) or known.size
-        # A chain uses every uplink once: the fastest way while its length costs less than the bytes.
-        is_chain = (len(zones) - 1) * HOP_BYTES < max(rollout.missing_bytes, size)
-        self._places = 1 if is_chain else 2
-        self._free: dict[str, list[tuple[int, int, int, str]]] = {}
-        for name in known.holders:
-            self.add(name, 0)
-        for one in rollout.receivers.values():
-            if one.name in self.fed and one.name not in known.holders:
-                self.add(one.name, one.depth)
-
-    def add(self, name: str, depth: int) -> None:
-        """Count somebody as a source, if there is a place."""
-        one = self._rollout.receivers.get(name)
-        if self._loads[name] < self._places and (one is None or one.is_done or one.can_serve_partial):
-            rank = 0 if one is None else one.rank
-            free = self._free.setdefault(self._zones.get(name, ""), [])
-            insort(free, (depth, self._rollout.served[name], rank, name))
-
-    def best_for(self, me: ReceivingNode) -> tuple[str, int] | None:
-        """Return the source for a node, and its depth; None where nobody with a place is ahead of it."""
-        near = self._first(self._free.get(self._zones.get(me.name, ""), ()), me)
-        anywhere = (self._first(free, me) for free in self._free.values())
-        found = near or min((one for one in anywhere if one is not None), default=None)
-        if found is None and self._holders:
-            # All places are taken, and there are whole copies: better to share than to wait.
-            found = min(
-                (
-                    (0, self._loads[name], self._rollout.served[name], name)
-                    for name in self._holders
-                    if name != me.name and name not in me.failed
-                ),
-                default=None,
-            )
-        return None if found is None else (found[3], found[0])
-
-    def take(self, name: str, depth: int, child: ReceivingNode) -> None:
-        """Give a place away; who got it is a source for others from now on."""
-        self._loads[name] += 1
-        self.fed.add(child.name)
-        for free in self._free.values():
-            free[:] = [one for one in free if one[3] != name]
-        self.add(name, depth)
-        self.add(child.name, child.depth)
-
-    def _first(
-        self, free: Sequence[tuple[int, int, int, str]], me: ReceivingNode
-    ) -> tuple[int, int, int, str] | None:
-        return next((one for one in free if one[3] not in me.failed and self._is_ahead(one[3], me)), None)
-
-    def _is_ahead(self, name: str, me: ReceivingNode) -> bool:
-        one = self._rollout.receivers.get(name)
-        if name == me.name or one is None or one.is_done or name in self._holders:
-            return name != me.name
-        if not me.total or one.offset < me.offset:
-            return False  # a growing copy is read only by who knows how long it will be
-        # A node that has nothing, and from which nobody reads, comes after all others.
-        is_fresh = not me.offset and not self._loads[me.name]
-        return one.offset > me.offset or is_fresh or one.stamp < me.stamp
 
 
 class Owner:
@@ -304,100 +119,88 @@ class Owner:
             return FetchResponse(ask.id, Verdict.REFUSED, why="too many receive it for an owner to follow")
         me = self._receiver(rollout, asker, now, unix_ms)
         me.heard_at = now
-        if me.question == ask.id:
+        if me.pending_id == ask.id:
             return FetchResponse(ask.id, Verdict.WAIT)  # said again, and still to be answered
         me.offset, me.total = need.offset, need.total or me.total or known.size
         me.can_serve_partial, me.is_done, me.has_lost = need.can_serve_partial, False, False
-        me.parent, me.grew_at, me.question = None, -math.inf, None
+        me.parent, me.grew_at, me.pending_id = None, -math.inf, None
         # A fetch that broke off goes on here, unless somebody has got more meanwhile.
         token, me.token = me.token, 0
         rollout.missing_bytes = max(rollout.missing_bytes, need.missing_bytes)
         me.failed.update(dict.fromkeys(failed))
         me.failed.update(dict.fromkeys(one for one in stalled if _had_more(rollout, one, me, known.holders)))
-        # Who came later than a minute ago cannot know the former owner, and asks one owner after the other.
+        me.is_slow, me.role, me.asked_at = need.is_slow, need.role, now
+        me.slow, me.slower_than_registry = self._names(need.slow), self._names(need.slower_than_registry)
+        # A member that joined after a ring change cannot know the former owner, and tries each in turn.
         may_grant = ask.must_decide or known.is_former or (known.is_first and not known.is_young)
-        sources = _Sources(rollout, known, self._zones, now, me.failed)
+        placements = Placements(rollout, known, self._zones, now)
         told = self._decide(
-            rollout,
-            me,
-            ask.id,
-            sources,
-            known,
-            now,
-            token,
-            may_grant=may_grant,
-            is_lease_only=need.is_lease_only,
+            placements, me, ask.id, token, may_grant=may_grant, is_lease_only=need.is_lease_only
         )
         if token and not me.token:
             self.counts["lost_ended"] += 1
         if told.verdict == Verdict.WAIT:
-            me.question = None if need.is_lease_only else ask.id
+            me.pending_id = None if need.is_lease_only else ask.id
             self._answer_soon(rollout, now)
         return told
 
+    def _names(self, hashes: Sequence[int]) -> frozenset[str]:
+        return frozenset(filter(None, map(self._name_of, hashes)))
+
     def _decide(
         self,
-        rollout: Rollout,
+        placements: Placements,
         me: ReceivingNode,
         id_: int,
-        sources: _Sources,
-        known: BlobRecord,
-        now: float,
         token: int = 0,
         *,
         may_grant: bool = True,
         is_lease_only: bool = False,
     ) -> FetchResponse:
+        rollout, now = placements.rollout, placements.now
+        sources = placements.fast(me)
+        if sources is None:
+            sources = placements.all(me)
+            if sources.fed and may_grant and rollout.bypasser in {NOBODY, me.name}:
+                self.counts["bypassed"] += not rollout.bypasser
+                rollout.bypasser = me.name
+                return self._grant(placements, me, id_, token, why="all peers are slower than the registry")
         source = sources.best_for(me)
-        if source is not None:
-            if is_lease_only:
-                return FetchResponse(id_, Verdict.WAIT)
-            return self._attach(rollout, me, id_, source, sources, known)
-        if not may_grant:
+        if source is not None and not is_lease_only:
+            return self._attach(placements, sources, me, id_, source)
+        if source is None and not may_grant:
             return FetchResponse(id_, Verdict.YOUNG)
         if now < rollout.paused_until:
-            return FetchResponse(id_, Verdict.WAIT, why="fetching it failed; the next try is in some seconds")
-        if any(
-            one is not me
-            and one.name not in me.failed
-            and (not token or one.offset > me.offset)
-            and (one.name in sources.fed or rollout.is_fed_unheard(one, now))
-            for one in rollout.receivers.values()
-        ):
-            return FetchResponse(id_, Verdict.WAIT, why="others receive it; one of them can be read soon")
+            return FetchResponse(id_, Verdict.WAIT, why="the last fetch failed; retrying in a few seconds")
+        if source is not None or _will_have_source(placements, sources, me, had_lease=bool(token)):
+            return FetchResponse(id_, Verdict.WAIT, why="other nodes are downloading it; waiting for one")
+        return self._grant(placements, me, id_, token, why="nobody has it; this node fetches it for all")
+
+    def _grant(
+        self, placements: Placements, me: ReceivingNode, id_: int, token: int, *, why: str
+    ) -> FetchResponse:
         if not token:
             self._token = token = self._token + 1
             self.counts["granted"] += 1
-            self.counts["stood_in"] += not (known.is_first or known.is_former)
+            self.counts["stood_in"] += not (placements.record.is_first or placements.record.is_former)
         me.token, me.depth = token, 1
-        me.leased_at, me.leased_with = now, me.offset
-        sources.fed.add(me.name)
-        sources.add(me.name, 1)
-        return FetchResponse(
-            id_, Verdict.LEASE, token=token, why="nobody has it; this node fetches it for all"
-        )
+        me.leased_at, me.leased_with = placements.now, me.offset
+        placements.changed()
+        return FetchResponse(id_, Verdict.LEASE, token=token, why=why)
 
     def _attach(
-        self,
-        rollout: Rollout,
-        me: ReceivingNode,
-        id_: int,
-        source: tuple[str, int],
-        sources: _Sources,
-        known: BlobRecord,
+        self, placements: Placements, sources: Placement, me: ReceivingNode, id_: int, source: Offer
     ) -> FetchResponse:
-        name, depth = source
-        me.parent, me.depth = name, depth + 1
-        rollout.served[name] += 1
-        # What a stamp is for is an order, and a child stands behind its parent in it.
-        me.stamp = rollout.last_stamp = rollout.last_stamp + 1
-        sources.take(name, depth, me)
+        rollout, known = placements.rollout, placements.record
+        me.stamp = rollout.last_stamp = rollout.last_stamp + 1  # a child sorts after its parent
+        sources.attach(me, source)
+        placements.changed(by=sources)
         self.counts["attached"] += 1
-        is_whole = name in known.holders
+        is_whole = source.name in known.holders
         return FetchResponse(
             id_,
             Verdict.READ if is_whole else Verdict.ATTACH,
-            (name_hash(name),),
+            (name_hash(source.name),),
             size=max(known.size, me.total),
             stamp=me.stamp,
             depth=0 if is_whole else me.depth,
@@ -434,8 +237,8 @@ class Owner:
             one.token, one.has_lost = item.token, False
             if one.offset > one.leased_with:
                 rollout.failures = 0
-        elif item.parent and not (one.token or one.is_done or one.question):
-            one.parent = self._name_of(item.parent) or _NOBODY  # another owner may have said so
+        elif item.parent and not (one.token or one.is_done or one.pending_id):
+            one.parent = self._name_of(item.parent) or NOBODY  # another owner may have said so
 
     def noted_holder(self, key: PackedKey, name: str, now: float) -> None:
         """Take in that the directory has a member's record of a blob."""
@@ -449,7 +252,7 @@ class Owner:
 
     def _done(self, rollout: Rollout, one: ReceivingNode) -> None:
         one.offset = max(one.offset, one.total)
-        one.token, one.is_done, one.parent, one.depth, one.question = 0, True, None, 1, None
+        one.token, one.is_done, one.parent, one.depth, one.pending_id = 0, True, None, 1, None
         rollout.failures, rollout.paused_until = 0, 0.0
 
     def _idle(self, rollout: Rollout, name: str, token: int) -> None:
@@ -460,7 +263,7 @@ class Owner:
         if token:
             self.counts["lost_stalled"] += 1
             one.token, one.has_lost = 0, True
-        one.parent, one.question = None, None
+        one.parent, one.pending_id = None, None
         one.grew_at = -math.inf
 
     def _ended(self, rollout: Rollout, name: str, now: float, *, has_failed: bool) -> None:
@@ -473,7 +276,7 @@ class Owner:
                 rollout.failures, rollout.paused_until = rollout.failures + 1, now + pause
         for child in rollout.receivers.values():
             if child.parent == name and (one is not None or not has_failed):
-                child.parent = _NOBODY
+                child.parent = NOBODY
 
     # -- time ---------------------------------------------------------------------------------
 
@@ -567,21 +370,16 @@ class Owner:
         if not waiting:
             return
         rollout.next_turn_at = now + len(rollout.receivers) * TURN_COST
-        known = self._known_of(rollout)
-        sources = None
+        placements = Placements(rollout, self._known_of(rollout), self._zones, now)
         for one in waiting:
-            # What a source is worth is the same to all who wait, but for those whom one has failed.
-            if sources is None or one.failed:
-                sources = _Sources(rollout, known, self._zones, now, one.failed)
-            told = self._decide(rollout, one, one.question or 0, sources, known, now)
+            told = self._decide(placements, one, one.pending_id or 0)
             if told.verdict != Verdict.WAIT:
-                one.question = None
+                one.pending_id = None
                 self._outbox.append((one.name, told))
-            sources = None if one.failed else sources
         if rollout.paused_until > now and rollout.waiting:
             rollout.turn_at = rollout.paused_until
 
-    def _known_of(self, rollout: Rollout, asker: str = _NOBODY) -> BlobRecord:
+    def _known_of(self, rollout: Rollout, asker: str = NOBODY) -> BlobRecord:
         """Return what the directory knows; who receives a blob has lost it, whatever its record says."""
         known = self._known(rollout.key, asker)
         receivers = rollout.receivers
@@ -600,6 +398,20 @@ class Owner:
             rank = name_hash(name) ^ token_of(rollout.key)
             one = rollout.receivers[name] = ReceivingNode(name, rollout.last_stamp, rank, now)
         return one
+
+
+def _will_have_source(
+    placements: Placements, sources: Placement, me: ReceivingNode, *, had_lease: bool
+) -> bool:
+    """Return whether a source is worth waiting for. A former lease holder needs one that is ahead."""
+    rollout = placements.rollout
+    return any(name != me.name and name not in me.failed for name in placements.record.holders) or any(
+        one is not me
+        and one.name not in me.failed
+        and (not had_lease or one.offset > me.offset)
+        and (one.name in sources.fed or rollout.is_fed_unheard(one, placements.now))
+        for one in rollout.receivers.values()
+    )
 
 
 def _had_more(rollout: Rollout, name: str, me: ReceivingNode, holders: Collection[str]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Final
@@ -49,16 +50,17 @@ class NextAction(Enum):
 
 
 class Fault(Enum):
-    """Why a source was left, by what its owner is told."""
+    """Why a source was abandoned. The first three exclude it for this blob."""
 
+    UNREACHABLE = "unreachable"
+    MISSING = "missing"
     USELESS = "useless"
-    """It cannot be reached, or has something else: it is not named again."""
 
     SILENT = "silent"
-    """It sent nothing, or hardly anything. It is not named again if it had more to send."""
+    """It sent nothing, or almost nothing. It is excluded only if it had more to send."""
 
-    BUSY = "busy"
-    """It has no upload to spare; nothing is said, and the owner names the one that it has named least."""
+    NONE = "none"
+    """It is busy, or the reader moved on its own. The owner may assign it again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,20 @@ class SwarmRequest:
         self.check_at = math.inf
         """When it is to be looked whether it gives its slot back, while it has no byte."""
 
+        self.has_bytes = False
+        self.registry: str | None = None
+        """The registry that confirmed the pull, if it may replace slow sources."""
+
+        self.interrupt: Callable[[], None] = lambda: None
+        """Set by the driver: stops reading from the current source and asks for another."""
+
+        self.retries = 0
+        """Attempts to leave a slow source that were made without new information."""
+
+        self.attached_at = -math.inf
+        self.starved_at = -math.inf
+        """When the request last spent most of its time waiting for the source, not for containerd."""
+
         self.drip = Drip()
         self.failed: dict[int, None] = {}
         """Name hashes of the sources that are of no use to it."""
@@ -119,7 +135,7 @@ class SwarmRequest:
         """Take in that a source was left."""
         if fault is Fault.SILENT:
             self._stalled[name_hash(source)] = None
-        elif fault is Fault.USELESS:
+        elif fault is not Fault.NONE:
             self.failed[name_hash(source)] = None
 
     def need(self, *, missing_bytes: int = 0) -> FetchNeed:

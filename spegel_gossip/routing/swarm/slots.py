@@ -77,7 +77,9 @@ class Slots:
 
         It asks first. Of a lease it takes the place in line now, behind fewer requests than it would later.
         """
-        return self.can_yield and not self._yielded.count(digest, now) and bool(self._in_line(digest))
+        # A lease granted mid-response queues twice: for the mirror's 404, and then for the registry.
+        turns = max((2 if one.begun_at else 1 for one in self._in_line(digest)), default=0)
+        return self.can_yield and self._yielded.count(digest, now) < turns
 
     def must_yield(self, digest: Digest, now: float) -> bool:
         """Return whether a request without a byte, held for `HOLD_TIMEOUT`, gives its slot back; count it."""

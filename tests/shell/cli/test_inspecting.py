@@ -88,6 +88,7 @@ LEASES: LeasesShape = {
     "waiting": 2,
     "counts": {
         "granted": 4,
+        "bypassed": 0,
         "stood_in": 1,
         "attached": 9,
         "refused": 0,

@@ -19,6 +19,7 @@ from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import Peer
+from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.config import TransferConfig
@@ -72,7 +73,7 @@ async def client(running: trio.Nursery) -> AsyncIterator[PeerClient]:
 
 @pytest.fixture
 def fetcher(router: TableRouter, client: PeerClient, config: TransferConfig) -> PeerBlobFetcher:
-    return PeerBlobFetcher(router, client, config)
+    return PeerBlobFetcher(HolderSessions(router), client, config)
 
 
 @pytest.fixture

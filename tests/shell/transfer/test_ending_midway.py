@@ -15,11 +15,11 @@ from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import Peer
+from spegel_gossip.routing.lookup.sessions import SwarmSessions
 from spegel_gossip.routing.swarm.messages import FetchNeed
 from spegel_gossip.stores.content import ContentNotFoundError
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.sources import SwarmLookups
 from unit.transfer.stand_ins import ScriptedOwner
 
 SIZE = 300_000
@@ -55,14 +55,14 @@ def fetcher_of(
     client: PeerClient,
     digest: Digest,
     memory: MemoryStore | None = None,
-    swarm: SwarmLookups | None = None,
+    swarm: SwarmSessions | None = None,
 ) -> PeerBlobFetcher:
     memory = memory or MemoryStore()
     memory.begin_ingest(digest, total=owner.size)
     router = TableRouter()
     router.name_holders([owner.peer], [owner.peer])
-    swarm = swarm or SwarmLookups(owner, memory)
-    return PeerBlobFetcher(router, client, TransferConfig(stall_timeout=LONG), swarm=swarm)
+    swarm = swarm or SwarmSessions(router, owner, memory)
+    return PeerBlobFetcher(swarm, client, TransferConfig(stall_timeout=LONG))
 
 
 async def test_it_ends_once_and_goes_on_where_it_ended(
@@ -80,7 +80,7 @@ async def test_it_ends_once_and_goes_on_where_it_ended(
     assert owner.gone == [digest]
 
     with trio.fail_after(LONG / 3):
-        rest, received = await consume(await fetcher.open(digest, start=len(first), is_range=True))
+        rest, received = await consume(await fetcher.open(digest, start=len(first)))
     assert rest.is_complete
     assert first + received == data
 
@@ -112,13 +112,12 @@ async def test_it_ends_where_the_client_is_what_is_slow(
 
 
 @pytest.mark.parametrize(
-    ("depth", "is_range", "can_yield", "is_read", "is_readable"),
+    ("depth", "can_yield", "is_read", "is_readable"),
     [
-        pytest.param(1, False, True, False, True, id="a growing copy"),
-        pytest.param(None, True, True, False, True, id="one range of several, perhaps"),
-        pytest.param(None, False, False, False, True, id="who bears no early end"),
-        pytest.param(None, False, True, True, True, id="what another node reads here"),
-        pytest.param(None, False, True, False, False, id="whose leases may have bytes unseen"),
+        pytest.param(1, True, False, True, id="a growing copy"),
+        pytest.param(None, False, False, True, id="who bears no early end"),
+        pytest.param(None, True, True, True, id="what another node reads here"),
+        pytest.param(None, True, False, False, id="whose leases may have bytes unseen"),
     ],
 )
 async def test_what_else_comes_goes_on(
@@ -127,7 +126,6 @@ async def test_what_else_comes_goes_on(
     consume: Consume,
     blob: Blob,
     depth: int | None,
-    is_range: bool,
     can_yield: bool,
     is_read: bool,
     is_readable: bool,
@@ -137,10 +135,10 @@ async def test_what_else_comes_goes_on(
     owner = Owner(script_holder("source", is_paced(RATE, data)).peer, depth=depth)
     owner.node.slots.can_yield = can_yield
     memory = MemoryStore() if is_readable else Unreadable()
-    swarm = SwarmLookups(owner, memory, is_read=lambda _digest: is_read)
+    swarm = SwarmSessions(TableRouter(), owner, memory, is_read=lambda _digest: is_read)
     fetcher = fetcher_of(owner, client, digest, memory, swarm)
     with trio.fail_after(LONG / 3):
-        delivery, received = await consume(await fetcher.open(digest, is_range=is_range))
+        delivery, received = await consume(await fetcher.open(digest))
     assert delivery.is_complete
     assert received == data
     assert owner.node.slots.yields == 0

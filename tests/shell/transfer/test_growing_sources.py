@@ -3,13 +3,13 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from fakes.holders import RawAnswer, TableRouter
+from fakes.holders import TableRouter
 from fakes.memory_store import MemoryStore
-from shell.transfer.bench import ScriptHolder
 from spegel_gossip.net.splice.delivery import Delivery
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import AllHoldersFailedError, Peer
+from spegel_gossip.routing.interface import Peer
+from spegel_gossip.routing.lookup.sessions import SwarmSessions
 from spegel_gossip.routing.swarm.messages import FetchNeed
 from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.swim.names import name_hash
@@ -17,7 +17,6 @@ from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.holder import BUSY_HEADER, TAIL_HEADER, TailRequest
 from spegel_gossip.transfer.interface import BlobStream
-from spegel_gossip.transfer.sources import SwarmLookups
 from unit.transfer.stand_ins import ScriptedOwner
 
 Consume = Callable[[BlobStream], Awaitable[tuple[Delivery, bytes]]]
@@ -59,7 +58,7 @@ def fetcher_of(owner: Owner, client: PeerClient, digest: Digest) -> PeerBlobFetc
     store: ContentStore = (memory := MemoryStore())
     memory.begin_ingest(digest, total=SIZE)
     config = TransferConfig(stall_timeout=PATIENCE)
-    return PeerBlobFetcher(TableRouter(), client, config, swarm=SwarmLookups(owner, store))
+    return PeerBlobFetcher(SwarmSessions(TableRouter(), owner, store), client, config)
 
 
 async def until(holds: Callable[[], bool]) -> None:
@@ -108,31 +107,6 @@ async def test_several_ranges_of_a_blob_are_read_from_a_copy_that_grows_into_the
             ingest.commit()
 
     assert got == {start: data[start:] for start in starts}
-
-
-async def test_a_whole_copy_that_is_of_no_use_is_asked_once_by_each_of_several_ranges(
-    client: PeerClient, script_holder: ScriptHolder
-) -> None:
-    digest = Digest.of(b"a blob")
-    broken = script_holder("broken", lambda _head: RawAnswer(500, {"Content-Length": "0"}))
-    router = TableRouter()
-    router.name_holders([broken.peer])
-    store = MemoryStore()
-    store.begin_ingest(digest, total=SIZE)
-    # Its owner has nobody to name.
-    fetcher = PeerBlobFetcher(router, client, TransferConfig(), swarm=SwarmLookups(Owner(), store))
-    failures = []
-
-    async def read(start: int) -> None:
-        with pytest.raises(AllHoldersFailedError) as failure:
-            await fetcher.open(digest, start=start)
-        failures.append(failure.value)
-
-    with trio.fail_after(LIMIT):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(read, 0)
-            nursery.start_soon(read, PART)
-    assert [len(failure.attempts) for failure in failures] == [1, 1]
 
 
 async def test_a_copy_that_nobody_sends_its_holder_any_more_is_left_before_its_first_byte(
@@ -232,42 +206,6 @@ async def test_a_copy_that_goes_on_from_its_own_bytes_is_sent_whoever_sends_it(
         ingest.write(data[PART:])
         _, received = await consume(stream)
     assert received == data
-
-
-async def test_a_copy_that_ends_in_the_middle_ends_all_ranges_short_the_lowest_first(
-    client: PeerClient,
-    serve_store: Callable[..., Awaitable[Peer]],
-    consume: Consume,
-    blob: Callable[[int], bytes],
-) -> None:
-    data = blob(SIZE)
-    store = MemoryStore()
-    ingest = store.begin_ingest(Digest.of(data), total=SIZE)
-    ingest.write(data[: 2 * PART])
-    parent = await serve_store("parent", store, lambda _digest: (0, 1))
-    owner = Owner(parent)
-    fetcher = fetcher_of(owner, client, ingest.digest)
-    begun: list[int] = []
-    ended: list[int] = []
-
-    async def read(start: int) -> None:
-        stream = await fetcher.open(ingest.digest, start=start)
-        begun.append(start)
-        delivery, received = await consume(stream)
-        assert not delivery.is_complete
-        assert data[start:].startswith(received)
-        ended.append(start)
-
-    with trio.fail_after(LIMIT):
-        async with trio.open_nursery() as nursery:
-            for start in (PART, 0):
-                nursery.start_soon(read, start)
-            await until(lambda: len(begun) > 1)
-            await trio.sleep(0.1)  # for both to read what is there
-            owner.named.clear()
-            ingest.abort()
-
-    assert ended == [0, PART]
 
 
 async def test_a_busy_parent_is_asked_again_and_is_not_at_fault(

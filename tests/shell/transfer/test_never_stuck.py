@@ -12,9 +12,9 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import AllHoldersFailedError, Holders, Purpose
 from spegel_gossip.routing.lookup.choice import HolderChoice
+from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.interface import BlobStream
 
 SIZE = (1 << 20) + 5
 
@@ -60,7 +60,7 @@ async def test_a_holder_that_stalls_in_the_middle_of_a_blob_is_skipped_by_the_ne
     healthy = replace(await serve_store("healthy", holding(blob(SIZE))), zone="another zone")
     router = ChoosingRouter()
     router.name_holders([stalling.peer, healthy])
-    fetcher = PeerBlobFetcher(router, client, config)
+    fetcher = PeerBlobFetcher(HolderSessions(router), client, config)
 
     for _ in range(2):
         delivery, _ = await consume(await fetcher.open(Digest.of(blob(SIZE))))
@@ -136,7 +136,7 @@ async def test_a_source_that_drips_is_left_for_another_as_soon_as_a_silent_one(
     blob: Blob,
 ) -> None:
     patient = TransferConfig(stall_timeout=0.6, slow_timeout=60.0, min_rate=20_000)
-    fetcher = PeerBlobFetcher(router, client, patient)
+    fetcher = PeerBlobFetcher(HolderSessions(router), client, patient)
     dripping = script_holder("dripping", is_paced(1000, blob(SIZE)))
     router.name_holders([dripping.peer], [dripping.peer, await serve_store("healthy", holding(blob(SIZE)))])
 
@@ -158,31 +158,6 @@ async def test_a_holder_that_answers_and_sends_no_byte_never_becomes_our_answer(
         await fetcher.open(Digest.of(blob(SIZE)))
 
     assert caught.value.attempts == ("empty: it ended before its first byte",)
-
-
-async def test_a_stream_whose_sources_are_gone_ends_after_those_that_began_before_it(
-    fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder, blob: Blob
-) -> None:
-    digest = Digest.of(blob(SIZE))
-    dying = script_holder("dying", lambda head: answer(blob(SIZE), head, given=100))
-    router.name_holders([dying.peer])
-    streams = [await fetcher.open(digest, start=start) for start in (0, 1000, 2000)]
-    ended: list[int] = []
-
-    async def use_up(stream: BlobStream) -> None:
-        await stream.next_segment(stream.start)
-        with pytest.raises(AllHoldersFailedError):
-            await stream.next_segment(stream.start + 100)
-        ended.append(stream.start)
-        await stream.aclose(delivered=100)
-
-    async with trio.open_nursery() as nursery:
-        for stream in reversed(streams):
-            nursery.start_soon(use_up, stream)
-            await trio.testing.wait_all_tasks_blocked(0.05)
-
-    assert ended == [0, 1000, 2000]
-    assert len(router.lookups) <= 1 + len(streams)
 
 
 async def test_after_two_empty_answers_the_client_is_sent_upstream(
@@ -232,7 +207,7 @@ async def test_finding_a_source_takes_no_longer_than_it_may(
     silent = [script_holder(f"silent-{number}", lambda head: None) for number in range(5)]
     router.name_holders([holder.peer for holder in silent])
     hurried = TransferConfig(first_byte_timeout=2.0, answer_timeout=0.5)
-    fetcher = PeerBlobFetcher(router, client, hurried)
+    fetcher = PeerBlobFetcher(HolderSessions(router), client, hurried)
     digest = Digest.of(blob(1))
 
     for attempt in (fetcher.open, fetcher.size, fetcher.fetch_manifest):

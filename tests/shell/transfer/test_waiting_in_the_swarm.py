@@ -1,5 +1,4 @@
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 
 import pytest
 import trio
@@ -19,6 +18,7 @@ from spegel_gossip.routing.interface import (
     FetchLeasedError,
     Peer,
 )
+from spegel_gossip.routing.lookup.sessions import SwarmSessions, begins_first
 from spegel_gossip.routing.swarm.messages import FetchNeed
 from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, MAX_EMPTY_ANSWERS
 from spegel_gossip.stores.content import ContentStore
@@ -27,7 +27,6 @@ from spegel_gossip.transfer.arrivals import Arrivals, Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.interface import BlobStream, SlotYieldedError
-from spegel_gossip.transfer.sources import SwarmLookups, begins_first
 from unit.transfer.stand_ins import ScriptedOwner
 
 SIZE = 300_000
@@ -72,7 +71,7 @@ def fetcher_of(
     store: ContentStore = (memory := MemoryStore())
     memory.begin_ingest(digest, total=SIZE)
     config = TransferConfig(answer_timeout=answer_timeout, stall_timeout=LONG)
-    return PeerBlobFetcher(TableRouter(), client, config, swarm=SwarmLookups(owners, store), reports=reports)
+    return PeerBlobFetcher(SwarmSessions(TableRouter(), owners, store), client, config, reports=reports)
 
 
 async def test_a_slot_is_given_back_where_a_lease_here_waits_for_its_first_byte(client: PeerClient) -> None:
@@ -118,25 +117,11 @@ async def test_who_bears_no_answer_without_a_byte_gets_none(client: PeerClient) 
     memory.begin_ingest(digest, total=SIZE)
     config = TransferConfig(answer_timeout=HOLD_TIMEOUT * 3, stall_timeout=LONG)
     owners.node.slots.can_yield = False
-    fetcher = PeerBlobFetcher(TableRouter(), client, config, swarm=SwarmLookups(owners, memory))
+    fetcher = PeerBlobFetcher(SwarmSessions(TableRouter(), owners, memory), client, config)
     with trio.fail_after(LONG / 3), pytest.raises(AllHoldersFailedError):
         await fetcher.open(digest)
     assert len(owners.needs) == 1
     assert owners.node.slots.yields == 0
-
-
-async def test_one_range_of_several_is_not_given_back_at_once(client: PeerClient) -> None:
-    digest = Digest.of(b"waiting")
-    owners = Owners()
-    fetcher = fetcher_of(owners, client, digest)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(partial(fetcher.open, digest, is_range=True))
-        await trio.testing.wait_all_tasks_blocked()
-        owners.want_slot()
-        nursery.start_soon(partial(fetcher.open, digest, start=SIZE // 2, is_range=True))
-        await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
-    assert [need.is_lease_only for need in owners.needs] == [False, False]
 
 
 async def test_owners_hear_of_a_request_that_ends_before_its_blob(
@@ -167,7 +152,7 @@ async def test_of_three_requests_that_wait_together_two_give_their_slots_back(cl
 
     async def ask(start: int) -> None:
         try:
-            await fetcher.open(digest, start=start, is_range=True)
+            await fetcher.open(digest, start=start)
         except SpegelGossipError as exc:
             outcomes.append(type(exc))
 

@@ -9,18 +9,20 @@ from fakes.memory_store import MemoryStore
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import (
     AllHoldersFailedError,
+    Assignment,
+    BlobQuery,
     NoHolderError,
     OwnersUnreachableError,
     Peer,
     Purpose,
 )
+from spegel_gossip.routing.lookup.sessions import HolderSession, SwarmSession, SwarmSessions
 from spegel_gossip.routing.swarm.messages import FetchNeed
-from spegel_gossip.routing.swarm.request import SwarmRequest
+from spegel_gossip.routing.swarm.request import Fault, SwarmRequest
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import HolderFailedError, Reason
-from spegel_gossip.transfer.ranges import OpenBlob, OpenBlobs
-from spegel_gossip.transfer.sources import Candidate, Sources, SwarmLookup, SwarmLookups
+from spegel_gossip.transfer.sources import Candidate, Sources
 from unit.transfer.stand_ins import ScriptedOwner
 
 DIGEST = Digest.of(b"blob")
@@ -33,18 +35,18 @@ def make(
     limit: int = 5,
     first_byte_timeout: float = 1.5,
     banned: Sequence[str] = (),
-    blob: OpenBlob | None = None,
-    swarm: SwarmLookup | None = None,
+    swarm: tuple[SwarmSessions, SwarmRequest] | None = None,
+    active_at: dict[str, float] | None = None,
 ) -> Sources:
-    return Sources(
-        router,
-        DIGEST,
-        Purpose.FETCH,
-        config=TransferConfig(max_sources=limit, first_byte_timeout=first_byte_timeout),
-        is_banned=lambda _digest, name: name in banned,
-        blob=blob,
-        swarm=swarm,
+    query = BlobQuery(
+        digest=DIGEST,
+        purpose=Purpose.FETCH,
+        is_banned=banned.__contains__,
+        max_holders=limit,
     )
+    session = HolderSession(router, query) if swarm is None else SwarmSession(router, query, *swarm)
+    config = TransferConfig(first_byte_timeout=first_byte_timeout)
+    return Sources(session, query, config=config, active_at={} if active_at is None else active_at)
 
 
 class Owner(ScriptedOwner):
@@ -55,8 +57,8 @@ class Owner(ScriptedOwner):
         return next(peer for peer in (A, B) if name_hash(peer.name) not in need.failed)
 
 
-def lookup_by(owner: Owner, store: MemoryStore | None = None, *, total: int = 10) -> SwarmLookup:
-    return SwarmLookup(SwarmLookups(owner, store or MemoryStore()), SwarmRequest(DIGEST, total=total))
+def lookup_by(owner: Owner, store: MemoryStore | None = None, *, total: int = 10):
+    return SwarmSessions(TableRouter(), owner, store or MemoryStore()), SwarmRequest(DIGEST, total=total)
 
 
 async def name_of(holder: Candidate) -> str:
@@ -215,10 +217,10 @@ async def test_an_owner_is_asked_for_another_source_than_one_that_is_avoided(
     sources = make(TableRouter(), swarm=lookup_by(Owner(10)))
     assert await first(sources) == "a"
 
-    sources.avoid(A)
+    sources.session.failed(Assignment(A), Fault.USELESS)
     assert await first(sources) == "b"
 
-    sources.avoid_no_more(A)
+    sources.session.pardon(A)
     assert await first(sources) == "a"
 
 
@@ -228,12 +230,10 @@ async def test_a_size_that_containerd_wrote_a_moment_after_the_ingest_is_known_t
     store = MemoryStore()
     owner = Owner(10)
     lookup = lookup_by(owner, store, total=0)
-    assert lookup.total == 0
 
     store.begin_ingest(DIGEST, total=10)
-    await lookup.find_source()
+    await first(make(TableRouter(), swarm=lookup))
 
-    assert lookup.total == 10
     assert owner.needs[-1].total == 10
 
 
@@ -259,43 +259,24 @@ async def test_a_holder_that_gave_one_piece_is_asked_first_for_the_next() -> Non
     sources = make(router, limit=2)
     assert await first(sources) == "a"
 
-    sources.put_back(A)
+    sources.session.put_back(A)
 
-    assert await drain(sources) == ["a", "b"]
-
-
-async def test_streams_that_begin_in_the_same_moment_look_up_once() -> None:
-    router = TableRouter()
-    router.name_holders([A, B, C])
-    blob = OpenBlobs().join(DIGEST, 0).blob
-
-    async with trio.open_nursery() as nursery:
-        for _ in range(4):
-            nursery.start_soon(first, make(router, blob=blob))
-
-    assert len(router.lookups) == 1
+    assert await drain(sources, Reason.MISS) == ["a", "b"]
 
 
-async def test_a_stream_whose_holders_failed_looks_up_anew() -> None:
-    router = TableRouter()
-    router.name_holders([A], [B])
-    blob = OpenBlobs().join(DIGEST, 0).blob
-    sources = make(router, blob=blob)
+@pytest.mark.parametrize("reason", [Reason.BUSY, Reason.UNREACHABLE, Reason.STALLED])
+async def test_a_holder_that_serves_other_requests_is_retried_after_the_rest(reason, autojump_clock):
+    router, active_at, asked = TableRouter(), {}, []
+    router.name_holders([A, B])
 
-    assert await drain(sources) == ["a", "b"]
-    assert await first(make(router, blob=blob)) == "b"
-    assert len(router.lookups) == 3
+    async def ask(holder):
+        asked.append(holder.peer.name)
+        if len(asked) < 3:
+            await trio.sleep(holder.first_byte_timeout)
+            active_at["a"] = trio.current_time()
+            raise HolderFailedError(reason, "timed out")
 
+    await make(router, active_at=active_at).first(ask)
 
-async def test_the_streams_of_one_blob_share_a_lookup_and_spread_over_its_holders() -> None:
-    router = TableRouter()
-    router.name_holders([A, B, C])
-    blobs = OpenBlobs()
-    chosen = []
-    for start in range(0, 60, 10):
-        sibling = blobs.join(DIGEST, start)
-        sibling.holder = await first(make(router, blob=sibling.blob))
-        chosen.append(sibling.holder)
-
-    assert chosen == ["a", "b", "c", "a", "b", "c"]
-    assert len(router.lookups) == 1
+    assert asked == ["a", "b", "a"]
+    assert "a" not in router.unreachable

@@ -14,9 +14,12 @@ from spegel_gossip.routing.swarm.messages import (
     FetchNeed,
     FetchRequest,
     FetchResponse,
+    LinkReport,
     Progress,
     ProgressItem,
     ProgressState,
+    Role,
+    SlowNotice,
     Verdict,
 )
 
@@ -52,3 +55,37 @@ def test_a_released_message_decodes(release, name):
 def test_the_encoder_only_appends_fields(name):
     released = msgpack.unpackb(bytes.fromhex(GOLDEN["0.2.0"][name]))
     assert msgpack.unpackb(encode_fetch(MESSAGES[name]))[: len(released)] == released
+
+
+@pytest.mark.parametrize(
+    ("message", "fields"),
+    [
+        (
+            LinkReport(
+                1,
+                rate=2,
+                upload_rate=3,
+                peak_upload_rate=4,
+                fair_rate=5,
+                saturated_readers=6,
+                download_rate=7,
+                registry_rate=8,
+            ),
+            [35, 1, 2, 3, 4, 5, 6, 7, 8],
+        ),
+        (SlowNotice(1, node=2, upload_rate=3), [36, 1, 2, 3]),
+        (
+            replace(
+                REQUEST,
+                need=FetchNeed(3, 4, slow=(5,), slower_than_registry=(6,), is_slow=True, role=Role.LEAF),
+            ),
+            [32, 1, KEY, 2, 3, 4, 160, [], [], 0, [], 0, [], [5], [6]],
+        ),
+    ],
+)
+def test_the_layout_of_the_rate_fields(message, fields):
+    assert encode_fetch(message) == msgpack.packb(fields)
+
+
+def test_a_request_fits_the_short_array_that_0_1_0_requires():
+    assert len(msgpack.unpackb(encode_fetch(REQUEST))) <= 15

@@ -13,7 +13,8 @@ from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL
 from spegel_gossip.routing.swarm.messages import FetchRequest, FetchResponse, Verdict
-from spegel_gossip.routing.swarm.node import MAX_MISSING_BYTES, MAX_PARTS, SwarmNode
+from spegel_gossip.routing.swarm.node import SwarmNode
+from spegel_gossip.routing.swarm.pulls import MAX_BLOBS, MAX_MISSING_BYTES
 from spegel_gossip.routing.swarm.request import Fault, NextAction, SwarmRequest
 from spegel_gossip.swim.names import name_hash
 
@@ -174,7 +175,7 @@ def test_an_owner_hears_all_that_is_lacked_of_the_image_as_it_was_said_last(
     assert asked(cluster, "d", blob).need.missing_bytes == MAX_MISSING_BYTES, (
         "sizes that no image has stay sendable"
     )
-    node.lacks({Digest.of(b"part %d" % number): 1 for number in range(MAX_PARTS)})
+    node.lacks({Digest.of(b"part %d" % number): 1 for number in range(MAX_BLOBS)})
     assert asked(cluster, "d", blob).need.missing_bytes == 0, "only so many parts are remembered"
 
 

@@ -5,9 +5,8 @@ from spegel_gossip.routing.swarm.messages import ProgressState, Verdict
 from spegel_gossip.routing.swarm.owner import (
     FAILED_PAUSE,
     MAX_RECEIVERS,
-    SILENCE_TIMEOUT,
-    BlobRecord,
 )
+from spegel_gossip.routing.swarm.rollout import SILENCE_TIMEOUT, BlobRecord
 from unit.routing.swarm.owners import KEY, MIB, NODES, TOTAL, ScriptedOwner, source
 
 
@@ -59,10 +58,10 @@ def test_whoever_would_wait_hears_why() -> None:
     owner = ScriptedOwner()
     token = owner.ask("n0", can_serve_partial=False).token
     advice = owner.owner.describe(KEY, "n1", owner.now, 1_000).advice
-    assert (advice.must_wait, advice.why) == (True, "others receive it; one of them can be read soon")
+    assert (advice.must_wait, advice.why) == (True, "other nodes are downloading it; waiting for one")
     owner.report("n0", 0, token=token, state=ProgressState.ENDED)
     advice = owner.owner.describe(KEY, "n1", owner.now, 1_000).advice
-    assert (advice.must_wait, advice.why) == (True, "fetching it failed; the next try is in some seconds")
+    assert (advice.must_wait, advice.why) == (True, "the last fetch failed; retrying in a few seconds")
 
 
 def test_the_same_zone_goes_first() -> None:

@@ -42,7 +42,7 @@ def test_the_owner_hears_once_of_silence_and_always_of_what_is_useless() -> None
     request = SwarmRequest(Digest.of(b"a blob"))
     request.left("a", Fault.USELESS)
     request.left("b", Fault.SILENT)
-    request.left("c", Fault.BUSY)
+    request.left("c", Fault.NONE)
     first, second = request.need(), request.need()
     assert (first.failed, first.stalled) == ((name_hash("a"),), (name_hash("b"),))
     assert (second.failed, second.stalled) == ((name_hash("a"),), ())

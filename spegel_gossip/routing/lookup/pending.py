@@ -1,0 +1,56 @@
+"""The table of requests that wait for an owner: directory lookups and lease requests alike."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+
+import trio
+
+Step = Callable[[float], float | None]
+"""A retry policy. It sends what is due at the given time, and returns its next deadline or None when done."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    step: Step
+    deadline: float = math.inf
+    done: trio.Event = field(default_factory=trio.Event)
+
+
+class PendingRequests:
+    """Parks the requesting tasks. The driver's timer loop runs their retries."""
+
+    def __init__(self, wake_driver: Callable[[], None]) -> None:
+        self._wake_driver = wake_driver
+        self._entries: dict[Hashable, _Entry] = {}
+
+    async def wait(self, key: Hashable, step: Step) -> None:
+        """Return when `step` is done. It runs now, at each deadline, and on each `advance`."""
+        entry = self._entries[key] = _Entry(step)
+        try:
+            self.advance(key)
+            self._wake_driver()
+            await entry.done.wait()
+        finally:
+            del self._entries[key]
+
+    def advance(self, key: Hashable) -> None:
+        """Run a request's next step, if it is still pending."""
+        entry = self._entries.get(key)
+        if entry is not None and not entry.done.is_set():
+            deadline = entry.step(trio.current_time())
+            entry.deadline = math.inf if deadline is None else deadline
+            if deadline is None:
+                entry.done.set()
+
+    def next_timer_at(self) -> float:
+        """Return the earliest deadline."""
+        return min((entry.deadline for entry in self._entries.values()), default=math.inf)
+
+    def handle_timer(self, now: float) -> None:
+        """Run the steps that are due."""
+        for key, entry in self._entries.items():
+            if entry.deadline <= now:
+                self.advance(key)

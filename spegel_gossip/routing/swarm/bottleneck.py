@@ -1,0 +1,168 @@
+"""The rate rule: whether a saturated link is too slow, and which of its ends is the bottleneck."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from spegel_gossip.routing.swarm.messages import MAX_FAILED_SOURCES, LinkReport
+from spegel_gossip.routing.swarm.rates import MEMORY, RECENT, Meter, Peak
+from spegel_gossip.util.bounded import BoundedTable
+
+SLOW_RATIO: Final = 3.0
+"""A rate is slow if another is this many times higher. Two readers of one source each get half."""
+
+MIN_GAIN: Final = 3.0
+"""Seconds that a change of source must promise to save. Short pulls are too noisy to judge."""
+
+ASSUMED_RATE: Final = 25e6
+"""Bytes per second expected of a registry or a complete copy that was never measured."""
+
+RECHECK_INTERVAL: Final = 30.0
+"""Seconds for which evidence of a slow download link explains every slow transfer."""
+
+MAX_SUSPECTS: Final = 2
+"""Sources that a node finds slow before it suspects its own link."""
+
+
+class Bottleneck(Enum):
+    """The end of a slow link that is blamed."""
+
+    READER = auto()
+    SOURCE = auto()
+    UNKNOWN = auto()
+    """The reader tries another source, and nobody else is told."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReaderState:
+    """What the reader knows about a link."""
+
+    share: float
+    """The fraction of the reader's downloads that use the link."""
+    remaining_bytes: int
+    """Bytes left in the pull."""
+    is_from_holder: bool
+    """Whether the source has a complete copy."""
+    is_blocked: bool
+    """Whether the reader mostly waits for its own containerd."""
+    is_relaying: bool
+    upload_capacity: float
+    """The reader's own best upload rate; 0 if unknown."""
+
+
+class Bottlenecks:
+    """This node's download rates, and its conclusions about itself and its sources."""
+
+    def __init__(self) -> None:
+        self.download = Meter()
+        self.recent_download = Peak(RECENT)
+        self._best_download = Peak(MEMORY)
+        self._slow_sources: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
+        """When each was found slow, and its upload rate (infinity if unknown)."""
+        self._slow_download = self._slow_upload = (-math.inf, 0.0)
+        """When this node was found slow, and at which rate."""
+        self._proven_slow_until = -math.inf
+
+    def received(self, count: int, now: float) -> None:
+        """Count bytes that containerd wrote, from any source."""
+        self.download.add(count, now)
+        rate = self.download.rate(now)
+        self.recent_download.add(rate, now)
+        self._best_download.add(rate, now)
+        if rate > SLOW_RATIO * self._slow_download[1]:
+            self._slow_download, self._proven_slow_until = (-math.inf, 0.0), -math.inf
+
+    def sent(self, rate: float) -> None:
+        """Record the current total upload rate, which may refute an earlier conclusion."""
+        if rate > SLOW_RATIO * self._slow_upload[1]:
+            self._slow_upload = (-math.inf, 0.0)
+
+    def judge(self, source: str, link: LinkReport, reader: ReaderState, now: float) -> Bottleneck | None:
+        """Return and remember the bottleneck of a slow link; None if there is nothing to do."""
+        total = max(self.download.rate(now), link.rate, 1.0)
+        rate = max(min(total, link.rate / reader.share), 1.0)
+        expected = max(
+            link.download_rate,
+            link.peak_upload_rate,
+            ASSUMED_RATE if reader.is_from_holder or link.registry_rate else 0.0,
+            0.0 if reader.is_blocked else self._best_download.rate(now),
+        )
+        enough = expected / SLOW_RATIO
+        if link.rate >= enough:
+            self._slow_sources.pop(source, None)
+        if rate >= enough or reader.remaining_bytes * (1 / rate - 1 / expected) < MIN_GAIN:
+            return None
+        found = self._blame(source, link, reader, enough=enough, total=total, now=now)
+        if found is Bottleneck.READER:
+            self._slow_download = (now, total)
+        elif found is not None:
+            self._slow_sources[source] = (now, max(link.upload_rate, link.rate))
+        return found
+
+    def _blame(
+        self, source: str, link: LinkReport, reader: ReaderState, *, enough: float, total: float, now: float
+    ) -> Bottleneck | None:
+        is_reader_fast = self.recent_download.rate(now) >= enough
+        is_outrun = (
+            link.fair_rate >= SLOW_RATIO * total and link.peak_upload_rate >= enough and not is_reader_fast
+        )
+        suspects = sum(
+            self.measured_rate(name, now) < enough for name in self._slow_sources if name != source
+        )
+        if is_outrun or (suspects >= MAX_SUSPECTS and self._best_download.rate(now) < enough):
+            self._proven_slow_until = now + RECHECK_INTERVAL
+        if reader.is_blocked or now < self._proven_slow_until:
+            return Bottleneck.READER if total < enough else None
+        if max(link.upload_rate, link.rate) >= enough:
+            return None  # a fast source that many share
+        can_do_better = self.can_do_better(link.upload_rate, reader.upload_capacity, now)
+        if (
+            can_do_better
+            and link.peak_upload_rate < enough
+            and (link.saturated_readers > 1 or is_reader_fast)
+        ):
+            return Bottleneck.SOURCE
+        # Without evidence a relay steps aside once. Its reader then tests the same source, which settles it.
+        is_known = link.saturated_readers > 1 or source in self.slow_sources(now)
+        is_untested = not is_known or link.peak_upload_rate >= enough
+        if reader.is_relaying and total < enough and is_untested and not self.is_slow(now):
+            return Bottleneck.READER
+        return Bottleneck.UNKNOWN if can_do_better else None
+
+    def can_do_better(self, rate: float, upload_capacity: float, now: float) -> bool:
+        """Return False if this node's own link is known to be no faster: all links may be that slow."""
+        return not upload_capacity or max(upload_capacity, self._best_download.rate(now)) > SLOW_RATIO * rate
+
+    def blamed_by_reader(self, upload_rate: float, now: float) -> None:
+        """Record that a reader found this node's uploads slow."""
+        self._slow_upload = (now, upload_rate)
+
+    def source_stepped_aside(self, source: str, upload_rate: float, now: float) -> None:
+        """Record that a source declared itself slow. The rate is 0 if only its downloads are slow."""
+        if upload_rate or self.measured_rate(source, now) == math.inf:
+            self._slow_sources[source] = (now, upload_rate or math.inf)
+
+    def slow_upload_rate(self, now: float) -> float:
+        """Return this node's upload rate if a reader found it slow recently, else 0."""
+        at, rate = self._slow_upload
+        return rate if now < at + RECENT else 0.0
+
+    def is_slow(self, now: float) -> bool:
+        """Return whether this node should be a leaf."""
+        return now < max(self._slow_download[0], self._slow_upload[0]) + MEMORY
+
+    def slow_sources(self, now: float) -> list[str]:
+        """Return the sources to avoid. One that stepped aside tells the owners itself from then on."""
+        return [
+            name
+            for name, (at, rate) in self._slow_sources.items()
+            if now < at + (RECENT if rate == math.inf else MEMORY)
+        ]
+
+    def measured_rate(self, source: str, now: float) -> float:
+        """Return a slow source's rate if it was measured recently, else infinity."""
+        at, rate = self._slow_sources.get(source, (-math.inf, 0.0))
+        return rate if now < at + RECENT else math.inf

@@ -1,0 +1,210 @@
+"""Chooses a node's source, and so shapes a blob's tree."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from spegel_gossip.routing.swarm.messages import Role
+from spegel_gossip.routing.swarm.rollout import BlobRecord, ReceivingNode, Rollout
+
+HOP_BYTES: Final = 6_250_000
+"""The delay that each node adds to a chain (0.05 s), as bytes at 1 Gbit/s."""
+
+LEAF_DELAY: Final = 0.1
+"""Seconds for which a leaf or a remote reader waits, so that relays take the places near the root."""
+
+
+class Offer(NamedTuple):
+    """A source with room for a reader. The best sorts first."""
+
+    rounds: int
+    """How many times the source has already served its share of readers."""
+    depth: int
+    served: int
+    rank: int
+    name: str
+
+
+class Placement:
+    """A snapshot of the available sources of one blob."""
+
+    def __init__(
+        self,
+        rollout: Rollout,
+        record: BlobRecord,
+        zones: Mapping[str, str],
+        now: float,
+        *,
+        avoided: Collection[str],
+        displaced: Collection[str],
+    ) -> None:
+        """Collect the sources.
+
+        Args:
+            rollout: the blob's tree
+            record: its holders
+            zones: the zone of each live member
+            now: the time
+            avoided: nodes that are no sources, nor are their descendants
+            displaced: readers whose places count as free
+        """
+        self._rollout = rollout
+        self._zones = zones
+        self._now = now
+        self._avoided = avoided
+        self._holders = {name: None for name in record.holders if name not in avoided}
+        self.fed = rollout.fed(record.holders, now, without=avoided)
+        receivers = rollout.receivers.values()
+        self._parents = {one.parent for one in receivers if one.name not in displaced}
+        self._loads = Counter(self._place_of(one) for one in receivers if one.name not in displaced)
+        # A displaced reader may stay, so each source gives away one such place at most.
+        staying = Counter(self._place_of(one) for one in receivers if one.name in displaced)
+        self._loads.update({place: count - 1 for place, count in staying.items()})
+        size = max((one.total for one in receivers), default=0) or record.size
+        # A chain uses every uplink once. It is fastest while its length costs less time than the bytes.
+        self._is_chain = (len(zones) - 1) * HOP_BYTES < max(rollout.missing_bytes, size)
+        self._is_striped = not self._is_chain and any(one.role is not Role.ANY for one in receivers)
+        self._offers: dict[str, list[Offer]] = {}
+        for name in self.fed:
+            self._offer(name)
+
+    def best_for(self, me: ReceivingNode) -> Offer | None:
+        """Return a node's source, or None if it has to wait or there is none."""
+        is_early = not me.offset and len(self._holders) < 2 and self._now < me.asked_at + LEAF_DELAY
+        if is_early and self._is_striped and me.role is Role.LEAF:
+            return None
+        if self.feeds_zone_of(me):
+            zone = self._zones.get(me.name, "")
+            return self._first(self._offers.get(zone, ()), me) or self._shared(me, zone)
+        if is_early and me.total > HOP_BYTES and len(self._rollout.receivers) > 1:
+            return None
+        far = (self._first(offers, me) for offers in self._offers.values())
+        return min(filter(None, far), key=self._cost_of_crossing, default=None) or self._shared(me, None)
+
+    def feeds_zone_of(self, me: ReceivingNode) -> bool:
+        """Return whether the blob already reaches a node's zone, so that it need not cross again."""
+        zone = self._zones.get(me.name)
+        return any(self._zones.get(name) == zone for name in self.usable_by(me))
+
+    def usable_by(self, me: ReceivingNode) -> Iterator[str]:
+        """Yield the nodes that are, or will become, possible sources for a node."""
+        return (name for name in self.fed if name != me.name and name not in me.failed)
+
+    def attach(self, me: ReceivingNode, source: Offer) -> None:
+        """Make a node the reader of a source, and a source for later requesters."""
+        me.parent, me.depth = source.name, source.depth + 1
+        place = self._place_of(me)
+        self._loads[place] += 1
+        self._rollout.served[source.name] += place[1]
+        self._parents.add(source.name)
+        offers = self._offers.get(self._zones.get(source.name, ""), [])
+        index = bisect_left(offers, source)
+        if offers[index : index + 1] == [source]:
+            del offers[index]
+            self._offer(source.name)
+        if me.name not in self._avoided and me.name not in self.fed:
+            self.fed.add(me.name)
+            self._offer(me.name)
+
+    def _place_of(self, reader: ReceivingNode) -> tuple[str | None, bool]:
+        """Return a reader's parent, and whether both are in one zone.
+
+        Only such readers use up a place. Otherwise a remote reader could take a zone's last place, and the
+        next node of that zone would have to fetch the blob back across the link.
+        """
+        return reader.parent, self._zones.get(reader.parent or "") == self._zones.get(reader.name)
+
+    def _cost_of_crossing(self, offer: Offer) -> tuple[int, Offer]:
+        return self._loads[offer.name, False], offer
+
+    def _offer(self, name: str) -> None:
+        one = self._rollout.receivers.get(name)
+        is_holder = name in self._holders
+        if not (one is None or one.is_done or one.can_serve_partial):
+            return
+        share, served = self._share_of(one), self._rollout.served[name]
+        if self._loads[name, True] < max(share, 1):
+            rounds = served // share if self._is_chain else int(not share)
+            depth, rank = (0, 0) if one is None else (0 if is_holder else one.depth, one.rank)
+            offers = self._offers.setdefault(self._zones.get(name, ""), [])
+            insort(offers, Offer(rounds, depth, served, rank, name))
+
+    def _share_of(self, one: ReceivingNode | None) -> int:
+        """Return how many readers a source should serve. A leaf takes one if no other source has room."""
+        if not self._is_striped:
+            return 1 if self._is_chain else 2
+        if one is None or one.token:
+            return 1  # a root feeds both trees
+        return 0 if one.role is Role.LEAF else 2
+
+    def _shared(self, me: ReceivingNode, zone: str | None) -> Offer | None:
+        """Return the least loaded complete copy: sharing one is better than waiting."""
+        near = self._offers.get(self._zones.get(me.name, ""), ())
+        if me.is_slow and me.offset and any(one.name not in {me.name, *me.failed} for one in near):
+            return None  # it stepped aside, and the nodes that took its place will catch up
+        usable = (
+            Offer(self._loads[name, True] + self._loads[name, False], 0, self._rollout.served[name], 0, name)
+            for name in self._holders
+            if name != me.name and name not in me.failed and zone in {None, self._zones.get(name, "")}
+        )
+        return min(usable, default=None)
+
+    def _first(self, offers: Iterable[Offer], me: ReceivingNode) -> Offer | None:
+        usable = (one for one in offers if one.name not in me.failed and self._is_ahead(one.name, me))
+        return next(usable, None)
+
+    def _is_ahead(self, name: str, me: ReceivingNode) -> bool:
+        one = self._rollout.receivers.get(name)
+        if name == me.name or one is None or one.is_done or name in self._holders:
+            return name != me.name
+        if not me.total or one.offset < me.offset:
+            return False  # reading a partial copy requires its final size
+        # A node without bytes and without readers can go behind anybody.
+        is_fresh = not me.offset and me.name not in self._parents
+        return one.offset > me.offset or is_fresh or one.stamp < me.stamp
+
+
+class Placements:
+    """Snapshots for one round of decisions. Consecutive requesters that avoid the same nodes share one."""
+
+    def __init__(self, rollout: Rollout, record: BlobRecord, zones: Mapping[str, str], now: float) -> None:
+        self.rollout = rollout
+        self.record = record
+        self.now = now
+        self._zones = zones
+        slow = frozenset(one.name for one in rollout.receivers.values() if one.is_slow)
+        self._slow = slow if 2 * len(slow) <= len(rollout.receivers) + 1 else frozenset()
+        """Empty if most nodes are slow: the few others could not serve them all."""
+        self._cache: dict[tuple[frozenset[str], frozenset[str]], Placement] = {}
+
+    def fast(self, me: ReceivingNode) -> Placement | None:
+        """Return the sources without the slow ones; None if only those remain that the registry beats."""
+        for avoided in dict.fromkeys((self._slow | me.slow, me.slow, me.slower_than_registry)):
+            placement = self._without(avoided, me)
+            if not avoided:
+                return placement
+            # A slow node gains nothing from a faster source in another zone.
+            stays = me.is_slow and self._without(me.slower_than_registry, me).feeds_zone_of(me)
+            if placement.feeds_zone_of(me) if stays else any(placement.usable_by(me)):
+                return placement
+        return None
+
+    def all(self, me: ReceivingNode) -> Placement:
+        """Return all sources."""
+        return self._without(frozenset(), me)
+
+    def changed(self, *, by: Placement | None = None) -> None:
+        """Drop the snapshots that a decision made stale."""
+        self._cache = {key: one for key, one in self._cache.items() if one is by}
+
+    def _without(self, avoided: frozenset[str], me: ReceivingNode) -> Placement:
+        # A node takes the place of a source that failed it, and a fast node that of a slow one.
+        displaced = frozenset(me.failed).union(() if me.is_slow else avoided)
+        if (avoided, displaced) not in self._cache:
+            self._cache[avoided, displaced] = Placement(
+                self.rollout, self.record, self._zones, self.now, avoided=avoided, displaced=displaced
+            )
+        return self._cache[avoided, displaced]

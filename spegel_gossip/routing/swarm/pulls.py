@@ -1,0 +1,78 @@
+"""The image pulls on this node: which blobs belong together, and which of them this node relays."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.messages import Role
+from spegel_gossip.routing.swarm.upstream import Upstream
+from spegel_gossip.util.bounded import BoundedTable
+
+MAX_BLOBS: Final = 4_096
+MAX_REGISTRIES: Final = 64
+
+MAX_MISSING_BYTES: Final = 1 << 62
+"""Caps the sum of sizes, which come from untrusted manifests."""
+
+MIN_STRIPED_BYTES: Final = 64 << 20
+"""Smaller layers finish before two trees repay the time that it takes to build them."""
+
+MAX_STRIPED_RATIO: Final = 4
+"""A layer this many times smaller than the largest overlaps it too briefly to balance it."""
+
+
+@dataclass(slots=True)
+class Pull:
+    """The blobs of one image that this node lacked when it served the manifest."""
+
+    missing_bytes: int = 0
+    """At the start; 0 if the manifest was not seen."""
+    received_bytes: int = 0
+    started_at: float | None = None
+    """When containerd requested the first blob."""
+    roles: dict[Digest, Role] = field(default_factory=dict)
+    upstream: Upstream = field(default_factory=Upstream)
+    fetched: set[Digest] = field(default_factory=set)
+    """Blobs for which containerd was sent to the registry."""
+
+
+class Pulls:
+    """Finds the pull that a blob belongs to."""
+
+    def __init__(self) -> None:
+        self._pulls: BoundedTable[Digest, Pull] = BoundedTable(MAX_BLOBS)
+        self._upstreams: BoundedTable[str, Upstream] = BoundedTable(MAX_REGISTRIES)
+
+    def add(self, parts: Mapping[Digest, int], *, position: int) -> None:
+        """Record a pull.
+
+        Args:
+            parts: the sizes of the missing blobs, in manifest order
+            position: this node's index among the sorted member names
+        """
+        missing = min(sum(parts.values()), MAX_MISSING_BYTES)
+        pull = Pull(missing, roles=_roles(parts, position))
+        for digest in parts:
+            self._pulls[digest] = pull
+
+    def of(self, digest: Digest) -> Pull:
+        """Return a blob's pull. A blob whose manifest was not seen is a pull of its own."""
+        pull = self._pulls[digest] = self._pulls.get(digest) or Pull()
+        return pull
+
+    def upstream(self, registry: str) -> Upstream:
+        """Return the measurements that all pulls from a registry share."""
+        upstream = self._upstreams[registry] = self._upstreams.get(registry) or Upstream()
+        return upstream
+
+
+def _roles(parts: Mapping[Digest, int], position: int) -> dict[Digest, Role]:
+    """Relay every other large layer, while the neighbouring member relays the rest (two-tree broadcast)."""
+    least = max(MIN_STRIPED_BYTES, max(parts.values(), default=0) // MAX_STRIPED_RATIO)
+    large = [digest for digest, size in parts.items() if size >= least]
+    if len(large) < 2:
+        return {}
+    return {digest: Role.LEAF if index % 2 else Role.RELAY for index, digest in enumerate(large, position)}

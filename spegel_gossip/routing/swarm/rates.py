@@ -1,0 +1,61 @@
+"""Throughput meters. All rates are in bytes per second."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final
+
+RATE_WINDOW: Final = 0.6
+"""Seconds over which a rate is averaged: three times TCP's shortest retransmission timeout."""
+
+RECENT: Final = 5.0
+"""Seconds for which a measurement counts as evidence of the present."""
+
+MEMORY: Final = 300.0
+"""Seconds after which a measurement is forgotten."""
+
+
+class Meter:
+    """The rate over the last `RATE_WINDOW`."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, int]] = deque()
+        self._bytes = 0
+
+    def add(self, count: int, now: float) -> None:
+        """Count transferred bytes."""
+        self._samples.append((now, count))
+        self._bytes += count
+        self._expire(now)
+
+    def rate(self, now: float) -> float:
+        """Return the current rate."""
+        self._expire(now)
+        return self._bytes / RATE_WINDOW
+
+    def _expire(self, now: float) -> None:
+        while self._samples and self._samples[0][0] <= now - RATE_WINDOW:
+            self._bytes -= self._samples.popleft()[1]
+
+
+class Peak:
+    """The highest rate seen lately. A sample counts for between half of `lifetime` and all of it."""
+
+    def __init__(self, lifetime: float) -> None:
+        self._lifetime = lifetime
+        self._older = self._newer = (-math.inf, 0.0)
+
+    def add(self, rate: float, now: float) -> None:
+        """Record a sample."""
+        since, best = self._newer
+        if now < since + self._lifetime / 2:
+            self._newer = (since, max(best, rate))
+        else:
+            self._older, self._newer = self._newer, (now, rate)
+
+    def rate(self, now: float) -> float:
+        """Return the peak, or 0 if all samples have expired."""
+        return max(
+            best if now < since + self._lifetime else 0.0 for since, best in (self._older, self._newer)
+        )

@@ -1,0 +1,125 @@
+"""What an owner knows about one blob while nodes download it."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
+from spegel_gossip.routing.swarm.messages import Role
+
+SILENCE_TIMEOUT: Final = 3.0
+"""Seconds without a report after which a node and its lease are forgotten; six reports were due."""
+
+NOBODY: Final = ""
+"""The parent of a node whose source is gone."""
+
+
+@dataclass(frozen=True, slots=True)
+class BlobRecord:
+    """What the directory knows about a blob."""
+
+    holders: tuple[str, ...] = ()
+    """Live members with a complete copy, excluding the requester."""
+    size: int = 0
+    is_young: bool = False
+    """Whether some holders may not have advertised to this owner yet."""
+    is_first: bool = True
+    """Whether this node is the blob's first live owner."""
+    is_former: bool = False
+    """Whether it was the first owner before a recent ring change."""
+
+
+@dataclass(slots=True)
+class ReceivingNode:
+    """A node that downloads the blob or waits for a source."""
+
+    name: str
+    stamp: int
+    """At equal offsets, the node with the lower stamp is ahead."""
+    rank: int
+    """A tie-breaker that differs from blob to blob."""
+    heard_at: float
+    asked_at: float = -math.inf
+    offset: int = 0
+    total: int = 0
+    grew_at: float = -math.inf
+    can_serve_partial: bool = True
+    is_slow: bool = False
+    role: Role = Role.ANY
+    is_done: bool = False
+    token: int = 0
+    """The lease token; 0 for none."""
+    leased_at: float = 0.0
+    leased_with: int = 0
+    """The offset when the lease was granted."""
+    has_lost: bool = False
+    """It released its lease, so bytes that still trickle in do not make it a source."""
+    parent: str | None = None
+    depth: int = 1
+    """Hops from the registry or a complete copy."""
+    failed: dict[str, None] = field(default_factory=dict)
+    """Sources that are never assigned to it again."""
+    slow: frozenset[str] = frozenset()
+    """Sources that are assigned to it only as a last resort."""
+    slower_than_registry: frozenset[str] = frozenset()
+    pending_id: int | None = None
+    """The id of its unanswered request."""
+
+
+@dataclass(slots=True)
+class Rollout:
+    """The distribution tree of one blob."""
+
+    key: PackedKey
+    receivers: dict[str, ReceivingNode] = field(default_factory=dict)
+    served: Counter[str] = field(default_factory=Counter)
+    """How many readers were assigned to each source so far."""
+    missing_bytes: int = 0
+    """The most that any requester lacked of the image."""
+    last_stamp: int = 0
+    bypasser: str = NOBODY
+    """The one node that got a lease because its sources were slow."""
+    failures: int = 0
+    """Consecutive leases whose pull failed without a byte."""
+    paused_until: float = 0.0
+    turn_at: float = math.inf
+    """When pending requests are next reconsidered."""
+    next_turn_at: float = 0.0
+    """The earliest time for that."""
+
+    @property
+    def waiting(self) -> list[ReceivingNode]:
+        """The nodes with a pending request, in order of arrival."""
+        return [one for one in self.receivers.values() if one.pending_id is not None]
+
+    def fed(self, holders: Collection[str], now: float, *, without: Collection[str] = ()) -> set[str]:
+        """Return the nodes that have a path to the registry or a complete copy, avoiding `without`.
+
+        A requester has no parent, so its descendants are not among them. This prevents cycles.
+        """
+        readers: dict[str, list[str]] = {}
+        frontier = list(holders)
+        for one in self.receivers.values():
+            is_growing = one.parent is None and not one.has_lost and one.grew_at + SILENCE_TIMEOUT > now
+            if one.is_done or one.token or (is_growing and not (without and one.pending_id)):
+                frontier.append(one.name)
+            elif one.parent:
+                readers.setdefault(one.parent, []).append(one.name)
+        fed: set[str] = set()
+        while frontier:
+            name = frontier.pop()
+            if name not in fed and name not in without:
+                fed.add(name)
+                frontier += readers.get(name, ())
+        return fed
+
+    def is_fed_unheard(self, one: ReceivingNode, now: float) -> bool:
+        """Return whether a node receives bytes from a parent that does not report to this owner."""
+        parent = self.receivers.get(one.parent or NOBODY)
+        is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now
+        return bool(one.parent) and is_unheard and one.grew_at + SILENCE_TIMEOUT > now

@@ -1,0 +1,226 @@
+"""Acts on measured rates: moves requests off slow sources, and makes this node a leaf when it is slow."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Final
+
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.swarm.bottleneck import SLOW_RATIO, Bottleneck, Bottlenecks, ReaderState
+from spegel_gossip.routing.swarm.downloads import Downloads
+from spegel_gossip.routing.swarm.messages import FetchMessage, FetchNeed, LinkReport, Role, SlowNotice
+from spegel_gossip.routing.swarm.pulls import Pulls
+from spegel_gossip.routing.swarm.rates import RECENT
+from spegel_gossip.routing.swarm.request import Source, SwarmRequest
+from spegel_gossip.routing.swarm.uplink import Uplink
+from spegel_gossip.swim.names import name_hash
+from spegel_gossip.util.backoff import backoff
+
+HEAD_START: Final = 0.3
+"""Seconds by which a slow node delays a request, so that others get the lease or its place."""
+
+NOTICE_INTERVAL: Final = 0.25
+
+RETRY_INTERVAL: Final = 2.0
+"""Seconds between attempts to leave a slow source when the owner had no better one; it doubles."""
+
+MAX_RETRY_INTERVAL: Final = 30.0
+
+BLOCKED_AFTER: Final = 0.8
+"""Seconds without waiting for the source after which containerd counts as the bottleneck."""
+
+
+class Steering:
+    """Connects this node's measurements to its requests."""
+
+    def __init__(
+        self,
+        name: str,
+        downloads: Downloads,
+        *,
+        ids: Iterator[int],
+        send: Callable[[str, FetchMessage], None],
+    ) -> None:
+        self._name = name
+        self._downloads = downloads
+        self._ids = ids
+        self._send = send
+        self._reading: dict[SwarmRequest, Source] = {}
+        self._stepped_aside_at = -math.inf
+        self._notify_at = -math.inf
+        self.pulls = Pulls()
+        self.uplink = Uplink()
+        self.bottlenecks = Bottlenecks()
+
+    # -- requests -----------------------------------------------------------------------------
+
+    def prepare(self, request: SwarmRequest, now: float) -> FetchNeed:
+        """Return what to tell the owner about a request, and delay the request if this node is slow."""
+        self.detached(request)
+        digest, pull = request.digest, self.pulls.of(request.digest)
+        if pull.started_at is None:
+            pull.started_at = now
+        if request.registry is not None:
+            pull.upstream = self.pulls.upstream(request.registry)
+        is_slow = self.bottlenecks.is_slow(now)
+        if is_slow and pull.missing_bytes:
+            request.may_ask_at = max(request.may_ask_at, pull.started_at + HEAD_START)
+        beaten = self._slower_than_registry(request, now)
+        if beaten:
+            pull.upstream.reserve_trial(digest, now)
+        return replace(
+            request.need(missing_bytes=pull.missing_bytes),
+            slow=tuple(map(name_hash, self.bottlenecks.slow_sources(now))),
+            slower_than_registry=tuple(map(name_hash, beaten)),
+            is_slow=is_slow,
+            role=pull.roles.get(digest, Role.ANY),
+        )
+
+    def attached(self, request: SwarmRequest, source: Source, now: float) -> None:
+        """Record that a request reads from a peer."""
+        self._reading[request], request.attached_at = source, now
+        self.pulls.of(request.digest).upstream.release_trial(request.digest)
+
+    def detached(self, request: SwarmRequest) -> None:
+        """Record that a request no longer reads from its source."""
+        self._reading.pop(request, None)
+
+    def leased(self, request: SwarmRequest, now: float) -> None:
+        """Record a lease. A response with bytes ends first, and containerd's next request gets the 404."""
+        pull = self.pulls.of(request.digest)
+        if not request.has_bytes:
+            pull.fetched.add(request.digest)
+        if all(one.is_byteless for one in self._downloads.leases()):
+            pull.upstream.start_sample(now)
+
+    def received(self, digest: Digest, count: int, now: float, *, is_leased: bool) -> None:
+        """Count bytes that containerd wrote."""
+        pull = self.pulls.of(digest)
+        pull.received_bytes += count
+        self.bottlenecks.received(count, now)
+        if is_leased and digest in pull.fetched:
+            pull.upstream.received(count, now)
+
+    def _slower_than_registry(self, request: SwarmRequest, now: float) -> list[str]:
+        pull = self.pulls.of(request.digest)
+        if request.registry is None or request.digest in pull.fetched:
+            return []
+        rate = pull.upstream.expected_rate(request.digest, now)
+        capacity = self.uplink.capacity.rate(now)
+        is_trial = not pull.upstream.known_rate(now) and bool(capacity or self.uplink.readers())
+        if is_trial or self.uplink.saturated_readers(now):
+            # Where all links are equally slow, a second copy from the registry helps nobody.
+            rate = min(rate, capacity)
+        slow = self.bottlenecks.slow_sources(now)
+        return [name for name in slow if SLOW_RATIO * self.bottlenecks.measured_rate(name, now) < rate]
+
+    # -- as a source --------------------------------------------------------------------------
+
+    def handle_timer(self, now: float) -> None:
+        """Sample the uploads, and report each saturated link to its reader."""
+        saturated = self.uplink.sample(now)
+        upload_rate = self.uplink.total.rate(now)
+        self.bottlenecks.sent(upload_rate)
+        if self._notify_at <= now < self._stepped_aside_at + RECENT and self.bottlenecks.is_slow(now):
+            self._notify_readers(now)  # again, for new readers and lost datagrams
+        for reader, rate in saturated.items():
+            fetching = (one.digest for one in self._downloads.leases() if not one.is_byteless)
+            rates = (self.pulls.of(digest).upstream.known_rate(now) or 1.0 for digest in fetching)
+            report = LinkReport(
+                next(self._ids),
+                round(rate),
+                upload_rate=round(upload_rate),
+                peak_upload_rate=round(self.uplink.peak.rate(now)),
+                fair_rate=round(self.uplink.peak.rate(now) * self.uplink.share_of(reader)),
+                saturated_readers=self.uplink.saturated_readers(now),
+                download_rate=round(self.bottlenecks.recent_download.rate(now)),
+                registry_rate=round(min(rates, default=0.0)),
+            )
+            self._send(reader, report)
+
+    def _step_aside(self, now: float) -> None:
+        """Send this node's readers elsewhere, then rejoin behind them."""
+        self._stepped_aside_at = now
+        if now >= self._notify_at:
+            self._notify_readers(now)
+        for request in list(self._reading):
+            if not _last_need(request).is_slow:
+                request.may_ask_at = now + HEAD_START
+                self._move(request)
+
+    def _notify_readers(self, now: float) -> None:
+        self._notify_at = now + NOTICE_INTERVAL
+        rate = round(self.bottlenecks.slow_upload_rate(now))
+        for reader in self.uplink.readers():
+            self._send(reader, SlowNotice(next(self._ids), name_hash(self._name), rate))
+
+    # -- as a reader --------------------------------------------------------------------------
+
+    def link_reported(self, source: str, link: LinkReport, now: float) -> None:
+        """Apply the rate rule to a saturated link."""
+        requests = self._requests_from(source)
+        if not requests:
+            return
+        found = self.bottlenecks.judge(source, link, self._reader_state(requests, now), now)
+        if found is Bottleneck.READER:
+            self._step_aside(now)
+        elif found is not None:
+            if found is Bottleneck.SOURCE:
+                self._send(
+                    source, SlowNotice(next(self._ids), name_hash(source), max(link.upload_rate, link.rate))
+                )
+            for request in requests:
+                upstream = self.pulls.of(request.digest).upstream
+                # A source whose whole link is slow says nothing about the registry.
+                is_evidence = (
+                    self._reading[request].patience and link.registry_rate > SLOW_RATIO * link.upload_rate
+                )
+                if is_evidence and not upstream.known_rate(now):
+                    upstream.measured(link.registry_rate, now)
+                self._leave(request, source, now)
+
+    def notice_received(self, sender: str, notice: SlowNotice, now: float) -> None:
+        """Handle a reader's complaint, or a source's announcement that it is slow."""
+        if notice.node == name_hash(self._name):
+            self.bottlenecks.blamed_by_reader(notice.upload_rate, now)
+            self._step_aside(now)
+        elif self.bottlenecks.can_do_better(notice.upload_rate, self.uplink.capacity.rate(now), now):
+            self.bottlenecks.source_stepped_aside(sender, notice.upload_rate, now)
+            for request in self._requests_from(sender):
+                self._leave(request, sender, now)
+
+    def _requests_from(self, name: str) -> list[SwarmRequest]:
+        return [request for request, source in self._reading.items() if source.name == name]
+
+    def _reader_state(self, requests: list[SwarmRequest], now: float) -> ReaderState:
+        pulls = (self.pulls.of(one.digest) for one in requests)
+        in_pull = max(pull.missing_bytes - pull.received_bytes for pull in pulls)
+        on_link = sum(one.total - self._downloads.place_of(one.digest)[0] for one in requests)
+        return ReaderState(
+            share=len(requests) / (len(self._reading) + len(self._downloads.leases())),
+            remaining_bytes=max(in_pull, on_link),
+            is_from_holder=any(self._reading[one].patience is None for one in requests),
+            is_blocked=all(max(one.starved_at, one.attached_at) + BLOCKED_AFTER < now for one in requests),
+            is_relaying=bool(self.uplink.readers()),
+            upload_capacity=self.uplink.capacity.rate(now),
+        )
+
+    def _leave(self, request: SwarmRequest, source: str, now: float) -> None:
+        """Ask for another source, unless the owner has just answered the same request with this one."""
+        need, hashed = _last_need(request), name_hash(source)
+        is_beaten = source in self._slower_than_registry(request, now)
+        has_news = hashed not in (need.slower_than_registry if is_beaten else need.slow)
+        interval = backoff(request.retries, first=RETRY_INTERVAL, longest=MAX_RETRY_INTERVAL)
+        if has_news or now >= request.attached_at + interval:
+            request.retries += not has_news
+            self._move(request)
+
+    def _move(self, request: SwarmRequest) -> None:
+        self.detached(request)
+        request.interrupt()
+
+
+def _last_need(request: SwarmRequest) -> FetchNeed:
+    return FetchNeed(0, 0) if request.lease_request is None else request.lease_request.need

@@ -1,0 +1,154 @@
+"""Measures this node's uploads.
+
+Only the sender can tell a slow link from a source with nothing to send, because only it sees the backlog.
+A link is *saturated* while bytes wait for it. Its rate is then all that network, disks and CPUs can do.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW, RECENT, Meter, Peak
+
+SAMPLES: Final = 12
+"""Samples per window. They are counted, so a paused process does not mistake its pause for a slow link."""
+
+SAMPLE_INTERVAL: Final = RATE_WINDOW / SAMPLES
+
+MIN_BUSY_UPLINK: Final = 9
+"""Samples of a window that must find a backlog for some reader before anything is reported."""
+
+MIN_BUSY_LINK: Final = 3
+"""Samples that must find a backlog for one reader. Readers of different layers may take turns."""
+
+MIN_BURST_BYTES: Final = 1 << 20
+
+SAMPLES_PER_REPORT: Final = 3
+
+MAX_TREND: Final = 2.5
+"""Ratio between the halves of a window above which it shows TCP's slow start or a stall, not a rate."""
+
+
+@dataclass(eq=False, slots=True)
+class Upload:
+    """One response body that is being sent to a peer."""
+
+    reader: str
+    poll: Callable[[], tuple[int, int]]
+    """Returns the bytes that the reader has acknowledged, and the bytes available so far."""
+    delivered: int = 0
+
+
+class _Sample(NamedTuple):
+    delivered: int
+    seconds: float
+    has_backlog: bool
+
+
+class Uplink:
+    """The rate to each reader, summed over all blobs."""
+
+    def __init__(self) -> None:
+        self._uploads: dict[Upload, None] = {}
+        self._links: dict[str, deque[_Sample]] = {}
+        self._unsampled: Counter[str] = Counter()
+        self._saturated_at: dict[str, float] = {}
+        self._sampled_at = -math.inf
+        self._rounds = 0
+        self._all: deque[_Sample] = deque(maxlen=SAMPLES)
+        self.total = Meter()
+        self.capacity = Peak(MEMORY)
+        """The best total rate while there was a backlog."""
+        self.peak = Peak(RECENT)
+
+    def opened(self, upload: Upload, now: float) -> None:
+        """Start to sample an upload."""
+        if not self._links:
+            self._sampled_at, self._rounds = now, 0
+            self._all.clear()
+        self._uploads[upload] = None
+        self._links.setdefault(upload.reader, deque(maxlen=SAMPLES))
+
+    def closed(self, upload: Upload, *, delivered: int) -> None:
+        """Stop sampling an upload, which delivered this many bytes in total."""
+        del self._uploads[upload]
+        self._unsampled[upload.reader] += max(0, delivered - upload.delivered)
+
+    def readers(self) -> list[str]:
+        """Return the peers that read from this node now."""
+        return list(dict.fromkeys(upload.reader for upload in self._uploads))
+
+    def share_of(self, reader: str) -> float:
+        """Return the fraction of the uploads that go to one reader."""
+        return sum(upload.reader == reader for upload in self._uploads) / max(1, len(self._uploads))
+
+    def saturated_readers(self, now: float) -> int:
+        """Return how many different readers had a saturated link recently."""
+        return sum(now < at + RECENT for at in self._saturated_at.values())
+
+    def next_sample_at(self) -> float:
+        """Return when `sample` is due; infinity while nothing is sent."""
+        return self._sampled_at + SAMPLE_INTERVAL if self._links else math.inf
+
+    def sample(self, now: float) -> dict[str, float]:
+        """Poll all uploads if that is due. Return the rates of the saturated links to report, by reader."""
+        if now < self.next_sample_at():
+            return {}
+        self._poll(now)
+        self._rounds += 1
+        if self._rounds % SAMPLES_PER_REPORT:
+            return {}
+        rates = {reader: _rate(link) for reader, link in self._links.items()}
+        self.peak.add(_rate(self._all), now)
+        readers = self.readers()
+        self._links = {name: link for name, link in self._links.items() if rates[name] or name in readers}
+        is_busy = _is_busy(self._all, MIN_BUSY_UPLINK) and _is_steady(self._all)
+        if is_busy or sum(one.delivered for one in self._all) >= MIN_BURST_BYTES:
+            self.capacity.add(_busy_rate(self._all), now)
+        saturated = {
+            name: _busy_rate(link)
+            for name, link in self._links.items()
+            if is_busy and rates[name] and _is_busy(link, MIN_BUSY_LINK)
+        }
+        recent = {name: at for name, at in self._saturated_at.items() if now < at + RECENT}
+        self._saturated_at = recent | dict.fromkeys(saturated, now)
+        return saturated
+
+    def _poll(self, now: float) -> None:
+        seconds, self._sampled_at = min(now - self._sampled_at, 2 * SAMPLE_INTERVAL), now
+        moved, self._unsampled = self._unsampled, Counter()
+        backlogged = set()
+        for upload in self._uploads:
+            delivered, available = upload.poll()
+            if delivered > upload.delivered:
+                moved[upload.reader] += delivered - upload.delivered
+                upload.delivered = delivered
+            if delivered < available:
+                backlogged.add(upload.reader)
+        for reader, link in self._links.items():
+            link.append(_Sample(moved[reader], seconds, reader in backlogged))
+        self._all.append(_Sample(moved.total(), seconds, bool(backlogged)))
+        self.total.add(moved.total(), now)
+
+
+def _rate(link: deque[_Sample]) -> float:
+    return sum(one.delivered for one in link) / max(RATE_WINDOW, sum(one.seconds for one in link))
+
+
+def _busy_rate(link: deque[_Sample]) -> float:
+    seconds = sum(one.seconds for one in link if one.has_backlog)
+    return sum(one.delivered for one in link) / max(SAMPLE_INTERVAL, seconds)
+
+
+def _is_busy(link: deque[_Sample], samples: int) -> bool:
+    return len(link) == SAMPLES and sum(one.has_backlog for one in link) >= samples
+
+
+def _is_steady(link: deque[_Sample]) -> bool:
+    counts = [one.delivered for one in link]
+    low, high = sorted((sum(counts[: SAMPLES // 2]), sum(counts[SAMPLES // 2 :])))
+    return high < MAX_TREND * low

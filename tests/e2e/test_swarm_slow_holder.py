@@ -1,0 +1,34 @@
+"""The only holder uploads far more slowly than the registry."""
+
+import pytest
+
+from e2e import herds
+from lab import images
+
+NODES = 2
+SIZE = 24_000_000
+
+
+def copies_from_registry(lab, seed):
+    holder, reader = lab.nodes
+    image = images.image(seed, [SIZE])
+    reference = lab.registry.push(image, f"slow/holder{seed}")
+    holder.containerd.pull(reference)
+    reader.wait_holders(reference, holder.name)
+    holder.namespace.limit_bandwidth(400, upload=10)
+    lab.registry.forget()
+    reader.containerd.pull(reference)
+    assert reader.containerd.wrong_digests(image.digests) == []
+    return lab.registry.blob_bytes(image) / SIZE
+
+
+def test_the_pull_continues_at_the_registry(lab):
+    herds.start(lab)
+    assert 0 < copies_from_registry(lab, 980) < 1
+    assert sum(one["counts"]["bypassed"] for one in lab.leases()) == 1
+
+
+@pytest.mark.matrix
+def test_the_setting_keeps_the_pull_with_the_holder(lab):
+    lab.start_nodes("--no-bypass-slow-peers")
+    assert copies_from_registry(lab, 981) == 0

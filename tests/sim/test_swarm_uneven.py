@@ -1,0 +1,120 @@
+"""Herds on uneven links, in virtual time. Nodes have 400 Mbit/s unless a test says otherwise."""
+
+import pytest
+
+from fakes.virtual_swarm import VirtualSwarm
+from sim.herds import GBIT, MIB, assert_all_done, fetching, herd
+
+MBIT = GBIT / 1000
+LAYERS = [25_000_000] * 4
+SIZE = sum(LAYERS)
+
+
+def cluster(n=6, *, upload=400, download=400, registry=1000, sizes=LAYERS):
+    """Return a cluster in which n0 has the given link."""
+    swarm = herd(n, sizes, registry_rate=registry * MBIT)
+    swarm.nodes["n0"].uplink.rate, swarm.nodes["n0"].downlink.rate = upload * MBIT, download * MBIT
+    return swarm
+
+
+def finish(swarm, names=None):
+    """Let nodes pull 20 ms apart, and return when the last one other than n0 is done."""
+    for name in names or list(swarm.nodes)[1:]:
+        swarm.pull([name], spread=0.0)
+        swarm.run(swarm.now + 0.02)
+    swarm.run(600.0)
+    assert_all_done(swarm)
+    return max(node.finished_at for name, node in swarm.nodes.items() if name != "n0")
+
+
+@pytest.mark.parametrize("position", [0, 1, 3, 5])
+@pytest.mark.parametrize("sizes", [LAYERS, [SIZE]])
+@pytest.mark.parametrize(("upload", "download"), [(40, 40), (20, 400)])
+def test_one_slow_node_leaves_the_others_no_slower_than_without_a_mirror(upload, download, sizes, position):
+    swarm = cluster(upload=upload, download=download, sizes=sizes)
+    others = list(swarm.nodes)[1:]
+    assert finish(swarm, [*others[:position], "n0", *others[position:]]) < 6 * SIZE / GBIT
+    assert swarm.egress <= (1 if position else 2), "a second copy only if the slow node got the leases"
+
+
+def test_a_slow_holder_is_bypassed_by_one_node_and_the_others_follow():
+    swarm = cluster(upload=20, registry=400)
+    swarm.give("n0")
+    assert finish(swarm) < 7.0
+    assert swarm.egress <= 1
+
+
+def test_a_pull_that_the_registry_did_not_confirm_stays_with_a_slow_holder():
+    swarm = cluster(2, upload=20)
+    swarm.is_confirmed = False
+    swarm.give("n0")
+    assert finish(swarm) < 1.5 * SIZE / (20 * MBIT)
+    assert swarm.registry.sent == 0
+
+
+def test_a_registry_that_is_no_faster_gets_one_blob_as_a_trial():
+    swarm = cluster(2, upload=20, registry=20)
+    swarm.give("n0")
+    finish(swarm)
+    assert 0 < swarm.registry.sent <= LAYERS[0]
+
+
+def test_the_retry_after_a_failed_trial_stays_with_the_peer():
+    swarm = cluster(2, upload=20)
+    swarm.give("n0")
+    swarm.is_registry_away = True
+    finish(swarm)
+    assert swarm.failed_pulls == 1
+
+
+def test_a_trial_that_breaks_off_continues_at_the_peer():
+    swarm = cluster(2, upload=20, sizes=[SIZE])
+    swarm.give("n0")
+    swarm.pull(["n1"])
+    swarm.run(1.5)
+    assert fetching(swarm) == ["n1"]
+    swarm.is_registry_away = True
+    swarm.run(600.0)
+    assert_all_done(swarm)
+    assert swarm.failed_pulls == 0
+
+
+def test_a_node_that_was_slow_leaves_the_leases_to_others():
+    swarm = cluster(upload=20)
+    swarm.nodes["n0"].swarm.steering.bottlenecks.blamed_by_reader(20 * MBIT, swarm.now)
+    assert finish(swarm, list(swarm.nodes)) < 2.5
+    assert swarm.egress == 1
+
+
+@pytest.mark.parametrize("megabits", [40, 100, 400])
+def test_equal_links_never_send_a_warm_rollout_to_the_registry(megabits):
+    swarm = VirtualSwarm(6, LAYERS, node_rate=megabits * MBIT, registry_rate=GBIT)
+    swarm.give("n0")
+    assert finish(swarm) < 1.5 * SIZE / (megabits * MBIT)
+    assert swarm.registry.sent == 0
+
+
+def test_the_holder_sends_one_copy_when_nodes_request_layers_in_different_orders():
+    swarm = cluster(8, sizes=[5_000_000] * 20)
+    swarm.asks_in_order = False
+    swarm.give("n0")
+    finish(swarm)
+    assert swarm.nodes["n0"].uplink.sent <= 1.1 * SIZE
+
+
+def test_each_blob_crosses_a_thin_link_between_sites_about_once():
+    swarm = cluster()
+    swarm.zones.update(n1="far", n3="far", n5="far")
+    swarm.site_link.rate = 100 * MBIT
+    finish(swarm, list(swarm.nodes))
+    assert swarm.site_link.sent < 1.2 * SIZE
+    assert swarm.egress == 1
+
+
+def test_two_large_layers_use_every_uplink():
+    sizes = [128 * MIB] * 2
+    swarm = herd(60, sizes, registry_rate=GBIT)
+    swarm.pull()
+    swarm.run(60.0)
+    assert_all_done(swarm)
+    assert swarm.makespan < 1.3 * sum(sizes) / (400 * MBIT)
