@@ -1,4 +1,4 @@
-"""The router port: who has a key, and telling the owners what we have."""
+"""The routing interfaces: finding holders, and reporting how they performed."""
 
 from __future__ import annotations
 
@@ -43,33 +43,31 @@ def parse_key(text: str) -> Key:
 
 
 class RoutingError(SpegelGossipError):
-    """The router has no holder to give."""
+    """No source is available."""
 
     remedy = ""
-    """What to change if that is not wanted."""
+    """Advice for the operator."""
 
 
 class NoHolderError(RoutingError):
     """The owners answered that nobody has it."""
 
     def __init__(self, key: Key) -> None:
-        """Keep what was asked for."""
         self.key = key
         super().__init__(f"no node of the cluster has {key}")
 
 
 class HoldersSkippedError(NoHolderError):
-    """Nodes have it, and this one does not ask them for some seconds."""
+    """All holders are skipped for some seconds after failed connections."""
 
     remedy = OPEN_PORTS
 
     def __str__(self) -> str:
-        """Say why."""
         return f"connections to all nodes that have {self.key} failed a moment ago"
 
 
 class FetchLeasedError(NoHolderError):
-    """This node is the one to fetch it from upstream, and the others wait for what it gets."""
+    """This node has the lease and must fetch the blob from the registry."""
 
 
 class OwnersUnreachableError(RoutingError):
@@ -78,16 +76,15 @@ class OwnersUnreachableError(RoutingError):
     remedy = OPEN_PORTS
 
     def __init__(self, key: Key) -> None:
-        """Keep what was asked for."""
         self.key = key
         super().__init__(f"no owner of {key} answered")
 
 
 class AllHoldersFailedError(RoutingError):
-    """Everybody who was said to have it was tried and failed."""
+    """Every holder was tried and failed."""
 
     def __init__(self, key: Key, attempts: Sequence[str]) -> None:
-        """Keep what was asked for, and for each attempt `name: what happened`."""
+        """Each attempt has the form `name: reason`."""
         self.key = key
         self.attempts = tuple(attempts)
         count = "1 holder" if len(self.attempts) == 1 else f"{len(self.attempts)} holders"
@@ -95,24 +92,21 @@ class AllHoldersFailedError(RoutingError):
 
 
 class Purpose(Enum):
-    """What the asker is going to do, which decides how long an answer is good.
-
-    A GET that may end in a fetch lease asks through `FetchRouter`: there the first live owner decides.
-    """
+    """The reason for a lookup, which determines how it is cached."""
 
     READ = "read"
-    """Learn who has it (HEAD, tags, batches): an answer serves all who ask within a second."""
+    """For HEAD requests and tags: the result is cached for a second."""
 
     FETCH = "fetch"
-    """Get the bytes (GET): an answer serves one, as whoever asks again got nothing from those it named."""
+    """For a GET: a cached result is used once, since a repeated GET means that its holders failed."""
 
     SEARCH = "search"
-    """Get the bytes although those whom one owner named are of no use: every owner is asked."""
+    """For a GET after one owner's holders were unusable: every owner is asked."""
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A live member, as somebody who can be talked to."""
+    """A live member and its addresses."""
 
     name: str
     zone: str
@@ -167,7 +161,7 @@ class Router(Protocol):
         """
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
-        """Take in what this node lacks of an image that it is about to pull, with the sizes in bytes."""
+        """Record the sizes of the blobs that a starting pull needs."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         """Remember what this node's mirror just told its containerd about a tag.
@@ -212,26 +206,24 @@ class Facts(Protocol):
 
 
 class FetchRouter(Protocol):
-    """This node's way into the swarm. It is `lookup.fetch_driver.FetchDriver`."""
+    """The swarm engine with its I/O, as sessions use it. Implemented by `FetchDriver`."""
 
     @property
     def node(self) -> SwarmNode:
-        """What decides."""
+        """The engine."""
 
     async def find(self, request: SwarmRequest) -> Holders:
-        """Return whom to read a blob from, waiting for as long as somebody else receives it.
-
-        It is `request.source`, with how to reach it.
+        """Return the peer for `request.source`, waiting until the owner assigns one.
 
         Raises:
-            FetchLeasedError: this node is to fetch it from upstream.
-            SlotYieldedError: its slot is wanted here; containerd is to ask again.
-            NoHolderError: nobody has it, and this node is to do as if it were alone.
-            OwnersUnreachableError: no owner answers such a question; `Router.lookup` may be answered.
+            FetchLeasedError: this node must fetch the blob from the registry.
+            SlotYieldedError: the download slot is needed; containerd will retry.
+            NoHolderError: there is neither a source nor a lease.
+            OwnersUnreachableError: no owner responded; `Router.lookup` may still succeed.
         """
 
     def left(self, digest: Digest) -> None:
-        """Take in that a request which asked whom to read a blob from ended before the blob did."""
+        """Report that a request ended before the blob's last byte."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

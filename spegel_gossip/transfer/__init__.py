@@ -1,15 +1,16 @@
-"""Blobs and manifests between nodes.
+"""Transfers blobs and manifests between nodes.
 
 In the order of a pull:
 
-    fetcher     gets a blob or a manifest from those who have it (`BlobFetcher`)
-    sources     whom to ask next: holders that the router names, or sources in the swarm
-    holder      one request to one holder
-    stream      a blob from one holder after another, and when one is left for the next
-    manifests   read, verified, and fetched once however many ask
-    server      the other end: what this node holds, for other members
-    history  what this node remembers of its transfers
-    arrivals    what arrived here and from where, for the operator
-    config      how hard holders are tried, and how much is given to others
-    metrics     what all of it counts
+    interface   what the registry endpoint uses
+    fetcher     implements it
+    sources     tries the sources that routing yields
+    holder      one request to one source
+    stream      one response from successive sources
+    manifests   verified and coalesced manifest fetches
+    server      serves this node's content to peers
+    history     bans and rates, shared by all requests
+    arrivals    where each image's bytes came from
+    config      timeouts and upload limits
+    metrics     Prometheus metrics
 """

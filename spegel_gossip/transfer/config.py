@@ -1,4 +1,4 @@
-"""How hard a node tries its holders, and how much it gives to others."""
+"""Timeouts and limits for transfers between nodes."""
 
 from __future__ import annotations
 
@@ -12,56 +12,52 @@ class TransferConfig:
     """Settings of the transfers between nodes."""
 
     first_byte_timeout: float = 1.5
-    """Seconds for a holder's answer to begin, connecting included; the next one has half of it.
+    """Seconds to connect and receive the first byte. It halves with each holder that times out.
 
-    So a request loses twice as many at most, however many holders are behind the same firewall.
+    A request therefore loses about twice this time, however many holders are behind one firewall.
     """
 
     stall_timeout: float = 2.0
-    """Seconds without a byte, or with hardly any, from a holder that has the whole blob; after it the next
-    one goes on."""
+    """Seconds without progress from a complete copy before the next source takes over."""
 
     answer_timeout: float = 20.0
-    """Seconds for finding a source at all; after it containerd is told to ask upstream.
+    """Seconds to find any source before containerd is sent to the registry.
 
-    Well below its own patience (1 to 5 minutes, and none in 1.6).
+    This is well below containerd's own timeout (1 to 5 minutes; none in 1.6).
     """
 
     slow_timeout: float = 10.0
-    """Seconds of waiting for a slow source after which its pace is judged."""
+    """Seconds of waiting after which a source's rate is judged. Also the timeout for a busy holder."""
 
     slow_fraction: float = 0.125
-    """Of the usual rate (the median of recent transfers): below it another source is looked for."""
+    """Below this fraction of the median recent rate, another source is tried."""
 
     min_rate: int = 16 << 10
-    """Bytes a second below which a source counts as silent: after the stall timeout where there is another,
-    after the slow timeout whether or not there is."""
+    """Bytes per second below which a source counts as stalled; the only source gets the slow timeout."""
 
     max_sources: int = 5
     """Holders tried for one request. containerd asks again, and upstream after that."""
 
     max_uploads: int = 256
-    """Blobs sent at once; who asks for one more is told to go elsewhere."""
+    """Concurrent uploads; further requests get a 503."""
 
     max_partial_uploads: int = 64
-    """Growing copies sent at once, of all blobs; who asks for one more is named those who read them."""
+    """Concurrent uploads of partial copies; further requests get a 503."""
 
     upload_rate: int | None = None
-    """Bytes a second sent to other nodes, all together; None for as many as the network takes."""
+    """Total upload limit in bytes per second; None for no limit."""
 
     min_upload_rate: int = 64 << 10
-    """Bytes a second left for each upload under `upload_rate`: where it is too low for `max_uploads`, fewer
-    are sent at once. Four times what a reader finds too little."""
+    """Bytes per second reserved for each upload under `upload_rate`: four times `min_rate`."""
 
     @property
     def uploads_at_once(self) -> int:
-        """Blobs sent at once: no more than the upload rate has enough for."""
+        """The concurrency limit, lowered to what `upload_rate` supports."""
         if self.upload_rate is None:
             return self.max_uploads
         return min(self.max_uploads, self.upload_rate // self.min_upload_rate)
 
     def __post_init__(self) -> None:
-        """Check the bounds."""
         for name in ("first_byte_timeout", "stall_timeout", "answer_timeout", "slow_timeout"):
             if getattr(self, name) <= 0:
                 raise ConfigError(f"{name} must be > 0 seconds, got {getattr(self, name)}")
@@ -69,8 +65,8 @@ class TransferConfig:
             raise ConfigError(f"min_upload_rate must be at least 1 byte a second, got {self.min_upload_rate}")
         if self.upload_rate is not None and self.upload_rate < self.min_upload_rate:
             raise ConfigError(
-                f"an upload limit of {self.upload_rate} bytes a second is too low for a single upload, which "
-                f"every reader would give up: give at least {self.min_upload_rate >> 10}KiB"
+                f"an upload limit of {self.upload_rate} bytes per second is so low that peers would "
+                f"time out: set at least {self.min_upload_rate >> 10}KiB"
             )
         if not 0 <= self.slow_fraction < 1:
             raise ConfigError(f"slow_fraction must be in [0, 1), got {self.slow_fraction}")

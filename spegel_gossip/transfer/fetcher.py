@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 
 
 class PeerBlobFetcher:
-    """Asks the router who has it, and those who have it for the bytes."""
+    """Fetches content from the sources that routing yields."""
 
     def __init__(
         self,
@@ -37,7 +37,6 @@ class PeerBlobFetcher:
         zone: str = "",
         reports: Reports | None = None,
     ) -> None:
-        """Take the process's router and client, this node's zone, its part in the swarm, and who counts."""
         self._router = router
         self._client = client
         self._config = config
@@ -45,7 +44,7 @@ class PeerBlobFetcher:
         self._manifests = SingleFlight(self._fetch_manifest)
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> PeerBlobStream:
-        """Find a source and begin; returns when its first byte is in.
+        """Return a stream once its first byte has arrived.
 
         Raises:
             RoutingError: nobody has it, nobody could be asked, or every holder failed.
@@ -55,7 +54,7 @@ class PeerBlobFetcher:
         history, begun_at = self._history, trio.current_time()
         history.arrivals.asked(digest, begun_at)
         if history.empty_answers.are_enough(digest, begun_at):
-            raise AllHoldersFailedError(digest, ["its answers ended without a byte, again and again"])
+            raise AllHoldersFailedError(digest, ["too many empty responses"])
         sources = await self._sources(digest, Purpose.FETCH)
         stream = PeerBlobStream(
             Wanted(digest, start, stop),
@@ -68,7 +67,7 @@ class PeerBlobFetcher:
             with metrics.HELD.track_inprogress(), self._in_time(sources, may_yield=True):
                 await sources.session.begin(stream.fetch_first_byte)
         except BaseException:
-            # It may have begun, and its client have left in that moment: nobody else would close it.
+            # The stream may have opened just as the client left.
             await stream.aclose(delivered=0)
             raise
         metrics.FIRST_BYTE_SECONDS.labels("blob").observe(trio.current_time() - begun_at)
@@ -76,7 +75,7 @@ class PeerBlobFetcher:
 
     @contextmanager
     def _in_time(self, sources: Sources, *, may_yield: bool = False) -> Iterator[None]:
-        """Bound the search for a source; at its end a slot is given back, if containerd bears one more."""
+        """Limit the search for a source. On timeout, yield the slot if containerd will retry."""
         timeout = self._config.answer_timeout
         try:
             with trio.fail_after(timeout):
@@ -88,16 +87,12 @@ class PeerBlobFetcher:
             raise AllHoldersFailedError(sources.digest, attempts) from None
 
     def reject(self, digest: Digest) -> None:
-        """Take note that the bytes of a blob that arrived here are not those of its digest.
-
-        Those who sent them are not asked for it again for a while; where nobody else has
-        it, containerd is told to ask upstream.
-        """
+        """Ban the senders of a blob that failed verification. Without other holders, the registry is used."""
         for holder in self._history.wrong_bytes.condemn(digest):
             metrics.BANS.inc()
             log.warning(
-                "a holder is not asked for a blob any more: bytes that it sent of it, or others sent beside "
-                "it, were wrong; look at that node's disk",
+                "peer banned for this blob: it sent part of a copy that failed verification; "
+                "check that node's disk",
                 digest=str(digest),
                 holder=holder,
                 seconds=BAN_TIMEOUT,
@@ -108,16 +103,18 @@ class PeerBlobFetcher:
         return self._history.wrong_bytes.senders(digest)
 
     def findings(self) -> Iterator[Finding]:
-        """Yield who sent wrong bytes lately."""
+        """Report the peers that recently sent corrupt data."""
         banned = self._history.wrong_bytes.banned()
         if not banned:
-            yield Finding(check=Check.WRONG_BLOBS, level=Level.OK, summary="nobody sent wrong bytes lately")
+            yield Finding(
+                check=Check.WRONG_BLOBS, level=Level.OK, summary="no corrupt blobs received recently"
+            )
             return
         yield Finding(
             check=Check.WRONG_BLOBS,
             level=Level.FAIL,
-            summary=f"wrong bytes came from {some_of(sorted(banned))}, or from others beside it",
-            remedy="look at the disk of that node, and remove the damaged blob: "
+            summary=f"corrupt data came from {some_of(sorted(banned))}, or from another source of that blob",
+            remedy="check that node's disk and remove the damaged blob: "
             "the log here names its digest, `ctr -n k8s.io content rm DIGEST` removes it there",
         )
 

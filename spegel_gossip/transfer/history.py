@@ -1,4 +1,4 @@
-"""What this node remembers of its transfers: wrong bytes, empty answers, and what is usual."""
+"""State shared by all transfers: bans, empty responses and typical rates."""
 
 from __future__ import annotations
 
@@ -18,29 +18,28 @@ from spegel_gossip.transfer.sources import Candidate
 from spegel_gossip.util.bounded import BoundedTable
 
 BAN_TIMEOUT: Final = 600.0
-"""Seconds for which a holder is not asked for a digest of which it may have sent wrong bytes."""
+"""Seconds for which a holder is banned for a digest that failed verification."""
 
 MAX_REMEMBERED: Final = 4_096
 """Digests whose sources are remembered, and digests with bans; the oldest are forgotten first."""
 
 MAX_ZONES: Final = 64
-"""Zones counted by name; members say what their zone is, and none of them may grow the metric."""
+"""Zones with their own metric label. Members choose their zone, so this bounds the cardinality."""
 
 OTHER_ZONES: Final = "other"
 
 REMEMBERED_RATES: Final = 64
 MIN_SAMPLES: Final = 3
-"""Transfers seen before anything is called usual."""
+"""Transfers needed before a typical rate is known."""
 
 MIN_SAMPLE_BYTES: Final = 1 << 20
-"""Of a shorter transfer the rate says more about the latency."""
+"""Shorter transfers measure latency rather than throughput."""
 
 
 class TransferHistory:
-    """What all requests of this node have seen together."""
+    """State shared by all requests of this node."""
 
     def __init__(self, zone: str, arrivals: Arrivals) -> None:
-        """Know nothing; take this node's own zone, and what counts the arrivals for the operator."""
         self.rates = Rates()
         self.wrong_bytes = WrongBytes(trio.current_time)
         self.empty_answers = EmptyAnswers()
@@ -57,14 +56,12 @@ class TransferHistory:
 
 
 class WrongBytes:
-    """Who sent bytes of recent blobs, and who is not asked for one of them any more.
+    """Tracks the senders of recent blobs, and bans them when a blob is corrupt.
 
-    containerd verifies a blob at its end, and the news of a wrong one names no holder: it may have been any
-    of those whose bytes were joined. All of them are banned for that one digest, and asked for all else.
+    containerd verifies only the whole blob, so any sender may be at fault. All are banned for that digest.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        """Take the clock, in seconds."""
         self._clock = clock
         self._sources: BoundedTable[Digest, dict[str, None]] = BoundedTable(MAX_REMEMBERED)
         self._bans: BoundedTable[Digest, dict[str, float]] = BoundedTable(MAX_REMEMBERED)
@@ -74,11 +71,11 @@ class WrongBytes:
         self._sources[digest] = {**self._sources.get(digest, {}), holder: None}
 
     def senders(self, digest: Digest) -> Iterable[str]:
-        """Return who sent bytes of a blob, if it came lately."""
+        """Return the senders of a recent blob."""
         return self._sources.get(digest, {})
 
     def condemn(self, digest: Digest) -> tuple[str, ...]:
-        """Ban all who sent bytes of a blob, and return their names."""
+        """Ban all senders of a blob, and return their names."""
         holders = tuple(self._sources.pop(digest, ()))
         if holders:
             until = self._clock() + BAN_TIMEOUT
@@ -86,20 +83,18 @@ class WrongBytes:
         return holders
 
     def banned(self) -> dict[str, int]:
-        """Return of how many digests each holder is not asked now."""
+        """Return the number of active bans per holder."""
         now = self._clock()
         return Counter(name for bans in self._bans.values() for name, until in bans.items() if until > now)
 
     def is_banned(self, digest: Digest, holder: str) -> bool:
-        """Return whether a holder is not to be asked for a digest now."""
         return self._clock() < self._bans.get(digest, {}).get(holder, -math.inf)
 
 
 class Rates:
-    """What transfers from peers usually reach here, in bytes a second."""
+    """The rates of recent transfers from peers, in bytes per second."""
 
     def __init__(self) -> None:
-        """Know nothing."""
         self._recent: deque[float] = deque(maxlen=REMEMBERED_RATES)
 
     def add(self, *, moved_bytes: int, seconds: float) -> None:
@@ -114,10 +109,9 @@ class Rates:
 
 
 class ZoneCounter:
-    """Counts what comes to this node, by where it came from."""
+    """Counts received bytes by the sender's zone."""
 
     def __init__(self, own_zone: str) -> None:
-        """Take this node's own zone; it may be empty."""
         self._own = own_zone
         self._seen: set[str] = set()
 

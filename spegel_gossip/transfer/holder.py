@@ -1,4 +1,4 @@
-"""One request to one holder: what is asked, whether the answer fits, and why a holder is given up."""
+"""Sends one request to one holder, validates the response, and classifies failures."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from spegel_gossip.routing.swarm.request import Fault
 from spegel_gossip.stores.content import PartialStatus
 
 TAIL_HEADER = "Spegel-Gossip-Tail"
-"""On a GET: a growing copy will do. Its value is `<bytes the asker has> <its stamp>`."""
+"""On a GET: a partial copy is acceptable. The value is `<reader's offset> <reader's stamp>`."""
 
 BEHIND_HEADER = "Spegel-Gossip-Behind"
-"""On a 503: it receives the blob too, and is not ahead of who asks."""
+"""On a 503: the source is not ahead of the reader."""
 
 PlaceOf = Callable[[Digest], tuple[int, int]]
-"""How many bytes of a blob have arrived at this node, and its stamp among those who receive it."""
+"""Returns this node's offset and stamp for a blob."""
 
 BUSY_HEADER = "Spegel-Gossip-Busy"
-"""On a 503: it has the blob and no upload to spare."""
+"""On a 503: the source has reached its upload limit."""
 
 BLOBS_PATH = "/blobs/"
 
@@ -41,40 +41,40 @@ _UNSATISFIED = re.compile(r"bytes \*/([0-9]{1,19})")
 
 
 class Reason(Enum):
-    """Why a holder was given up; a metric's label, so a closed set."""
+    """Why a source was abandoned. The values are metric labels."""
 
     MISS = "miss"
-    """It answered 404 for what a record promised: the owners hear of it."""
+    """It responded 404 for an advertised blob; this is reported to the owners."""
 
     BUSY = "busy"
-    """It serves as many as it can."""
+    """It is at its upload limit, or timed out while serving other requests."""
 
     UNAVAILABLE = "unavailable"
-    """It is there, and cannot read its store."""
+    """It cannot read its content store."""
 
     UNREACHABLE = "unreachable"
     """No connection, or no answer in time: it is skipped for a while here."""
 
     REFUSED = "refused"
-    """It does not accept us: another key, or another member lives there now."""
+    """It rejected this node's credentials, or another member now has its address."""
 
     WRONG_ANSWER = "wrong_answer"
-    """A length, a range, a status or bytes that cannot be right."""
+    """Its status, length, range or content is invalid."""
 
     STALLED = "stalled"
     """No byte for the stall timeout, with the connection open."""
 
     SLOW = "slow"
-    """Bytes came, far fewer than is usual."""
+    """Its rate is far below the typical one."""
 
     REROUTED = "rerouted"
     """The rate rule found one end of the link slow."""
 
     BANNED = "banned"
-    """It was not asked: bytes of this blob that it sent, or helped to send, were wrong."""
+    """It sent part of a copy of this blob that failed verification."""
 
     EMPTY = "empty"
-    """It ended before its first byte, as whoever receives it does whose own request for it ended."""
+    """It closed before the first byte, as a source does whose own download ended."""
 
     ENDED = "ended"
     """The connection ended before the last byte."""
@@ -90,11 +90,11 @@ TROUBLES = frozenset(
         Reason.ENDED,
     }
 )
-"""Those that an operator should read of; the others are how nodes share their slots."""
+"""Failures worth logging at info level. The others occur in normal operation."""
 
 
 def fault_of(reason: Reason, *, is_growing: bool) -> Fault:
-    """Return what the owner hears of a source that was given up, whole or still receiving."""
+    """Translate a failure into what routing needs to know."""
     if reason in {Reason.BUSY, Reason.REROUTED}:
         return Fault.NONE
     if reason is Reason.STALLED or (is_growing and reason in {Reason.SLOW, Reason.MISS, Reason.EMPTY}):
@@ -103,23 +103,22 @@ def fault_of(reason: Reason, *, is_growing: bool) -> Fault:
 
 
 class HolderFailedError(SpegelGossipError):
-    """One holder did not give what was asked of it; ask the next."""
+    """One source failed; the next should be tried."""
 
     def __init__(self, reason: Reason, detail: str) -> None:
-        """Keep the reason, and what happened in words."""
         self.reason = reason
         super().__init__(detail)
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What is asked of a holder."""
+    """The requested range of a blob."""
 
     digest: Digest
     start: int = 0
     stop: int | None = None
     size: int | None = None
-    """Bytes in the whole blob, once a first holder said so: the next ones must agree."""
+    """The size that the first source reported; later sources must agree."""
 
     @property
     def range_header(self) -> str | None:
@@ -131,7 +130,7 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A holder's answer whose head is in and fits; the body is still to be read."""
+    """A response with validated headers and an unread body."""
 
     response: PeerResponse
     start: int
@@ -169,7 +168,7 @@ async def open_blob(
         if opened.stop > opened.start and not response.head:
             await _wait_for_first_byte(response, give_up_at)
     except BaseException:
-        # There may be any number of bytes behind that head, so the connection goes with them.
+        # The body is unread, so the connection cannot be reused.
         response.close(drained=False)
         raise
     return opened
@@ -178,7 +177,7 @@ async def open_blob(
 async def ask(
     client: PeerClient, peer: Peer, method: str, path: str, *, headers: Mapping[str, str], patience: float
 ) -> PeerResponse:
-    """Return the answer's head, which is 200 or 206; anything else means the next holder.
+    """Return a 200 or 206 response once its headers have arrived.
 
     Args:
         client: the process's one
@@ -209,21 +208,20 @@ async def ask(
 
 
 async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> None:
-    """Return when there is one: a head is a promise, and ours is not made on another's promise.
+    """Wait for the first body byte before the mirror commits to a 200.
 
-    Once we have answered 200, a source that never sends a byte can only be replaced, or
-    else end in an empty answer, of which containerd tolerates three.
+    After that, a silent source could cause an empty response, and containerd tolerates only three.
     """
     with trio.move_on_at(give_up_at):
         try:
             await trio.lowlevel.wait_readable(response.socket)
             has_byte = bool(await response.socket.recv(1, socket.MSG_PEEK))
         except OSError as exc:
-            raise HolderFailedError(Reason.ENDED, f"its connection broke: {exc}") from exc
+            raise HolderFailedError(Reason.ENDED, f"connection lost: {exc}") from exc
         if not has_byte:
-            raise HolderFailedError(Reason.EMPTY, "it ended before its first byte")
+            raise HolderFailedError(Reason.EMPTY, "connection closed before the first byte")
         return
-    raise HolderFailedError(Reason.STALLED, "it answered, and sent no byte")
+    raise HolderFailedError(Reason.STALLED, "timed out waiting for the response body")
 
 
 def _check(response: PeerResponse, wanted: Wanted) -> Opened:
@@ -231,7 +229,7 @@ def _check(response: PeerResponse, wanted: Wanted) -> Opened:
     if wanted.range_header is None:
         if response.status != 200:
             raise HolderFailedError(
-                Reason.WRONG_ANSWER, f"it answered {response.status} without a range asked"
+                Reason.WRONG_ANSWER, f"HTTP {response.status} to a request without a range"
             )
         opened = Opened(response, 0, response.content_length, response.content_length)
     else:
@@ -259,21 +257,21 @@ def _check(response: PeerResponse, wanted: Wanted) -> Opened:
 def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailedError | InvalidRangeError:
     status = response.status
     if status == 404:
-        return HolderFailedError(Reason.MISS, "it does not have it")
+        return HolderFailedError(Reason.MISS, "blob not found")
     if status == 416 and (match := _UNSATISFIED.fullmatch(response.headers.get("content-range", ""))):
         return InvalidRangeError(headers.get("Range", ""), int(match[1]))
     if status == 503 and BUSY_HEADER.lower() in response.headers:
-        return HolderFailedError(Reason.BUSY, "it is busy")
+        return HolderFailedError(Reason.BUSY, "upload limit reached")
     if status == 503 and BEHIND_HEADER.lower() in response.headers:
-        return HolderFailedError(Reason.STALLED, "it is not ahead of us")
+        return HolderFailedError(Reason.STALLED, "its partial copy is not ahead of this node's")
     if status >= 500:
-        return HolderFailedError(Reason.UNAVAILABLE, f"it answered {status}")
-    return HolderFailedError(Reason.WRONG_ANSWER, f"it answered {status}")
+        return HolderFailedError(Reason.UNAVAILABLE, f"HTTP {status}")
+    return HolderFailedError(Reason.WRONG_ANSWER, f"HTTP {status}")
 
 
 @dataclass(frozen=True, slots=True)
 class TailRequest:
-    """What a child says of itself."""
+    """The reader's position, sent with a request for a partial copy."""
 
     offset: int
     stamp: int
@@ -284,7 +282,7 @@ class TailRequest:
 
 
 def parse_tail_untrusted(value: str | None) -> TailRequest | None:
-    """Read the header; None where there is none, or one that says nothing."""
+    """Parse the header; None if it is missing or malformed."""
     parts = (value or "").split(" ")
     if len(parts) != 2 or not all(part.isascii() and part.isdigit() and len(part) < 20 for part in parts):
         return None
@@ -292,9 +290,8 @@ def parse_tail_untrusted(value: str | None) -> TailRequest | None:
 
 
 def is_ahead(status: PartialStatus, stamp: int, child: TailRequest) -> bool:
-    """Return whether a child may read from us: we have strictly more, or as much and stood here first.
+    """Return whether this node is ahead of a reader: by offset, or by stamp at equal offsets.
 
-    It is what the owner went by, looked at again by the one who knows: two nodes never
-    read from each other.
+    This repeats the owner's check with current values, so that two nodes never read from each other.
     """
     return status.offset > child.offset or (status.offset == child.offset and stamp < child.stamp)

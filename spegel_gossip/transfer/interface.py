@@ -1,4 +1,4 @@
-"""The fetching port: bytes of a blob from wherever, as something the kernel can copy from."""
+"""The interface for fetching blobs from peers, as sockets that the kernel can splice from."""
 
 from __future__ import annotations
 
@@ -9,16 +9,15 @@ from spegel_gossip.oci.digest import Digest
 
 
 class SlotYieldedError(SpegelGossipError):
-    """The bytes will come, and another request of the same client needs the slot more.
+    """Another request of the same client needs the download slot.
 
-    Tell the client that there is an answer, and end it before its first byte: it asks again.
+    Send the headers and end the response early; the client retries.
     """
 
     def __init__(self, digest: Digest, size: int) -> None:
-        """Keep the blob, and how long it is."""
         self.digest = digest
         self.size = size
-        super().__init__(f"{digest} is on its way; its slot is given back")
+        super().__init__(f"{digest} is pending; download slot yielded")
 
 
 class Segment(Protocol):
@@ -44,7 +43,7 @@ class Segment(Protocol):
         """The non-blocking socket to read the rest from."""
 
     def gather(self, count: int) -> None:
-        """Have the socket count as readable only once so many bytes came, or it ended."""
+        """Set the socket's low-water mark."""
 
     def keeps_pace(self, *, waited: float, moved: int) -> bool:
         """Say whether to go on reading from this source; False means to ask for the next segment.
@@ -88,7 +87,7 @@ class BlobStream(Protocol):
         """Bytes that came along with the first source's answer; the first segment has them too."""
 
     async def next_segment(self, offset: int) -> Segment:
-        """Return who sends the bytes from `offset` on, switching source if there was one.
+        """Return the segment that starts at `offset`.
 
         The first call returns the source that was found when the stream was opened.
         A later call means that the previous source stopped short at `offset`.
@@ -98,7 +97,7 @@ class BlobStream(Protocol):
         """
 
     async def aclose(self, *, delivered: int) -> None:
-        """End it; a source that sent everything goes back to the pool.
+        """Close the stream. A fully read connection returns to the pool.
 
         Safe to call twice; the first call counts.
 
@@ -114,7 +113,7 @@ class BlobFetcher(Protocol):
     """
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> BlobStream:
-        """Find a source and begin; returns when its response head is in.
+        """Return a stream once its first byte has arrived.
 
         Args:
             digest: the blob

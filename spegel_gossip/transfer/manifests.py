@@ -1,4 +1,4 @@
-"""Manifests from other nodes: read, verified, and fetched once however many ask."""
+"""Fetches manifests from peers, verifies them, and coalesces concurrent requests."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ class _Flight:
 
 
 class SingleFlight:
-    """Fetches each manifest once, whoever asks for it meanwhile; the mirror keeps what it got.
+    """Coalesces concurrent fetches of one manifest.
 
-    Those who may be told to fetch it themselves and those who may not are two parties: the
-    "nobody has it" that a HEAD gets must not be passed on to a GET, whose 404 is to be a counted one.
+    Requests that may take a lease are coalesced separately. Otherwise a HEAD's "not found" would send a GET
+    to the registry without a lease.
     """
 
     def __init__(self, fetch: Callable[[Digest, bool], Awaitable[bytes]]) -> None:
-        """Put it in front of `fetch`, which returns verified bytes or raises RoutingError.
+        """Wrap `fetch`, which returns verified bytes or raises RoutingError.
 
         Its second argument says whether the manifest may be leased to this node.
         """
@@ -86,14 +86,14 @@ async def manifest_from(digest: Digest, client: PeerClient, holder: Candidate) -
     finally:
         await response.aclose(drained=data is not None)
     if not digest.matches(data):
-        raise HolderFailedError(Reason.WRONG_ANSWER, "its bytes do not have the digest")
+        raise HolderFailedError(Reason.WRONG_ANSWER, "digest mismatch")
     return data
 
 
 async def _read(response: PeerResponse, patience: float) -> bytes:
     length = response.content_length
     if length > MAX_MANIFEST_BYTES:
-        raise HolderFailedError(Reason.WRONG_ANSWER, f"a manifest of {length} bytes")
+        raise HolderFailedError(Reason.WRONG_ANSWER, f"manifest too large: {length} bytes")
     chunks = [response.head]
     left = length - len(response.head)
     while left > 0:
@@ -102,9 +102,9 @@ async def _read(response: PeerResponse, patience: float) -> bytes:
             try:
                 data = await response.socket.recv(left)
             except OSError as exc:
-                raise HolderFailedError(Reason.ENDED, f"its connection broke: {exc}") from exc
+                raise HolderFailedError(Reason.ENDED, f"connection lost: {exc}") from exc
         if data is None:
-            raise HolderFailedError(Reason.STALLED, f"no byte for {patience:g} s")
+            raise HolderFailedError(Reason.STALLED, f"no data for {patience:g} s")
         if not data:
             raise HolderFailedError(Reason.ENDED, f"it ended {left} bytes early")
         chunks.append(data)

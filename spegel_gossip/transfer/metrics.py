@@ -1,4 +1,4 @@
-"""What goes between this node and others. Labels are closed sets: no peer can add a series."""
+"""Transfer metrics. Labels are bounded, so that no peer can add series without limit."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from prometheus_client import Counter, Gauge, Histogram
 
 BYTES = Counter(
     "spegel_gossip_transfer_bytes",
-    "Bytes of blobs and manifests between nodes, by direction and by what they were read from.",
+    "Bytes of blobs and manifests between nodes, by direction and source.",
     ["direction", "source"],
 )
 
 ARRIVED_BYTES = Counter(
     "spegel_gossip_transfer_arrived_bytes",
-    "Bytes of blobs and manifests that came to this node after its mirror was asked for them, by where they "
-    "came from: the registry, a node with a complete copy, or one with a partial copy.",
+    "Bytes of blobs and manifests that this node pulled, by "
+    "origin: the registry, a node with a complete copy, or one with a partial copy.",
     ["origin"],
 )
 
-# From the start, or Prometheus takes the first image of a new node for nothing.
+# Create the series now, or Prometheus would miss a new node's first image.
 for _origin in ("upstream", "complete", "partial"):
     ARRIVED_BYTES.labels(_origin)
 
@@ -35,39 +35,37 @@ IN_FLIGHT = Gauge(
 
 FIRST_BYTE_SECONDS = Histogram(
     "spegel_gossip_transfer_first_byte_seconds",
-    "Time until a holder's answer to a request of ours begins, lookup and failed holders included.",
+    "Time to the first byte from a peer, including the lookup and failed attempts.",
     ["kind"],
     buckets=(0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1, 2, 5, 10, 20),
 )
 
 SOURCE_SWITCHES = Counter(
     "spegel_gossip_transfer_source_switches",
-    "Holders that were given up for the next one, by why.",
+    "Sources abandoned for another, by reason.",
     ["reason"],
 )
 
 UPLOADS = Counter(
     "spegel_gossip_transfer_uploads",
-    "Requests of other nodes for blobs and manifests, by how they were answered.",
+    "Blob and manifest requests from peers, by outcome.",
     ["outcome"],
 )
 
 MANIFEST_CACHE_HITS = Counter(
     "spegel_gossip_transfer_manifest_cache_hits",
-    "Manifests answered together with another request for the same one.",
+    "Manifest requests coalesced with a concurrent one.",
 )
 
 # Dashboards of the first release may have it (docs/compatibility.md).
-Counter(
-    "spegel_gossip_transfer_hedges", "Always 0: no second holder is asked while the first one is waited for."
-)
+Counter("spegel_gossip_transfer_hedges", "Always 0: transfers are not hedged.")
 
 HELD = Gauge(
     "spegel_gossip_transfer_requests_held",
-    "Requests of this node's containerd for blobs and manifests whose first byte is waited for now.",
+    "Blob and manifest requests that are waiting for their first byte.",
 )
 
 BANS = Counter(
     "spegel_gossip_transfer_bans",
-    "Holders that are not asked for a blob any more, because wrong bytes of it arrived here.",
+    "Peers banned for a blob that failed verification.",
 )

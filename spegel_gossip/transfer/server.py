@@ -1,7 +1,6 @@
-"""Serves what this node holds to other members: `/blobs/<digest>` and `/manifests/<digest>`.
+"""Serves this node's content to peers at `/blobs/<digest>` and `/manifests/<digest>`.
 
-Both answer with the content's bytes as they are; who asks knows what it asked for. Manifests are never
-refused for want of an upload, because a pull begins with them.
+Both return the raw bytes. Manifests are exempt from the upload limit, because every pull starts with one.
 """
 
 from __future__ import annotations
@@ -49,11 +48,11 @@ from spegel_gossip.transfer.holder import (
 log = structlog.get_logger(__name__)
 
 GROWING = "partial"
-"""How bytes of a copy that is still arriving are counted."""
+"""The metric label for bytes sent from a partial copy."""
 
 
 class _RefusedError(SpegelGossipError):
-    """A request gets no bytes."""
+    """A request is rejected with this status."""
 
     def __init__(self, status: int, outcome: str, headers: Mapping[str, str] = NO_HEADERS) -> None:
         self.status = status
@@ -76,7 +75,7 @@ class TransferServer:
         is_given_up: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
         measuring: Callable[[Upload], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        """Register the two paths; nothing runs but what the server calls.
+        """Register the two routes.
 
         Args:
             store: what this node has
@@ -128,7 +127,7 @@ class TransferServer:
             metrics.IN_FLIGHT.labels("sent").dec()
 
     def _check(self, path: str, request: PeerRequest) -> Digest:
-        """Return what is asked for."""
+        """Validate a request and return its digest."""
         if request.method not in {"GET", "HEAD"}:
             raise _RefusedError(405, "refused", {"Allow": "GET, HEAD"})
         if path == BLOBS_PATH and request.method == "GET" and self._uploads >= self._max_uploads:
@@ -149,7 +148,7 @@ class TransferServer:
         except ContentNotFoundError:
             raise _RefusedError(404, "miss") from None
         except ContentStoreUnavailableError as exc:
-            log.debug("a peer was sent elsewhere", digest=str(digest), reason=str(exc))
+            log.debug("upload refused: content store unavailable", digest=str(digest), reason=str(exc))
             raise _RefusedError(503, "unavailable") from exc
 
     async def _open_growing(self, digest: Digest, request: PeerRequest) -> PartialBlob:
@@ -177,10 +176,10 @@ class TransferServer:
         return growing
 
     def _has_no_more(self, digest: Digest, status: PartialStatus, child: TailRequest) -> bool:
-        """Return whether a child would wait in vain: for a pull that ended, or a request that comes again.
+        """Return whether a reader would wait for a download that ended or yielded its slot.
 
-        A request that gave its slot back comes when its turn comes, seconds later. Whoever was told to read
-        from this node, as one that would have bytes, has better sources by then, and holds a slot meanwhile.
+        A yielded download resumes seconds later. The reader has better sources by then, and would hold one of
+        its own slots meanwhile.
         """
         is_waiting = status.offset <= child.offset and status.offset < status.total
         return is_waiting and self._is_given_up(digest, status.offset)
@@ -199,7 +198,6 @@ class TransferServer:
     async def _answer(
         self, request: PeerRequest, exchange: PeerExchange, digest: Digest, source: BlobReader | PartialBlob
     ) -> None:
-        """Send what was asked for."""
         size = source.size if is_committed(source) else source.total
         headers = {
             "Content-Type": OCTET_STREAM,
@@ -240,10 +238,10 @@ class TransferServer:
                 exchange.finish(sent=delivery.moved)
         metrics.BYTES.labels("sent", kind).inc(delivery.moved)
         metrics.UPLOADS.labels(delivery.ending.value).inc()
-        # A growing copy that is not on its way here any more is no fault of this node's.
+        # A partial copy that was abandoned before its first byte is not an error here.
         if delivery.ending is Ending.SOURCE_FAILED and (kind != GROWING or delivery.moved):
             log.warning(
-                "a blob could not be read to its end; the peer goes on elsewhere",
+                "upload ended early; the peer will use another source",
                 digest=str(digest),
                 peer=request.sender,
                 reason=delivery.detail,
@@ -254,15 +252,14 @@ class Readers:
     """The uploads under way, by blob."""
 
     def __init__(self, max_partial: int) -> None:
-        """Start with none; `max_partial` growing copies are sent at once."""
         self._max_partial = max_partial
         self._partial = 0
         self._readers: dict[str, Counter[str]] = {}
 
     def is_full(self, digest: str) -> bool:
-        """Return whether as many read growing copies as may, and somebody reads this one.
+        """Return whether the limit on partial uploads applies.
 
-        One that nobody reads yet is sent all the same: it may be the only one there is.
+        A blob's first reader is exempt, because this may be the only copy.
         """
         return self._partial >= self._max_partial and digest in self
 

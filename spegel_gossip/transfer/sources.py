@@ -118,7 +118,7 @@ class Sources:
             self.attempts.append(attempt)
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
         write = log.info if reason in TROUBLES else log.debug
-        write("holder given up", digest=str(self.digest), holder=name, reason=str(failure))
+        write("source abandoned", digest=str(self.digest), holder=name, reason=str(failure))
         self.session.failed(holder, fault_of(reason, is_growing=holder.partial is not None))
 
     def _serves_others(self, name: str) -> bool:

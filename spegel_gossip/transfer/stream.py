@@ -1,7 +1,6 @@
-"""A blob from one holder after another, within one response, and when a holder is left for the next.
+"""Streams a blob from successive sources within one response.
 
-Only the time in which a holder was waited for counts. A client that takes its bytes slowly makes every
-holder look slow, and another one would be no faster.
+Only time spent waiting for the source counts against it: a slow client makes every source look slow.
 """
 
 from __future__ import annotations
@@ -45,7 +44,6 @@ class PeerBlobStream:
         history: TransferHistory,
         config: TransferConfig,
     ) -> None:
-        """Take what to ask for, and whom; nobody is asked yet."""
         self._wanted = wanted
         self._sources = sources
         self._client = client
@@ -84,7 +82,7 @@ class PeerBlobStream:
 
     @property
     def head(self) -> bytes:
-        """Bytes that came along with the first holder's answer."""
+        """Body bytes that arrived with the first source's headers."""
         return b"" if self._segment is None else self._segment.head
 
     async def fetch_first_byte(self) -> None:
@@ -101,7 +99,7 @@ class PeerBlobStream:
         self._history.arrivals.opened(self.digest)
 
     async def next_segment(self, offset: int) -> PeerSegment:
-        """Return who sends the bytes from `offset` on, the next holder if there was one.
+        """Return the segment that starts at `offset`, switching sources after the first call.
 
         Raises:
             SlotYieldedError: it ends here, as it was told to.
@@ -123,7 +121,7 @@ class PeerBlobStream:
             raise
 
     async def aclose(self, *, delivered: int) -> None:
-        """End it; a holder that sent everything keeps its connection."""
+        """Close the stream. A fully read connection returns to the pool."""
         if not self._is_closed:
             self._is_closed = True
             self._close(self.start + delivered, is_empty=not delivered)
@@ -144,7 +142,7 @@ class PeerBlobStream:
         self._sources.session.close(is_abandoned=not is_whole)
 
     async def _open(self, offset: int) -> PeerSegment:
-        """Go on with the first holder that sends the byte at an offset, and leave one that was only slow."""
+        """Open the next source at `offset`, and only then drop a slow one."""
         wanted = replace(self._wanted, start=offset)
         holder, opened = await self._sources.first(partial(self._ask, wanted), offset=offset)
         if self._segment is not None:
@@ -185,7 +183,7 @@ class PeerBlobStream:
             self._segment.interrupt()
 
     def _leave(self, segment: PeerSegment, offset: int, failure: HolderFailedError | None = None) -> None:
-        """Count what a holder sent up to an offset, and say why it is left if it failed."""
+        """Close a segment, and record its bytes and its failure, if any."""
         self._segment = None
         segment.opened.response.close(drained=offset == segment.opened.stop and not segment.is_interrupted)
         moved = max(0, offset - segment.opened.start)
@@ -198,21 +196,21 @@ class PeerBlobStream:
 
 
 class Judgement(Enum):
-    """What a holder's pace is worth."""
+    """Whether to keep reading from a source."""
 
     FINE = "fine"
 
     SLOW = "slow"
-    """Far below what is usual: another holder is better, and this one is better than none."""
+    """Far below the typical rate: switch if there is another source."""
 
     DRIPPING = "dripping"
-    """Hardly anything comes: as good as silent."""
+    """Below the minimum rate, which counts as a stall."""
 
     FALLEN_BEHIND = "fallen behind"
-    """Of a growing copy: far less comes than came before. Its owner knows whether another is better."""
+    """A partial copy slowed down sharply: ask the owner again."""
 
     ENOUGH = "enough"
-    """A whole copy's pace may be fine: the slot that it has is wanted for what others wait for."""
+    """A lease needs the download slot."""
 
 
 @dataclass(slots=True)
@@ -224,7 +222,7 @@ class PeerSegment:
     pace: Pace
     begun_at: float
     start: int
-    """Offset in the blob of the next byte; later than `opened.start` once it was taken up again."""
+    """The offset at which reading starts or resumes."""
 
     sources: Sources
     judged_at: float
@@ -256,7 +254,7 @@ class PeerSegment:
         return self.opened.response.socket.fileno()
 
     def gather(self, count: int) -> None:
-        """Have the socket count as readable from so many bytes on."""
+        """Set the socket's low-water mark."""
         self.opened.response.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
     def keeps_pace(self, *, waited: float, moved: int) -> bool:
@@ -284,32 +282,31 @@ class PeerSegment:
             self.opened.response.socket.shutdown(socket.SHUT_RDWR)
 
     def keep(self, offset: int) -> None:
-        """Go on from an offset though it is slow: there is no other."""
+        """Resume a slow source because there is no other."""
         self.start, self.verdict = offset, Judgement.FINE
         self.pace.keep()
 
     def failure(self) -> HolderFailedError:
-        """Say why it is left: its pace, or else whether its socket is silent or has ended."""
+        """Return why the segment ended early."""
         if self.is_interrupted:
             return HolderFailedError(Reason.REROUTED, "looking for a faster path")
         if self.verdict is Judgement.FALLEN_BEHIND:
             # Need not be its own fault: it may have no more to send.
-            return HolderFailedError(Reason.STALLED, "its bytes come far more slowly than before")
+            return HolderFailedError(Reason.STALLED, "transfer rate collapsed")
         if self.verdict is not Judgement.FINE:
-            return HolderFailedError(Reason.SLOW, "its bytes come too slowly")
+            return HolderFailedError(Reason.SLOW, "transfer too slow")
         poll = select.poll()
         poll.register(self.fileno(), select.POLLIN)
         if poll.poll(0):
-            return HolderFailedError(Reason.ENDED, "its connection ended in the middle")
-        return HolderFailedError(Reason.STALLED, f"no byte for {self.stall_timeout:g} s")
+            return HolderFailedError(Reason.ENDED, "connection closed mid-transfer")
+        return HolderFailedError(Reason.STALLED, f"no data for {self.stall_timeout:g} s")
 
 
 class Pace:
-    """One holder's pace, judged each time it has kept us waiting for a while.
+    """A watchdog for transfers that the swarm's rate rule does not cover, such as those from 0.2.0.
 
-    Against what is usual it has a long time to prove itself. A few bytes now and then are
-    no better than none: another holder is looked for as soon as for a silent one, but what
-    drips is left for nothing only after the long time.
+    A source is compared with the typical rate after the slow timeout. A trickle is replaced after the stall
+    timeout, or abandoned after the slow timeout if there is no other source.
     """
 
     def __init__(
@@ -320,29 +317,22 @@ class Pace:
         drip: Drip | None = None,
         patience: float = 0.0,
     ) -> None:
-        """Begin.
-
-        Args:
-            config: says how long and how slow
-            rates: know what is usual by the time of each judgement; None where no other holder is any better
-            drip: of a growing copy: what its request saw of such
-            patience: with it, the seconds of silence that the holder may have
-        """
+        """Pass `rates` for a complete copy, or `drip` and its stall timeout for a partial copy."""
         self._config = config
         self._rates = rates
         self._drip = drip
         self._patience = patience
         self._dripped = 0.0
-        """Seconds waited beyond what the bytes that came are worth at the lowest rate."""
+        """Seconds by which the source has fallen behind the minimum rate."""
         self._waited = 0.0
         self._moved = 0
 
     def keep(self) -> None:
-        """Call it slow no more: there is nobody to compare it with."""
+        """Stop comparing with the typical rate."""
         self._rates = None
 
     def judge(self, *, waited: float, moved: int) -> Judgement:
-        """Count what came in, and say what the pace is worth.
+        """Count received bytes and judge the rate.
 
         Args:
             waited: seconds for which the holder was waited for since the last time

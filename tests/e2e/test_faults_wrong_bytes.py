@@ -50,7 +50,7 @@ def test_where_nobody_else_has_it_the_next_pull_goes_upstream(lab: Lab) -> None:
     corrupt(a, layer, at=LAYER_SIZE // 2)
     pull_in_vain(c, reference, layer)
     (told,) = [one for one in c.admin("/findings")["findings"] if one["check"] == "wrong-blobs"]
-    assert "wrong bytes came from a" in told["summary"]
+    assert "corrupt data came from a" in told["summary"]
     lab.registry.forget()
 
     c.containerd.pull(reference)

@@ -122,7 +122,7 @@ class Asked:
                 self.leases.handle_timer(self.now)
                 timer_at = self.leases.next_timer_at()
                 assert timer_at is None or timer_at > self.now
-        for name, told in self.leases.told():
+        for name, told in self.leases.drain_responses():
             self._heed(name, told)
 
     def _ask(self, step: Ask) -> None:

@@ -1,14 +1,15 @@
-"""Who has what, and who gets it from whom: the engines of directory and swarm, driven over both peer sockets.
+"""Runs the directory and swarm engines over the peer sockets.
 
-In the order of a pull:
-
-    router        what the mirror asks (`Router`), and news of members and content
-    finding       who holds a key, by an owner's word
-    choice        which holder to try first
-    fetch_driver  whom to read a spreading blob from (`FetchRouter`); sleeps for both engines
-    transport     messages to members, as datagrams or requests
-    tags          what is said of the tags here, when upstream said it, and what was purged
-    reaching      what the images here lead to, where filters or scopes ask
-    views         what people see of ring and directory
-    metrics       what all of it counts
+router        implements `Router`; feeds membership and content events to the engines
+sessions      yields the sources of one blob to `transfer`
+queries       looks up the holders of a key
+choice        orders holders
+pending       the requests that wait for an owner
+fetch_driver  the timer loop and message dispatch of both engines
+transport     sends messages over UDP or HTTP
+facts         versioned values shared through the directory
+tags          tag observations and purges
+reaching      which blobs the local images reference, for filters and scopes
+views         diagnostic views of the ring and the directory
+metrics       Prometheus metrics
 """

@@ -1,7 +1,7 @@
-"""Which holder to try first: near, not busy, not known to be unreachable.
+"""Orders holders: same zone first, then by load, skipping unreachable ones.
 
-Two at random and the better of them: that spreads load almost as well as knowing
-everybody's, and a holder who was fast once is not run down by all at once.
+The better of two random choices spreads load almost as well as global knowledge, and keeps all nodes from
+rushing to a holder that was fast once.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
 MIN_SKIP: Final = 10.0
-"""Seconds a holder is not named here after a failed connection; doubles with each that follows."""
+"""Seconds for which a holder is skipped after a failed connection; it doubles with each failure."""
 
 MAX_SKIP: Final = 30.0
 
 BUSY_AFTER: Final = 1.0
-"""Seconds after a transfer within which a holder that begins no other one is busy, not unreachable."""
+"""Seconds after a completed transfer in which a timeout means busy, not unreachable."""
 
 ASSUMED_TRANSFER: Final = 10.0
-"""Seconds after which a transfer whose end nobody reported is taken to be over."""
+"""Seconds after which a transfer without a reported end is assumed to be over."""
 
 MAX_REMEMBERED: Final = 4_096
-"""Holders remembered; the one not heard of for longest is forgotten first."""
+"""Holders tracked; the least recently used is evicted."""
 
 _RATE_WEIGHT = 0.3
 """Weight of the latest transfer in a holder's rate."""
@@ -42,7 +42,7 @@ class _HolderStats:
     """What this node has seen of one holder."""
 
     rate: float | None = None
-    """Bytes a second, the latest transfers weighing most."""
+    """Bytes per second, as an exponential moving average."""
     started_at: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_IN_FLIGHT))
     failures: int = 0
     skipped_until: float = 0.0
@@ -84,11 +84,11 @@ class HolderChoice:
             seen.rate = rate if seen.rate is None else seen.rate + _RATE_WEIGHT * (rate - seen.rate)
 
     def missed(self, name: str) -> None:
-        """Count a transfer as over that never began: the holder answered that it has nothing."""
+        """Record that a holder responded 404."""
         self._ended(name)
 
     def failed(self, name: str, now: float) -> None:
-        """Skip a holder for a while: connecting to it failed, and it sent nobody here anything meanwhile."""
+        """Skip a holder after a failed connection, unless it has just completed a transfer."""
         seen = self._ended(name)
         if now < max(seen.skipped_until, seen.transferred_at + BUSY_AFTER):
             return
@@ -96,7 +96,7 @@ class HolderChoice:
         seen.failures += 1
 
     def forget(self, name: str) -> None:
-        """Drop what was seen of a holder: it lives a new boot, at another address perhaps."""
+        """Forget a holder that restarted, possibly at another address."""
         self._seen.pop(name, None)
 
     def _better_of_two(self, peers: list[Peer], now: float) -> list[Peer]:

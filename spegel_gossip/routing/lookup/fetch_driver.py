@@ -1,8 +1,7 @@
-"""Says whom to read a spreading blob from, and drives the engines of directory and swarm.
+"""Drives the directory and swarm engines.
 
-One task (`run`) owns their timers and whatever waits. Handlers, requests and the router's
-own methods touch the engines in between, never across an await, and wake that task when a
-deadline may have moved.
+One task (`run`) owns all timers. Handlers and requests call the engines synchronously, never across an
+await, and wake that task when a deadline may have moved.
 """
 
 from __future__ import annotations
@@ -40,11 +39,11 @@ from spegel_gossip.transfer.interface import SlotYieldedError
 log = structlog.get_logger(__name__)
 
 COUNT_INTERVAL: Final = 1.0
-"""Seconds after which what happened is counted: a dozen gauges cost a third of what a lookup costs."""
+"""Seconds between metric updates. Updating them after each lookup would add a third to its cost."""
 
 
 class FetchDriver:
-    """This node's way into the swarm (`FetchRouter`), and the task that sleeps for the engines."""
+    """Runs the engines' timers and I/O. Implements `FetchRouter`."""
 
     def __init__(
         self,
@@ -58,7 +57,7 @@ class FetchDriver:
         first_id: int,
         can_yield: bool,
     ) -> None:
-        """Take the parts of the lookup; nothing is sent before `run`, or before somebody asks.
+        """Take the collaborators. Nothing is sent before `run` or the first request.
 
         Args:
             directory: of this node
@@ -112,29 +111,18 @@ class FetchDriver:
                     await self._wakeup.wait()
 
     def wake(self) -> None:
-        """Have `run` look at the engine again: a deadline may have moved, or something wait."""
+        """Make `run` recompute its deadline and start queued work."""
         self._wakeup.set()
 
     def wake_if_due(self) -> None:
-        """Wake `run` where something waits for it, or a deadline moved.
-
-        For questions, answers and growing ingests, of which there are thousands, and after which there is
-        nothing to do.
-        """
+        """Wake `run` only if work is queued or a deadline moved forward. Frequent events use this."""
         if self._transport.streams or self._rechecks or self._next_timer_at() < self._sleeps_until:
             self.wake()
 
-    # -- the way into the swarm ---------------------------------------------------------------
+    # -- swarm requests -------------------------------------------------------------------------
 
     async def find(self, request: SwarmRequest) -> Holders:
-        """Return whom to read a blob from, waiting for as long as somebody else receives it.
-
-        Raises:
-            FetchLeasedError: this node is to fetch it from upstream.
-            SlotYieldedError: its slot is wanted here; containerd is to ask again.
-            NoHolderError: nobody has it, and this node may fetch it or not.
-            OwnersUnreachableError: no owner answers such a question.
-        """
+        """Return a request's next source; see `FetchRouter.find`."""
         try:
             self.node.ask(request, trio.current_time(), unix_ms())
             self._flush_swarm()
@@ -158,7 +146,7 @@ class FetchDriver:
                 raise NoHolderError(digest)
 
     def left(self, digest: Digest) -> None:
-        """Take in that a request ended before its blob did; its owners then keep no place for it."""
+        """Report that a request ended early, so that the owners free its place."""
         self.node.downloads.left(digest)
         self.wake()
 
@@ -190,13 +178,13 @@ class FetchDriver:
                 self.node.ingest_ended(digest, is_done=False, now=now)
             case _:
                 return
-        # An ingest grows fifty times a second, and is told of twice.
+        # An ingest grows fifty times a second, but is reported only twice.
         self.wake_if_due()
 
     # -- messages -----------------------------------------------------------------------------
 
     def receive_datagram(self, body: bytes, sender: Sender) -> None:
-        """Take in a datagram of the directory's or the swarm's.
+        """Handle a directory or swarm datagram.
 
         Raises:
             DecodeError: for every malformed input.
@@ -208,7 +196,7 @@ class FetchDriver:
         self.wake_if_due()
 
     async def serve_batch(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Take in a message that did not come as a datagram, and answer as one would be.
+        """Handle a message that arrived over HTTP.
 
         Raises:
             DecodeError: for every malformed input.
@@ -233,9 +221,9 @@ class FetchDriver:
         self.wake()
 
     def _receive(self, body: bytes, sender: str) -> bytes | None:
-        """Take in a message, and do what comes of it; return the answer, if it wants one."""
+        """Handle a message, and return the response if there is one."""
         now = trio.current_time()
-        if is_fetch_message(body):  # which leaves the directory as it was
+        if is_fetch_message(body):  # the directory is not involved
             told = self.node.receive(decode_fetch_untrusted(body), sender, now, unix_ms())
             self._flush_swarm()
             return None if told is None else encode_fetch(told)
@@ -246,7 +234,7 @@ class FetchDriver:
 
     def _is_understood(self, reply: bytes, sender: str) -> bool:
         try:
-            # Nothing is what a message that wants no answer is answered with.
+            # An empty body means that the message needs no response.
             if reply:
                 self._receive(reply, sender)
         except DecodeError as exc:
@@ -255,7 +243,7 @@ class FetchDriver:
         return True
 
     def _flush(self) -> None:
-        """Do outside what the engines decided."""
+        """Perform the I/O that the engines requested."""
         now = trio.current_time()
         for message in self._directory.messages_to_send():
             self._transport.send(message, now)
@@ -266,7 +254,7 @@ class FetchDriver:
         for item in self._directory.purges.news():
             self._on_purged(item)
         self._rechecks.extend(self._directory.keys_to_recheck())
-        self._flush_swarm()  # who waits for a blob is answered as a record comes
+        self._flush_swarm()  # a new record can resolve pending requests
 
     def _flush_swarm(self) -> None:
         now = trio.current_time()
@@ -285,7 +273,7 @@ class FetchDriver:
         return min(at for at in (*engines, self._ring_change_at(), self._count_at) if at is not None)
 
     async def _change_ring(self) -> None:
-        """Go over to the ring of today's members, while the engines go on."""
+        """Switch to the ring of the current members without blocking the engines."""
         members = dict(self._directory.members)
         if self._directory.ring.changes_to(members) > REBUILD_CHANGES:
             # 0.3 s of computing for a thousand members.
@@ -303,7 +291,7 @@ class FetchDriver:
         log.info("ring changed", members=len(members), epoch=f"{ring.epoch:016x}")
 
     def _start_waiting(self, nursery: trio.Nursery) -> None:
-        # No more than are sent: a task that waits for its turn would be past the bound of those that wait.
+        # Tasks start only when they can send: waiting tasks would escape the queue's bound.
         while self._transport.streams and self._streaming < MAX_STREAMS:
             self._streaming += 1
             nursery.start_soon(self._stream, self._transport.streams.popleft())
@@ -318,7 +306,7 @@ class FetchDriver:
         self.wake()
 
     def _count_soon(self) -> None:
-        """Count within the interval, with all that happens until then."""
+        """Schedule a metric update."""
         self._count_at = min(self._count_at, trio.current_time() + COUNT_INTERVAL)
 
     def _count(self) -> None:

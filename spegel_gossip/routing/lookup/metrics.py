@@ -1,4 +1,4 @@
-"""What the directory does here, as an asker, an owner and a holder."""
+"""Metrics of the directory and the swarm."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from prometheus_client import Counter, Gauge, Histogram
 
 LOOKUPS = Counter(
     "spegel_gossip_lookups",
-    "Lookups by what was looked up and how it ended.",
+    "Lookups by key type and outcome.",
     ["kind", "outcome"],
 )
 LOOKUP_SECONDS = Histogram(
     "spegel_gossip_lookup_seconds",
-    "Time of lookups that the cache did not answer.",
+    "Duration of uncached lookups.",
     ["outcome"],
     # From a quarter of a millisecond: an owner in the same rack answers in half of one.
     buckets=(0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0),
 )
 HEDGES = Counter(
     "spegel_gossip_lookup_hedges",
-    "Owners asked beyond the first of a lookup, as it was slow or could not know.",
+    "Extra owners queried because the first was slow or not authoritative.",
 )
 RECORDS = Gauge(
     "spegel_gossip_directory_records",
@@ -39,20 +39,20 @@ RING_CHANGES = Counter(
 )
 MISSES = Counter(
     "spegel_gossip_directory_misses",
-    "Records that promised what was not there: reported by this node, or found true or false of it.",
+    "Stale records that this node reported, and reports about this node that were true or false.",
     ["outcome"],
 )
 RESYNCS = Counter(
     "spegel_gossip_directory_resyncs",
-    "Resyncs asked for because a member's note was not what is held of it here.",
+    "Resyncs requested because a member's summary differed from its records here.",
 )
 MOVED = Counter(
     "spegel_gossip_directory_records_moved",
-    "Records told to members that became owners by a change of the ring.",
+    "Records sent to new owners after a ring change.",
 )
 PURGES = Counter(
     "spegel_gossip_tag_purges",
-    "Purges of tags that this node heard of, its own among them.",
+    "Tag purges seen, including this node's own.",
 )
 REFUSED = Counter(
     "spegel_gossip_directory_records_refused",
@@ -66,28 +66,27 @@ BATCHES = Counter(
 
 FETCHES = Counter(
     "spegel_gossip_lookup_fetches",
-    "What owners had this node do about blobs that its containerd wanted, by their word.",
+    "Owners' responses to this node's fetch requests, by verdict.",
     ["verdict"],
 )
 
 LEASES = Counter(
     "spegel_gossip_lookup_leases",
-    "What this node did as an owner of blobs that are fetched from upstream.",
+    "Lease and source decisions made as an owner, by type.",
     ["what"],
 )
 
 LEASES_HELD = Gauge(
     "spegel_gossip_lookup_leases_held",
-    "Fetches from upstream that this node looks after as an owner.",
+    "Active leases that this node tracks as an owner.",
 )
 
 QUESTIONS_WAITING = Gauge(
     "spegel_gossip_lookup_fetches_waiting",
-    "Nodes that wait for this one's word whom to read a blob from.",
+    "Pending requests for a source at this owner.",
 )
 
 YIELDS = Counter(
     "spegel_gossip_transfer_yields",
-    "Answers to containerd ended before their first byte, or in the middle of a whole copy, so that its own "
-    "upstream request gets the slot.",
+    "Responses to containerd that ended early so that a leased upstream request gets the slot.",
 )

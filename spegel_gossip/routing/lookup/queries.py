@@ -1,4 +1,4 @@
-"""Finds who holds a key: remembered from a moment ago, from an owner, or from anybody in the end.
+"""Finds the holders of a key: in the cache, from its owners, or as a last resort from other members.
 
 `HolderFinder` is what the router asks. `DirectoryClient` sends its requests to the owners.
 """
@@ -25,10 +25,10 @@ from spegel_gossip.routing.lookup.transport import Transport
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_OPEN_QUESTIONS: Final = 4_096
-"""Questions waiting for an answer; beyond that, no more are asked until some have ended."""
+"""Messages that may await a response; further ones are not sent."""
 
 ANYBODY_TIMEOUT: Final = 0.25
-"""Seconds to wait for members that are no owners: who lives answers in a few milliseconds."""
+"""Seconds to wait for non-owners. Live members respond within milliseconds."""
 
 _Receive = Callable[[str, KeyAnswer | None], None]
 """Takes a member's response, or None if the request could not be delivered."""
@@ -40,7 +40,7 @@ MAX_CACHED: Final = 4_096
 """Answers kept; the oldest goes first."""
 
 MAX_STRANGERS_ASKED: Final = 16
-"""Members asked for what they have themselves, when no owner of a key answers."""
+"""Members that are asked about their own content when no owner responds."""
 
 _LOOKUPS = {
     (kind, verdict): metrics.LOOKUPS.labels(kind, verdict.value)
@@ -52,7 +52,7 @@ _LOOKUP_SECONDS = {verdict: metrics.LOOKUP_SECONDS.labels(verdict.value) for ver
 
 
 class HolderFinder:
-    """Asks for keys."""
+    """Looks up keys, with a short cache."""
 
     def __init__(
         self,
@@ -67,14 +67,13 @@ class HolderFinder:
         self._cache = AnswerCache()
 
     async def find_answer(self, key: Key, purpose: Purpose, kind: str) -> KeyAnswer:
-        """Return what is known of a key.
+        """Return a key's holders.
 
-        Any of the three owners will do, this node first where it is one, as no lease comes of it: those
-        have questions of their own (`routing/lookup/fetch_driver`), for the first owner alone.
+        Any owner may respond, this node first, because no lease is granted.
 
         Raises:
-            NoHolderError: the owners said nobody.
-            OwnersUnreachableError: nobody could be asked.
+            NoHolderError: no node has it.
+            OwnersUnreachableError: no owner responded.
         """
         packed = pack_key(key)
         started_at = trio.current_time()
@@ -112,17 +111,17 @@ class HolderFinder:
         return answer
 
     def know(self, key: PackedKey, answer: KeyAnswer) -> None:
-        """Keep what is known of a key for a moment."""
+        """Cache a result."""
         self._cache.put(key, answer, trio.current_time())
 
     def forget(self, key: PackedKey) -> None:
-        """Use an answer no more: it turned out wrong."""
+        """Invalidate a result that turned out wrong."""
         self._cache.drop(key)
 
     def _strangers(self, key: PackedKey) -> list[str]:
-        """Return some live members who are no owners: who has the key itself says so.
+        """Return a sample of live non-owners, which can report their own content.
 
-        Three owners that die at once leave nobody who knows, until membership finds out.
+        If all three owners fail at once, no records exist until membership notices.
         """
         known = {self._directory.name, *self._directory.owners(key)}
         others = sorted(name for name in self._directory.members if name not in known)
@@ -130,9 +129,9 @@ class HolderFinder:
 
 
 class AnswerCache:
-    """Answers that named holders, for a second: a tag's before its manifest, and a HEAD's before its GET.
+    """Caches positive results briefly: a manifest request follows its tag, and a GET its HEAD.
 
-    "Nobody" is never kept: the next moment somebody has it.
+    Negative results are not cached, because a node may get the key at any moment.
     """
 
     def __init__(self) -> None:
@@ -144,7 +143,6 @@ class AnswerCache:
         return answer if until > now else None
 
     def put(self, key: PackedKey, answer: KeyAnswer, now: float) -> None:
-        """Keep an answer from now on."""
         self._answers[key] = (now + CACHE_INTERVAL, answer)
         while next(iter(self._answers.values()))[0] <= now:
             self._answers.popitem(last=False)
@@ -155,7 +153,7 @@ class AnswerCache:
 
 
 class DirectoryClient:
-    """Asks owners, this node among them, in the name of whoever waits."""
+    """Sends lookups to owners, including this node."""
 
     def __init__(self, directory: Directory, transport: Transport, pending: PendingRequests) -> None:
         self._directory = directory
@@ -166,7 +164,7 @@ class DirectoryClient:
     async def inquire(
         self, key: PackedKey, order: Sequence[str], purpose: AskedFor = AskedFor.READ
     ) -> tuple[KeyAnswer, LookupOutcome]:
-        """Return what the owners say of a key; at once and without a packet where this node can tell."""
+        """Run a hedged lookup. No packet is sent if this node has an authoritative result."""
         lookup = HedgedLookup(order, trio.current_time())
 
         def receive(owner: str, answer: KeyAnswer | None) -> None:
@@ -191,10 +189,9 @@ class DirectoryClient:
         return lookup.outcome
 
     async def ask_any(self, key: PackedKey, members: Sequence[str]) -> KeyAnswer | None:
-        """Ask members that are no owners at once, and return the best answer; None if nobody has it.
+        """Ask non-owners in parallel, and return the best result or None.
 
-        For a digest the first who has it will do; of a tag, the newest observation within
-        the time there is.
+        For a digest the first holder suffices. Otherwise the newest result before the timeout wins.
         """
         silent, found = set(members), list[KeyAnswer]()
         deadline = trio.current_time() + ANYBODY_TIMEOUT
@@ -219,7 +216,7 @@ class DirectoryClient:
         return None if verdict is LookupOutcome.UNREACHABLE else answer
 
     def answered(self, answer: Answered) -> None:
-        """Pass an answer to whoever waits for it; late, foreign and misshapen ones are dropped."""
+        """Route a response to its lookup. Late, unexpected and malformed responses are dropped."""
         asked = self._asked.get(answer.id)
         if asked is None or asked.owner != answer.owner or len(answer.answers) != 1:
             return
@@ -229,7 +226,7 @@ class DirectoryClient:
         self._pending.advance(asked.receive)
 
     def failed(self, id_: int) -> None:
-        """Take in that a question did not reach its owner."""
+        """Handle a message that could not be delivered."""
         asked = self._asked.get(id_)
         if asked is not None:
             asked.receive(asked.owner, None)
@@ -256,5 +253,5 @@ class _Sent:
 
 
 def unix_ms() -> int:
-    """Return the wall clock in milliseconds, against which observations of tags are held."""
+    """Return the wall clock in milliseconds."""
     return int(time.time() * 1000)

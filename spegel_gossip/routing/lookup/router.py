@@ -1,4 +1,4 @@
-"""The Router: lookups, reports, and news of membership and content, handed to the directory."""
+"""Implements `Router`, and feeds membership and content events to the directory."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class LookupConfig:
     """How this node takes part in the directory."""
 
     spread_interval: float = SPREAD_INTERVAL
-    """Seconds over which a new owner is told; less only where all members are on one machine."""
+    """Seconds over which advertisements to a new owner are spread."""
 
     state_dir: Path | None = None
     """Where observations of tags and purges survive a restart; None: they do not."""
@@ -82,7 +82,7 @@ class LookupConfig:
     """Whether a blob is advertised only once an image or a request that the filters allow reached it."""
 
     can_yield: bool = True
-    """Whether whoever pulls on this node bears answers without a byte, as containerd does."""
+    """Whether the client retries an empty response, as containerd does."""
 
 
 _DEFAULT_CONFIG: Final = LookupConfig()
@@ -202,7 +202,7 @@ class Lookup:
         return TagHolders(name, digest, answer.observed_at_ms / 1000, tuple(peers))
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
-        """Take in what this node lacks of an image that it is about to pull."""
+        """Record the blobs that a starting pull needs."""
         self._driver.node.lacks(parts)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
@@ -233,13 +233,13 @@ class Lookup:
 
     @property
     def fetches(self) -> FetchDriver:
-        """The way into the swarm (`FetchRouter`)."""
+        """The swarm's driver."""
         return self._driver
 
     # -- news from the other parts ------------------------------------------------------------
 
     def on_membership(self, event: MembershipEvent) -> None:
-        """Take in news of the membership, at once and without waiting."""
+        """Handle a membership event without blocking."""
         now = trio.current_time()
         match event:
             case MemberJoined(member):
@@ -265,7 +265,7 @@ class Lookup:
         self._driver.wake()
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Take in news of the content store: advertise what is whole, withdraw what is gone."""
+        """Handle a content event: advertise complete blobs and withdraw removed ones."""
         now = trio.current_time()
         self._driver.on_content(event)
         match event:
@@ -316,7 +316,7 @@ class Lookup:
         return self._directory.counts()
 
     def moved(self, own: tuple[Address, ...]) -> None:
-        """Reach others by the families of these addresses of ours from now on."""
+        """Update this node's addresses."""
         self._transport.moved(own)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

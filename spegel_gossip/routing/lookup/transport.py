@@ -1,4 +1,4 @@
-"""Directory messages to members: as datagrams where they fit and arrive, as requests where not."""
+"""Sends directory messages over UDP, or over HTTP when they are too long or UDP is blocked."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ from spegel_gossip.swim.address import Address
 log = structlog.get_logger(__name__)
 
 BATCH_PATH: Final = "/directory/batch"
-"""Takes any directory message, answers with the message a datagram would be answered with."""
+"""Accepts any directory message, and returns the same response as over UDP."""
 
 STREAM_TIMEOUT: Final = 10.0
-"""Seconds for a request in all; below the engine's own patience with a batch."""
+"""Seconds per request; shorter than the engine's own timeout for a batch."""
 
 MAX_STREAMS: Final = 8
-"""Requests under way at once: after a join of many, batches wait here, not in the peers' kernels."""
+"""Concurrent requests. After a mass join, batches queue here and not in the peers' kernels."""
 
 MAX_WAITING: Final = 8_192
-"""Requests waiting, of which the oldest is lost first; a lost one is told again by the engine."""
+"""Queued requests. The oldest is dropped first, and the engine resends it."""
 
 DATAGRAMS_LOST_INTERVAL: Final = 60.0
-"""Seconds for which a member that answered over TCP only is asked over TCP at once."""
+"""Seconds for which TCP is used for a member that responded only over TCP."""
 
 
 class Transport:
-    """Knows where members are, and by which way they are reached."""
+    """Tracks each member's address and the protocol that reaches it."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Transport:
         *,
         is_udp_blocked: Callable[[str], bool],
     ) -> None:
-        """Begin knowing nobody.
+        """Take the sockets.
 
         Args:
             own: this node's addresses, by whose families others are reached
@@ -63,16 +63,15 @@ class Transport:
         self.streams: deque[Outgoing] = deque(maxlen=MAX_WAITING)
 
     def moved(self, own: tuple[Address, ...]) -> None:
-        """Have other addresses from now on."""
+        """Update this node's addresses."""
         self._has_v6 = any(":" in address.host for address in own)
         self._has_v4 = any(":" not in address.host for address in own)
 
     def put(self, peer: Peer) -> None:
-        """Know a member, and where it is."""
+        """Add or update a member."""
         self._peers[peer.name] = peer
 
     def remove(self, name: str) -> None:
-        """Know a member no more."""
         for table in (self._peers, self._heard_at, self._deaf_until):
             table.pop(name, None)
 
@@ -81,18 +80,18 @@ class Transport:
         return self._peers.get(name)
 
     def heard(self, name: str, address: Address) -> None:
-        """Remember at which of its addresses a member's datagrams come in."""
+        """Record the address that a member's datagrams come from."""
         peer = self._peers.get(name)
         if peer is not None and address in peer.addresses:
             self._heard_at[name] = address
 
     def only_streams_reach(self, name: str, now: float) -> None:
-        """Remember that a member answered over TCP what it did not answer over UDP."""
+        """Record that a member responded over TCP but not over UDP."""
         if name in self._peers:
             self._deaf_until[name] = now + DATAGRAMS_LOST_INTERVAL
 
     def send(self, message: Outgoing, now: float) -> None:
-        """Send without waiting; what is for a request waits in `streams`."""
+        """Send a datagram, or queue the message in `streams` for HTTP."""
         peer = self._peers.get(message.to)
         if peer is None:
             return
@@ -103,13 +102,13 @@ class Transport:
             self.reply(message.body, to=self._address(peer), target=message.to)
 
     def reply(self, body: bytes, *, to: Address, target: str) -> None:
-        """Send one datagram to where one came from."""
+        """Send one datagram to an explicit address."""
         self._datagrams.send(DatagramKind.DIRECTORY, body, to=to, target=target)
 
     async def stream(self, message: Outgoing) -> bytes | None:
-        """Send a message as a request; return the answering message, or None if it did not get there.
+        """Send a message over HTTP, and return the response or None on failure.
 
-        Whoever takes messages out of `streams` sees to it that `MAX_STREAMS` are under way at most.
+        The caller limits concurrency to `MAX_STREAMS`.
         """
         peer = self._peers.get(message.to)
         if peer is None:
@@ -127,15 +126,15 @@ class Transport:
         return answer.body if is_taken else None
 
     def _is_deaf(self, name: str, now: float) -> bool:
-        # What was seen here is forgotten after a while, for nothing else would try UDP again; membership's
-        # word stands until its own pings get through.
+        # The local observation expires, because nothing else would retry UDP. Membership's
+        # holds until its own pings get through.
         return self._deaf_until.get(name, 0.0) > now or self._is_udp_blocked(name)
 
     def _address(self, peer: Peer) -> Address:
         heard_at = self._heard_at.get(peer.name)
         if heard_at in peer.addresses and heard_at is not None:
             return heard_at
-        # Of a dual-stack member, an address of a family that this node has too.
+        # For a dual-stack member, use an address family that this node has too.
         for address in peer.addresses:
             if self._has_v6 if ":" in address.host else self._has_v4:
                 return address

@@ -1,13 +1,28 @@
-"""The swarm: the registry sends a blob once, and all who want it read it from each other as it arrives.
+"""The swarm: the registry sends a blob once, and the nodes read it from each other as it arrives.
 
-Decisions only: messages, events and the time go in, and messages come out. docs/swarm.md has the rules.
+This package does no I/O: messages, events and the time go in, and messages come out. See docs/swarm.md.
 
-    node         one member's whole part; the node and the simulator drive it
-    request      one request of containerd's: its sources, and when it leaves one
-    asking       its question to the blob's owners
-    slots        when it gives containerd's download slot back
-    downloads   what arrives at this node, what its owners hear, and when it gives a lease back
-    owner        who fetches, and who reads from whom
-    messages     what members send each other
-    codec        those messages as bytes
+    node           the engine of one member, driven by the node and by the simulator
+    messages       what members send each other; `codec` encodes it
+
+As a reader:
+
+    request        one request from containerd
+    lease_request  asks the blob's owners for a source or a lease
+    downloads      progress reports, and when a lease is released
+    pulls          groups blobs by image
+    slots          when a request yields containerd's download slot
+
+As an owner:
+
+    owner          leases and pending requests
+    rollout        the state of one blob's tree
+    placement      which source a node gets
+
+Rates:
+
+    uplink         finds saturated links, using the meters in `rates`
+    bottleneck     decides which end of a link is slow
+    upstream       the registry as a source
+    steering       acts on these conclusions
 """

@@ -1,4 +1,4 @@
-"""What arrives at this node: how far each blob is, what its owners must hear, and whether a lease gets on."""
+"""Tracks this node's downloads, reports their progress, and releases leases that stall."""
 
 from __future__ import annotations
 
@@ -14,71 +14,71 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
 REPORT_INTERVAL: Final = 0.5
-"""Seconds between two reports of all that arrives; a first byte, a lease and an end are told at once."""
+"""Seconds between progress reports. First bytes, leases and ends are reported at once."""
 
 FINAL_REPORTS: Final = 2
-"""Reports in which an end is told, since one may be lost."""
+"""How often the end of a download is reported, since a datagram may be lost."""
 
 FIRST_STEP_TIMEOUT: Final = 10.0
-"""Seconds a lease has for its first steps, for each blob that shares the line, while nothing else grows."""
+"""Seconds allowed for a lease's first steps, per blob that shares the link, while nothing else grows."""
 
 STALL_TIMEOUT: Final = 2.0
-"""Seconds for three steps of a node's leases, at least, before they are given back."""
+"""The minimum time allowed for three steps before a node releases its leases."""
 
 SLOW_FACTOR: Final = 8.0
-"""As many times slower than before, what comes is as good as nothing: under a lease, and from a source."""
+"""A lease or source that slows down by this factor counts as stalled."""
 
 IDLE_TIMEOUT: Final = 600.0
-"""Seconds without growth or request after which nothing more is reported: 8 GB take minutes to commit."""
+"""Seconds of inactivity after which a download is forgotten. Committing 8 GB takes minutes."""
 
 MAX_DOWNLOADS: Final = 512
-"""Blobs followed at once; containerd fetches a few at a time, and forgets none of its ingests."""
+"""Downloads tracked at once. containerd keeps abandoned ingests indefinitely."""
 
 
 @dataclass(slots=True)
 class Download:
-    """One blob that arrives here."""
+    """One blob that containerd is ingesting."""
 
     digest: Digest
     offset: int
     total: int
     touched_at: float
     token: int = 0
-    """Of the lease under which it comes from the registry; 0 for none."""
+    """The lease token; 0 for none."""
     leased_at: float = 0.0
     stamp: int = 0
     begun_at: int = 0
-    """Bytes that were here when it was first asked for, or leased."""
+    """The offset at the first request, or when the lease was granted."""
     parent: str = ""
-    """The node that it is read from; empty for none."""
+    """The source; empty for none."""
     decider: str = ""
-    """The owner who named it, which may be another than those whom the ring makes owners now."""
+    """The owner that assigned the source. It may no longer be an owner after a ring change."""
     state: ProgressState = ProgressState.ARRIVING
     final_reports: int = FINAL_REPORTS
-    """How often its end, or that nobody sends it, is still to be told."""
+    """How many more times its end or idle state is reported."""
     is_urgent: bool = False
-    """Whether its owners are to hear of it at once."""
+    """Whether to report it before the next regular round."""
     steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=3))
-    """When it last grew under its lease, and how many steps all leases had got by then."""
+    """The times of its latest steps under a lease, each with the total step count of all leases."""
 
     @property
     def is_open(self) -> bool:
-        """Whether more of it may come."""
+        """Whether more bytes may arrive."""
         return self.state in {ProgressState.ARRIVING, ProgressState.IDLE}
 
     @property
     def has_lost(self) -> bool:
-        """Whether its lease was given back, and nothing has come since, or too little."""
+        """Whether its lease was released and has not recovered."""
         return bool(self.token) and self.state is ProgressState.IDLE
 
     @property
     def is_byteless(self) -> bool:
-        """Whether nothing came of it since it was first asked for, or leased."""
+        """Whether nothing has arrived since the first request or the lease."""
         return self.is_open and self.offset <= self.begun_at
 
     @property
     def is_whole(self) -> bool:
-        """Whether all bytes are here; to hash, commit and sync them may take any time."""
+        """Whether all bytes have arrived. Hashing and committing them can still take long."""
         return self.offset >= self.total > 0
 
     @property
@@ -88,30 +88,30 @@ class Download:
 
     @property
     def item(self) -> ProgressItem:
-        """It, as its owners are told of it."""
+        """Its entry in a progress report."""
         parent = name_hash(self.parent) if self.parent else 0
         return ProgressItem(pack_key(self.digest), self.token, self.offset, self.total, self.state, parent)
 
     def arrives(self) -> None:
-        """Count it among what comes here, whatever was said of it."""
+        """Mark it as active again."""
         self.state, self.final_reports = ProgressState.ARRIVING, FINAL_REPORTS
 
 
 @dataclass(slots=True)
-class Line:
-    """This node's line to the registry, which its leases share."""
+class RegistryLink:
+    """Detects stalls on the link to the registry, which all of this node's leases share."""
 
     latest: deque[float] = field(default_factory=lambda: deque(maxlen=3))
-    """When anything last grew under a lease."""
+    """The times of the latest steps of any lease."""
     pause: float = 0.0
-    """Seconds between two steps, at most: who waits that long again need not lose its leases."""
+    """The longest pause between two steps so far. A similar pause is not a stall."""
     count: int = 0
-    """Steps that all leases got."""
+    """Steps of all leases."""
     fastest: float = math.inf
-    """Seconds that three steps took, at best; over three steps of one lease, since leases may take turns."""
+    """The best time for three steps, averaged over three steps of one lease because leases take turns."""
 
     def stepped(self, one: Download, now: float) -> None:
-        """Take in that a lease grew."""
+        """Record that a lease grew."""
         self.count += 1
         self.pause = max(self.pause, now - max(self.latest, default=now))
         self.latest.append(now)
@@ -126,35 +126,33 @@ class Line:
         return max(STALL_TIMEOUT, SLOW_FACTOR * self.fastest, 2 * self.pause)
 
     def has_stalled(self, now: float) -> bool:
-        """Return whether the latest three steps took longer."""
+        """Return whether the latest three steps took too long."""
         return now - min(self.latest, default=now) >= self.patience
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What the owners are to be told now."""
+    """The downloads to report now. `Progress` describes the other fields."""
 
     sharing: int
-    """Blobs that share this node's line to the registry; for owners of releases that judge leases by it."""
     is_growing: bool
-    """The same."""
     downloads: tuple[Download, ...]
 
 
 class Downloads:
-    """All blobs that arrive here and whose owners were asked about them."""
+    """The downloads for which an owner was asked."""
 
     def __init__(self) -> None:
         self._downloads: BoundedTable[Digest, Download] = BoundedTable(MAX_DOWNLOADS)
         self._round_at = 0.0
         self._has_grown = False
         self._grown_at = 0.0
-        self._line = Line()
+        self._link = RegistryLink()
 
-    # -- what happens -------------------------------------------------------------------------
+    # -- events ---------------------------------------------------------------------------------
 
     def asked(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
-        """Follow a blob from now on: its owner was asked for a source."""
+        """Start to track a blob whose source was requested."""
         one = self._downloads.get(digest)
         if one is None or not one.is_open:
             one = Download(digest, offset, total, now, begun_at=offset)
@@ -164,82 +162,82 @@ class Downloads:
         one.offset, one.total = max(offset, one.offset), total or one.total
 
     def leased(self, digest: Digest, token: int, decider: str = "", *, now: float) -> None:
-        """Take in that this node fetches a blob from the registry from now on, and who said so."""
+        """Record a lease and the owner that granted it."""
         one = self._coming(digest)
         if one is not None:
             if not self.leases():
-                self._line = Line()  # the next registry may be a slower one
+                self._link = RegistryLink()  # the next registry may be a slower one
             one.arrives()
             one.token, one.decider, one.begun_at, one.parent = token, decider, one.offset, ""
             one.leased_at, one.is_urgent = now, True
             one.steps.clear()
 
     def attached(self, digest: Digest, stamp: int, decider: str = "", parent: str = "") -> None:
-        """Take in that this node reads a blob from another one, and who said so."""
+        """Record a source and the owner that assigned it."""
         one = self._coming(digest)
         if one is not None:
             one.arrives()
             one.token, one.stamp, one.decider, one.parent = 0, stamp, decider, parent
-            one.is_urgent |= one.offset > 0  # whoever is asked next must know by whom its bytes come now
+            one.is_urgent |= one.offset > 0  # the backup owner must learn the new parent
 
     def left(self, digest: Digest) -> None:
-        """Take in that a blob's request ended early; what the registry sends comes all the same."""
+        """Record that a request ended early. A leased download continues regardless."""
         one = self._downloads.get(digest)
         if one is not None and one.is_open and not one.token:
-            self._tell_end(one, ProgressState.IDLE)
+            self._finish(one, ProgressState.IDLE)
 
     def changed(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
-        """Take in how far a blob is."""
+        """Record a download's progress."""
         one = self._coming(digest)
         if one is None:
             return
         if offset > one.offset:
             if one.token and one.is_byteless and not self._growing():
-                self._line.latest.clear()  # nobody waited for anything meanwhile
-            # What drips in after a lease was given back is too little to wait for.
-            if not (one.has_lost and self._line.has_stalled(now)):
+                self._link.latest.clear()  # the link was idle, not stalled
+            # A trickle does not revive a released lease.
+            if not (one.has_lost and self._link.has_stalled(now)):
                 is_resumed = one.state is not ProgressState.ARRIVING
                 one.is_urgent |= one.offset == 0 or offset >= total > 0 or is_resumed
                 one.arrives()
             if one.token:
-                self._line.stepped(one, now)
+                self._link.stepped(one, now)
             one.touched_at = now
             self._has_grown, self._grown_at = True, now
         one.offset, one.total = offset, total or one.total
 
     def ended(self, digest: Digest, *, is_done: bool) -> None:
-        """Take in that a blob is held, or that its ingest is gone without that."""
+        """Record that an ingest was committed or abandoned."""
         one = self._downloads.get(digest)
         if one is None or not one.is_open:
             return
         if is_done:
             one.offset = one.total = max(one.offset, one.total)
-        self._tell_end(one, ProgressState.DONE if is_done else ProgressState.ENDED)
+        self._finish(one, ProgressState.DONE if is_done else ProgressState.ENDED)
 
-    def _tell_end(self, one: Download, state: ProgressState) -> None:
+    def _finish(self, one: Download, state: ProgressState) -> None:
         one.state, one.parent, one.is_urgent, one.final_reports = state, "", True, FINAL_REPORTS
 
     def _coming(self, digest: Digest) -> Download | None:
-        """Return a blob of which more may come.
+        """Return a download unless it is done.
 
-        That its writer closed it may be heard of after the next pull has begun to go on with it.
+        The event that closes an ingest can arrive after the next pull has resumed it.
         """
         one = self._downloads.get(digest)
         return None if one is None or one.state is ProgressState.DONE else one
 
-    # -- what others read here ----------------------------------------------------------------
+    # -- queries --------------------------------------------------------------------------------
 
     def get(self, digest: Digest) -> Download | None:
         """Return a blob's download, if it is tracked."""
         return self._downloads.get(digest)
 
     def place_of(self, digest: Digest) -> tuple[int, int]:
-        """Return how many bytes of a blob are here, and this node's stamp among its receivers."""
+        """Return a download's offset and stamp."""
         one = self._downloads.get(digest)
         return (0, 0) if one is None else (one.offset, one.stamp)
 
     def is_given_up(self, digest: Digest, offset: int) -> bool:
-        """Return whether nobody need wait for more of a blob than so many bytes: its pull ended, or waits."""
+        """Return whether readers should stop waiting for bytes beyond `offset`."""
         one = self._downloads.get(digest)
         if one is None:
             return False
@@ -249,61 +247,61 @@ class Downloads:
             or (one.state is ProgressState.IDLE and not offset)
         )
 
-    # -- what the owners hear -----------------------------------------------------------------
+    # -- reports --------------------------------------------------------------------------------
 
     def leases(self) -> list[Download]:
-        """Return what comes from the registry under a lease."""
+        """Return the downloads with an active lease."""
         return [one for one in self._downloads.values() if one.is_fetched]
 
     def _growing(self) -> list[Download]:
         return [one for one in self.leases() if not (one.is_byteless or one.is_whole)]
 
     def arriving(self) -> list[Download]:
-        """Return the blobs of which more may come here."""
+        """Return the unfinished downloads."""
         return [one for one in self._downloads.values() if one.is_open]
 
     def next_report_at(self) -> float | None:
-        """Return when the owners are to be told, in the past for at once; None while nothing arrives."""
+        """Return when the next report is due, possibly in the past; None if there is nothing to report."""
         if not any(one.final_reports for one in self._downloads.values()):
             return None
         return 0.0 if any(one.is_urgent for one in self._downloads.values()) else self._round_at
 
     def report(self, now: float) -> Report | None:
-        """Return what is to be told by `now`, if anything is: all, or between two rounds the news alone."""
+        """Return the report that is due: all downloads in a regular round, otherwise the urgent ones."""
         is_round = now >= self._round_at
         everything = tuple(self._downloads.values())
-        # Not only our leases: what we wait for is fetched by others over the same line.
+        # Blobs that other nodes fetch for us share the registry's link too.
         sharing = sum(one.is_byteless or one.is_fetched for one in everything)
         if is_round:
-            self._give_back(sharing, now)
-        told = tuple(one for one in everything if one.is_urgent or (is_round and one.final_reports))
-        if not told:
+            self._release_stalled(sharing, now)
+        due = tuple(one for one in everything if one.is_urgent or (is_round and one.final_reports))
+        if not due:
             return None
-        report = Report(sharing, self._has_grown, told)
+        report = Report(sharing, self._has_grown, due)
         if is_round:
             self._round_at, self._has_grown = now + REPORT_INTERVAL, False
-        for one in told:
+        for one in due:
             one.is_urgent = False
             one.final_reports -= one.state is not ProgressState.ARRIVING
-        for one in everything if is_round else told:
-            # One that ended is remembered for those who read what is here of it, and would wait for more.
+        for one in everything if is_round else due:
+            # An abandoned download is kept, so that its readers learn that no more will come.
             is_over = one.state is ProgressState.DONE and not one.final_reports
             if is_over or one.touched_at + IDLE_TIMEOUT <= now:
                 del self._downloads[one.digest]
         return report
 
-    def _give_back(self, sharing: int, now: float) -> None:
-        """Give back all leases if the line has stalled, else those that get nothing: another may be better.
+    def _release_stalled(self, sharing: int, now: float) -> None:
+        """Release all leases if the link has stalled, otherwise only those that make no progress.
 
-        One without a byte may wait for a slot. It is kept while anything grows here, and so are the first
-        steps of a line, of which nobody knows yet how fast it is.
+        A lease without bytes may be queued for a slot, so it is kept while any download grows. So are all
+        leases until the link's rate is known.
         """
         growing = self._growing()
-        has_stalled = bool(growing) and self._line.has_stalled(now)
+        has_stalled = bool(growing) and self._link.has_stalled(now)
         for one in self.leases():
-            if one.is_byteless or self._line.fastest == math.inf:
+            if one.is_byteless or self._link.fastest == math.inf:
                 quiet_since, patience = max(one.leased_at, self._grown_at), FIRST_STEP_TIMEOUT * sharing
             else:
-                quiet_since, patience = one.touched_at, self._line.patience * len(growing)
+                quiet_since, patience = one.touched_at, self._link.patience * len(growing)
             if not one.is_whole and (has_stalled or now - quiet_since >= patience):
-                self._tell_end(one, ProgressState.IDLE)
+                self._finish(one, ProgressState.IDLE)

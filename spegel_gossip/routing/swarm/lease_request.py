@@ -1,4 +1,4 @@
-"""The asker's side: one request's question to a blob's owners, until one of them has decided."""
+"""Asks a blob's owners, one at a time, until one of them decides."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
 
 RESEND_INTERVAL: Final = 0.15
-"""Seconds after which a question without an answer is sent again, or the next one asked at the earliest."""
+"""Seconds before an unanswered request is resent, and between two requests for one download."""
 
 MAX_UNHEARD: Final = 4
-"""Times in a row that a question may go out in vain: then the next owner is asked to decide.
+"""Unanswered sends after which the next owner decides: 0.6 s, or 2 s after a WAIT.
 
-After 0.6 s, or where the owner had us wait, after 2. Longer than an owner's worst turn of the loop: a
-second lease costs the registry the blob again, and this wait is paid once, because a silent owner is passed
-over for a while. Counted, not timed: after a turn that took as long here, an answer may lie unread.
+This exceeds an owner's worst event loop delay, because a second lease costs a second copy. The wait is paid
+once, since a silent owner is then asked last. Sends are counted rather than timed: after a local pause, the
+response may be waiting unread.
 """
 
 SILENT_PAUSE: Final = 10.0
-"""Seconds for which an owner that was silent is asked last."""
+"""Seconds for which an owner that timed out is asked last."""
 
 
 class LeaseRequest:
-    """Whom a request asks, how often, and what comes of it. Whoever drives it sends what is due."""
+    """The retry policy of one request. The caller sends the messages."""
 
     def __init__(
         self,
@@ -40,35 +40,34 @@ class LeaseRequest:
         ids: Iterator[int],
         now: float,
     ) -> None:
-        """Begin with the first owner, or with the first that was not silent of late.
+        """Start with the first owner that has not timed out recently.
 
         Args:
             key: the blob
-            need: what is lacked of it
-            owners: the live ones, the first in front
-            former: who was the first until a moment ago, where the ring has changed
-            silent_until: until when owners are asked last; shared by all requests of a node
-            ids: for the questions
+            need: the state of its download
+            owners: the live owners, in preference order
+            former: the first owner before a recent ring change
+            silent_until: until when each owner is asked last; shared by all requests
+            ids: yields message ids
             now: the time
         """
         self.key = key
         self.answer: FetchResponse | None = None
-        """What was decided."""
 
         self.owner = ""
-        """Who is asked; empty once nobody is left."""
+        """The owner being asked; empty when all have been tried."""
 
         self.id = 0
-        """Of the question to that owner; said again, it keeps it."""
+        """The message id, which resends keep."""
 
         self.is_held = False
-        """An owner has said to wait."""
+        """Whether an owner responded WAIT."""
 
         self.next_timer_at = -math.inf
-        """When the question goes out next."""
+        """When the request is next sent."""
 
         self.need = need
-        """What is lacked; the question says it as it was when it was first asked."""
+        """A snapshot taken when the request started."""
 
         self._former = None if former is None or silent_until.get(former, 0.0) > now else former
         self._is_ring_new = former is not None
@@ -85,16 +84,16 @@ class LeaseRequest:
         return self.answer is not None or not self.owner
 
     def must_send(self, now: float) -> bool:
-        """Return whether the question goes out now, for the first time or again; count it."""
+        """Return whether a send is due, and count it."""
         if self.is_over or now < self.next_timer_at:
             return False
         if self._unheard >= MAX_UNHEARD:
             self._silent_until[self.owner] = now + SILENT_PAUSE
-            # By now a source that stalled then may have got more, and be the one that all others read.
+            # A source that stalled may have recovered meanwhile.
             self.need = replace(self.need, stalled=())
             if self.owner == self._former:
                 self._former = None
-            # Of a new ring the next one may be young: it decides only after the former one, or all others.
+            # After a ring change the next owner may be young, so it decides only as a last resort.
             self._ask_next(must_decide=not (self._is_ring_new or self._young))
             if not self.owner:
                 return False
@@ -103,36 +102,36 @@ class LeaseRequest:
         return True
 
     def message(self, view: int) -> FetchRequest:
-        """Return the question.
+        """Return the message to send.
 
         Args:
             view: hash of the blob's owners as this node sees them
         """
         return FetchRequest(self.id, self.key, view, self.need, self._must_decide)
 
-    def told(self, owner: str, told: FetchResponse) -> bool:
-        """Take in what an owner says; return whether it answers this question."""
-        if self.is_over or (owner, told.id) != (self.owner, self.id):
+    def handle_response(self, owner: str, response: FetchResponse) -> bool:
+        """Handle a response, and return whether it belongs to this request."""
+        if self.is_over or (owner, response.id) != (self.owner, self.id):
             return False
         self._unheard, self._is_heard = 0, True
-        if told.verdict == Verdict.WAIT and not self.need.is_lease_only:
+        if response.verdict == Verdict.WAIT and not self.need.is_lease_only:
             self.is_held = True
-        elif told.verdict == Verdict.YOUNG and not self._is_last:
+        elif response.verdict == Verdict.YOUNG and not self._is_last:
             self._young.append(owner)
             self._ask_next(must_decide=self._turn_to_former())
         else:
-            self.answer = told
+            self.answer = response
         return True
 
     def gone(self, owner: str) -> None:
-        """Take in that a member is dead or left."""
+        """Handle a member's failure or departure."""
         if owner == self.owner and not self.is_over:
             self._ask_next(must_decide=not self._young)
 
     def _turn_to_former(self) -> bool:
-        """Have the former owner asked next, if it was not yet, and return whether it is.
+        """Ask the former owner next unless it was already asked, and return whether it will be.
 
-        All askers agree on it, whichever of the new owners they know of.
+        All requesters agree on the former owner, whichever of the new owners they know.
         """
         former, self._former = self._former, None
         if former is None or former in self._young:
@@ -141,7 +140,7 @@ class LeaseRequest:
         return True
 
     def _ask_next(self, *, must_decide: bool) -> None:
-        """Ask the next owner; in the end the first of those that may not know of every holder yet."""
+        """Move to the next owner. If only young owners responded, the first of them must decide."""
         if not self._left and self._young and not self._is_last:
             self._is_last, self._left, must_decide = True, self._young[:1], True
         self.owner = self._left.pop(0) if self._left else ""

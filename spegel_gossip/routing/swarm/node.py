@@ -1,7 +1,6 @@
-"""One node in the swarm: what its requests do next, what its owners hear, and what it says as an owner.
+"""The swarm engine of one member, as a reader, a source and an owner.
 
-Messages, events and the time go in. Messages come out, and each request says what it does
-(`SwarmRequest.next_action`).
+Messages, events and the time go in. Messages come out, and each request gets a `NextAction`.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, Slots
 from spegel_gossip.routing.swarm.steering import Steering
 
 PROGRESS_OWNERS: Final = 2
-"""Owners that hear how far a blob is: the one that decides, and the one that would after it."""
+"""Owners that get progress reports: the deciding one and its backup."""
 
 
 class SwarmNode:
@@ -53,13 +52,13 @@ class SwarmNode:
         can_yield: bool = True,
         can_reach: Callable[[str], bool] = lambda _name: True,
     ) -> None:
-        """Begin with nothing.
+        """Take the collaborators.
 
         Args:
-            directory: the others, and who has what; a simulation has one of its own
-            first_id: ids and tokens count up from here; of another boot they must be others
-            can_yield: whether whoever pulls here bears answers without a byte, as containerd does
-            can_reach: whether a member can be read from, as far as this node knows
+            directory: the members and their records
+            first_id: ids and tokens count up from here; it must differ between boots
+            can_yield: whether the client retries an empty response, as containerd does
+            can_reach: whether a member is believed to be reachable
         """
         self._directory = directory
         self._can_reach = can_reach
@@ -67,7 +66,7 @@ class SwarmNode:
         self._unix_ms = 0
         self._ids = count(first_id + 1)
         self._silent_until: dict[str, float] = {}
-        self._asking: dict[SwarmRequest, LeaseRequest] = {}
+        self._exchanges: dict[SwarmRequest, LeaseRequest] = {}
         self._decided: list[SwarmRequest] = []
         self._outbox: list[tuple[str, FetchMessage]] = []
         self.downloads = Downloads()
@@ -75,7 +74,7 @@ class SwarmNode:
         self.steering = Steering(directory.name, self.downloads, ids=self._ids, send=self._send)
         self.owner = Owner(self._known, directory.members, first_id, directory.name_of)
         self.verdicts: Counter[str] = Counter()
-        """What owners said since the start; `wait` once a request, before what they said in the end."""
+        """Responses received, by verdict. `wait` counts once per request, besides its final verdict."""
 
     # -- requests -----------------------------------------------------------------------------
 
@@ -102,17 +101,12 @@ class SwarmNode:
         self.downloads.ended(digest, is_done=is_done)
 
     def watch_slot(self, request: SwarmRequest, now: float) -> None:
-        """Begin to look whether a request is to give its slot back.
-
-        Args:
-            request: it has no byte yet
-            now: the time
-        """
+        """Start to check whether a request without bytes must yield its slot."""
         request.is_lease_only = self.slots.is_lease_only(request.digest, now)
         request.check_at = now + HOLD_TIMEOUT
 
     def ask(self, request: SwarmRequest, now: float, unix_ms: int) -> None:
-        """Have the owners asked from whom a request reads next; `decided` says when that is known."""
+        """Request the next source. The request appears in `decided` when its next action is known."""
         self._set_time(now, unix_ms)
         if request.has_bytes and request.registry and self.slots.must_end_midway(request.digest, now):
             # Slow or stalled responses could hold every slot, and keep the lease from starting.
@@ -122,7 +116,7 @@ class SwarmNode:
         if not request.is_lease_only:
             self._follow(request)
         key = request.key
-        asking = self._asking[request] = request.lease_request = LeaseRequest(
+        exchange = self._exchanges[request] = request.lease_request = LeaseRequest(
             key,
             self.steering.prepare(request, now),
             self._directory.live_owners(key),
@@ -132,55 +126,51 @@ class SwarmNode:
             now=now,
         )
         request.next_action = None
-        asking.next_timer_at = max(request.may_ask_at, now)
-        request.may_ask_at = asking.next_timer_at + RESEND_INTERVAL
-        self._go_on(request, asking)
+        exchange.next_timer_at = max(request.may_ask_at, now)
+        request.may_ask_at = exchange.next_timer_at + RESEND_INTERVAL
+        self._advance(request, exchange)
 
     def cancel(self, request: SwarmRequest) -> None:
-        """Forget a question: nobody waits for its answer."""
-        self._asking.pop(request, None)
+        """Stop exchange on behalf of a request."""
+        self._exchanges.pop(request, None)
 
     def must_yield(self, request: SwarmRequest, now: float) -> bool:
-        """Return whether a request without a byte gives its slot back; look again at its `check_at`."""
+        """Return whether a request without bytes must yield its slot. Check again at its `check_at`."""
         if now < request.check_at:
             return False
         request.check_at = now + RESEND_INTERVAL
         return self.slots.must_yield(request.digest, now)
 
     def first_byte_received(self, request: SwarmRequest) -> None:
-        """Take in the first byte of a request."""
         request.is_lease_only, request.has_bytes = False, True
         self.slots.began(request.digest)
 
     def must_end_midway(self, request: SwarmRequest, now: float, *, is_read: bool) -> bool:
-        """Return whether an answer from a whole copy ends in its middle, for a lease that waits long.
+        """Return whether a response from a complete copy must end early for a queued lease.
 
-        Args:
-            request: it has bytes
-            now: the time
-            is_read: whether another node reads what arrives here of it
+        It continues if `is_read`, that is, if a peer reads this node's copy.
         """
         may_end = request.can_serve_partial and not (is_read or request.offset)  # a resumed one goes on
         return may_end and self.slots.must_end_midway(request.digest, now)
 
     def decided(self) -> list[SwarmRequest]:
-        """Drain the requests that know what to do next."""
+        """Drain the requests whose next action is known."""
         decided, self._decided = self._decided, []
         return decided
 
     def held(self) -> int:
-        """Return how many requests wait, because their owner said so."""
-        return sum(asking.is_held for asking in self._asking.values())
+        """Return how many requests were told to wait."""
+        return sum(exchange.is_held for exchange in self._exchanges.values())
 
     # -- messages and time --------------------------------------------------------------------
 
     def receive(self, message: FetchMessage, sender: str, now: float, unix_ms: int) -> FetchResponse | None:
-        """Take in a message of a member; return the answer for it, if it wants one."""
+        """Handle a message, and return the response if there is one."""
         self._set_time(now, unix_ms)
         reply = None
         match message:
             case FetchResponse():
-                self._told(sender, message)
+                self._handle_response(sender, message)
             case FetchRequest() if sender in self._directory.members:
                 reply = self._answer(sender, message)
             case Progress() if sender in self._directory.members:
@@ -190,123 +180,125 @@ class SwarmNode:
             case SlowNotice():
                 self.steering.notice_received(sender, message, now)
             case _:
-                pass  # of a member that is gone
-        self._tell_who_waited()
+                pass  # the sender is no longer a member
+        self._send_deferred()
         return reply
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
-        """Take in that the directory has a member's record of a blob."""
+        """Handle a member's advertisement of a complete copy."""
         self._now = now
-        self.owner.noted_holder(key, name, now)
-        self._tell_who_waited()
+        self.owner.holder_added(key, name, now)
+        self._send_deferred()
 
-    def describe(self, key: PackedKey, asker: str, now: float, unix_ms: int) -> Spreading:
-        """Return how a blob spreads, as far as this owner knows, and what the asker would be told."""
+    def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> Spreading:
+        """Return a blob's tree, and the response that a requester would get."""
         self._set_time(now, unix_ms)
-        return self.owner.describe(key, asker, now, unix_ms)
+        return self.owner.describe(key, requester, now, unix_ms)
 
     def member_gone(self, name: str, now: float, unix_ms: int) -> None:
-        """Take in that a member is dead or left."""
+        """Handle a member's failure or departure."""
         self._set_time(now, unix_ms)
         self._silent_until.pop(name, None)
         self.owner.member_gone(name, now)
-        for request, asking in list(self._asking.items()):
-            asking.gone(name)
-            self._go_on(request, asking)
-        self._tell_who_waited()
+        for request, exchange in list(self._exchanges.items()):
+            exchange.gone(name)
+            self._advance(request, exchange)
+        self._send_deferred()
 
     def next_timer_at(self) -> float | None:
-        """Return when `handle_timer` is due, in the past for at once."""
+        """Return when `handle_timer` is due, possibly in the past."""
         timers = [
             self.owner.next_timer_at(),
             self.downloads.next_report_at(),
             self.steering.uplink.next_sample_at(),
         ]
-        timers += [asking.next_timer_at for asking in self._asking.values()]
+        timers += [exchange.next_timer_at for exchange in self._exchanges.values()]
         return min((at for at in timers if at is not None and at < math.inf), default=None)
 
     def handle_timer(self, now: float, unix_ms: int) -> None:
-        """Do all that was due by `now`."""
+        """Run the timers that are due."""
         self._set_time(now, unix_ms)
         self.owner.handle_timer(now)
         self.steering.handle_timer(now)
-        for request, asking in list(self._asking.items()):
-            self._go_on(request, asking)
+        for request, exchange in list(self._exchanges.items()):
+            self._advance(request, exchange)
         self._report()
-        self._tell_who_waited()
+        self._send_deferred()
 
     def messages_to_send(self) -> list[tuple[str, FetchMessage]]:
-        """Drain what is to be sent, in order, with whom it is for."""
+        """Drain the outgoing messages in order, with their recipients."""
         outbox, self._outbox = self._outbox, []
         return outbox
 
-    # -- what an owner says -------------------------------------------------------------------
+    # -- responses ------------------------------------------------------------------------------
 
-    def _go_on(self, request: SwarmRequest, asking: LeaseRequest) -> None:
-        """Send a question if it is due, or do what came of it."""
-        if asking.must_send(self._now):
-            ask = asking.message(view_of(self._directory.owners(asking.key)))
-            if asking.owner == self._directory.name:
-                self._told(asking.owner, self._answer(asking.owner, ask))
+    def _advance(self, request: SwarmRequest, exchange: LeaseRequest) -> None:
+        """Send a lease request if it is due, or act on its result."""
+        if exchange.must_send(self._now):
+            ask = exchange.message(view_of(self._directory.owners(exchange.key)))
+            if exchange.owner == self._directory.name:
+                self._handle_response(exchange.owner, self._answer(exchange.owner, ask))
             else:
-                self._outbox.append((asking.owner, ask))
-        elif asking.is_over and self._asking.pop(request, None) is not None:
-            self._decide(request, asking)
+                self._outbox.append((exchange.owner, ask))
+        elif exchange.is_over and self._exchanges.pop(request, None) is not None:
+            self._decide(request, exchange)
 
-    def _told(self, owner: str, told: FetchResponse) -> None:
-        # All askers had better ask the same one: another knows of its leases by reports alone.
+    def _handle_response(self, owner: str, response: FetchResponse) -> None:
+        # All requesters should use the same owner: the others learn of its leases only from reports.
         self._silent_until.pop(owner, None)
-        for request, asking in list(self._asking.items()):
-            was_held = asking.is_held
-            if asking.told(owner, told):
-                self.verdicts["wait"] += asking.is_held and not was_held
-                self._go_on(request, asking)
+        for request, exchange in list(self._exchanges.items()):
+            was_held = exchange.is_held
+            if exchange.handle_response(owner, response):
+                self.verdicts["wait"] += exchange.is_held and not was_held
+                self._advance(request, exchange)
 
-    def _decide(self, request: SwarmRequest, asking: LeaseRequest) -> None:
-        """Have a request do what an owner said; if it cannot, it asks again."""
-        self._count(asking.answer)
-        request.next_action = self._then(request, asking.answer, asking.owner)
+    def _decide(self, request: SwarmRequest, exchange: LeaseRequest) -> None:
+        """Set a request's next action, or ask again if the response is unusable."""
+        self._count(exchange.answer)
+        request.next_action = self._next_action(request, exchange.answer, exchange.owner)
         if request.next_action is None:
             self.ask(request, self._now, self._unix_ms)
         else:
             self._decided.append(request)
 
-    def _then(self, request: SwarmRequest, told: FetchResponse | None, owner: str) -> NextAction | None:
-        if told is None:
+    def _next_action(
+        self, request: SwarmRequest, response: FetchResponse | None, owner: str
+    ) -> NextAction | None:
+        if response is None:
             return NextAction.SEARCH
         gave_way, request.is_lease_only = request.is_lease_only, False
-        if told.verdict == Verdict.WAIT:
+        if response.verdict == Verdict.WAIT:
             return NextAction.YIELD_SLOT if self.slots.may_yield(request.digest, self._now) else None
         if gave_way:
             self._follow(request)
-        if told.verdict == Verdict.LEASE:
-            self.downloads.leased(request.digest, told.token, owner, now=self._now)
+        if response.verdict == Verdict.LEASE:
+            self.downloads.leased(request.digest, response.token, owner, now=self._now)
             self.steering.leased(request, self._now)
             return NextAction.FETCH
-        if told.verdict not in {Verdict.READ, Verdict.ATTACH}:
+        if response.verdict not in {Verdict.READ, Verdict.ATTACH}:
             return NextAction.FETCH_UNLEASED
-        named = [one for one in told.sources if one not in request.failed]
+        named = [one for one in response.sources if one not in request.failed]
         name = next((name for name in self._names(named) if self._can_reach(name)), None)
-        if name is None:  # an owner that names only those who failed knows of nobody else
+        if name is None:  # the owner named only sources that failed
             request.failed |= dict.fromkeys(named)
             return None if named and len(request.failed) < MAX_FAILED_SOURCES else NextAction.FETCH_UNLEASED
-        patience = stall_patience(told.depth) if told.verdict == Verdict.ATTACH else None
-        request.source = Source(name, told.size, told.stamp, patience)
+        patience = stall_patience(response.depth) if response.verdict == Verdict.ATTACH else None
+        request.source = Source(name, response.size, response.stamp, patience)
         request.drip.begin()
-        self.downloads.attached(request.digest, told.stamp, owner, name)
+        self.downloads.attached(request.digest, response.stamp, owner, name)
         return NextAction.READ
 
-    def _count(self, told: FetchResponse | None) -> None:
+    def _count(self, response: FetchResponse | None) -> None:
         names = {int(one): one.name.lower() for one in Verdict}
-        self.verdicts["silent" if told is None else names.get(told.verdict, "unknown")] += 1
+        self.verdicts["silent" if response is None else names.get(response.verdict, "unknown")] += 1
 
     def _follow(self, request: SwarmRequest) -> None:
         self.downloads.asked(request.digest, offset=request.offset, total=request.total, now=self._now)
 
-    # -- what the owners hear -----------------------------------------------------------------
+    # -- reports --------------------------------------------------------------------------------
 
     def _report(self) -> None:
-        """Tell the owners of each blob that arrives how far it is, and who named its source."""
+        """Report each download's progress to its owners, and to the one that assigned its source."""
         report = self.downloads.report(self._now)
         if report is None:
             return
@@ -329,31 +321,30 @@ class SwarmNode:
                     self._outbox.append((owner, progress))
 
     def _is_told_by_record(self, item: ProgressItem, owner: str) -> bool:
-        """Return whether an owner hears from a node's record, and as soon, that it has a blob.
+        """Return whether the blob's advertisement makes a DONE report unnecessary.
 
-        A record that is lost is told again within a second, and all that waits for it meanwhile is a slot of
-        the source that was read. Releases that take no DONE from a record forget a reader after 5 s without
-        one, and name it as a holder all the time; a lease would be counted as lost there, so its end is told.
+        A lost advertisement is repeated within a second, and only delays freeing a place. The end of a lease
+        is always reported, because 0.1.0 would count the lease as lost.
         """
         is_read = item.state == ProgressState.DONE and not item.token
         return is_read and self._directory.has_advertised(item.key, to=owner)
 
     # -- as an owner --------------------------------------------------------------------------
 
-    def _answer(self, asker: str, ask: FetchRequest) -> FetchResponse:
+    def _answer(self, requester: str, ask: FetchRequest) -> FetchResponse:
         failed, stalled = self._names(ask.need.failed), self._names(ask.need.stalled)
-        return self.owner.ask(asker, ask, failed, stalled, self._now, self._unix_ms)
+        return self.owner.ask(requester, ask, failed, stalled, self._now, self._unix_ms)
 
-    def _tell_who_waited(self) -> None:
-        """Send the answers to questions that waited; one of this node's own may bring up others."""
-        while answers := self.owner.told():
-            for asker, told in answers:
-                if asker == self._directory.name:
-                    self._told(asker, told)
+    def _send_deferred(self) -> None:
+        """Send the responses to pending requests. Handling a local one can produce more."""
+        while answers := self.owner.drain_responses():
+            for requester, response in answers:
+                if requester == self._directory.name:
+                    self._handle_response(requester, response)
                 else:
-                    self._outbox.append((asker, told))
+                    self._outbox.append((requester, response))
 
-    def _known(self, key: PackedKey, asker: str) -> BlobRecord:
+    def _known(self, key: PackedKey, requester: str) -> BlobRecord:
         directory = self._directory
         answer = directory.ask_self(key, self._now, self._unix_ms)
         holders = self._names(answer.holders)
@@ -361,7 +352,7 @@ class SwarmNode:
             holders = (directory.name, *holders)
         is_first = directory.live_owners(key)[:1] == (directory.name,)
         return BlobRecord(
-            holders=tuple(name for name in holders if name != asker),
+            holders=tuple(name for name in holders if name != requester),
             size=answer.size,
             is_young=answer.is_young,
             is_first=is_first,

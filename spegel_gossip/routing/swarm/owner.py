@@ -1,8 +1,6 @@
-"""The owner's side: who fetches a blob from the registry, and who reads it from whom.
+"""The owner's decisions: which node fetches a blob from the registry, and which sources the others get.
 
-One node gets the lease, and only while bytes reach nobody. All others read what arrives there as it
-grows, each from one that is ahead of it. Who has the lease renews it by its reports, or gives it back where
-the registry sends nothing (`downloads`). Who is silent loses it.
+Progress reports renew a lease. It expires when they stop, or its holder releases it (`downloads`).
 """
 
 from __future__ import annotations
@@ -35,24 +33,24 @@ STEP_BYTES: Final = 1 << 20
 """containerd writes a growing blob in steps of this size."""
 
 FAILED_PAUSE: Final = 1.0
-"""Seconds until the next lease after one whose pull failed without a byte; then twice, then four times it.
+"""Seconds before the next lease after a pull failed without a byte; it doubles twice.
 
-A registry that is away refuses at once, and each node that is sent there loses its pull.
+A registry that is down refuses at once, and each node that is sent there loses its pull.
 """
 
 TURN_COST: Final = 0.000_1
-"""Seconds between two rounds of answers, for each node that receives the blob."""
+"""Seconds between passes over the pending requests, per receiver. It bounds the owner's CPU use."""
 
 MAX_ROLLOUTS: Final = 4_096
-"""Blobs followed at once; the one not heard of for longest is forgotten first."""
+"""Blobs tracked at once; the least recently active is evicted."""
 
 MAX_RECEIVERS: Final = 4_096
-"""Nodes followed for one blob; who comes after them fetches for itself."""
+"""Nodes tracked per blob; further nodes fetch from the registry."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseView:
-    """One lease, for whoever looks at it."""
+    """One lease, for diagnostics."""
 
     key: PackedKey
     holder: str
@@ -63,7 +61,7 @@ class LeaseView:
 
 
 class Owner:
-    """The blobs that one member looks after."""
+    """The rollouts that one member coordinates."""
 
     def __init__(
         self,
@@ -72,13 +70,13 @@ class Owner:
         first_token: int,
         name_of: Callable[[int], str | None],
     ) -> None:
-        """Start with none.
+        """Take the directory's views.
 
         Args:
-            known: what the directory knows of a key, for an asker
-            zones: the live members' zones; a live view
-            first_token: tokens count up from here; of a later boot they must be others
-            name_of: the live member whose name has a hash
+            known: returns a key's record, as seen by a requester
+            zones: a live view of the members' zones
+            first_token: lease tokens count up from here; it must differ between boots
+            name_of: resolves a name hash to a live member
         """
         self._known = known
         self._zones = zones
@@ -88,43 +86,36 @@ class Owner:
         self._check_at = 0.0
         self._outbox: list[tuple[str, FetchResponse]] = []
         self.counts: Counter[str] = Counter()
-        """What happened: `granted`, of these `stood_in` for a silent owner, `attached`, `refused`,
-        `lost_stalled`, `lost_silent`, `lost_ended`."""
+        """Event counts. `stood_in` (for a silent owner) and `bypassed` (slow peers) are part of `granted`."""
 
-    # -- what is asked ------------------------------------------------------------------------
+    # -- requests -------------------------------------------------------------------------------
 
     def ask(
         self,
-        asker: str,
+        requester: str,
         ask: FetchRequest,
         failed: Sequence[str],
         stalled: Sequence[str],
         now: float,
         unix_ms: int,
     ) -> FetchResponse:
-        """Answer an asker; after WAIT the same question is answered through `told` as soon as it can be.
+        """Respond to a request. After WAIT, the decision follows through `drain_responses`.
 
-        Args:
-            asker: who asks
-            ask: its question
-            failed: sources that are of no use to it
-            stalled: sources that sent it nothing, which need not be their fault
-            now: the time
-            unix_ms: for stamps
+        `failed` and `stalled` are the request's lists, resolved to names.
         """
         rollout, need = self._rollout(ask.key), ask.need
-        known = self._known_of(rollout, asker)
-        if asker not in rollout.receivers and len(rollout.receivers) >= MAX_RECEIVERS:
+        known = self._record_of(rollout, requester)
+        if requester not in rollout.receivers and len(rollout.receivers) >= MAX_RECEIVERS:
             self.counts["refused"] += 1
-            return FetchResponse(ask.id, Verdict.REFUSED, why="too many receive it for an owner to follow")
-        me = self._receiver(rollout, asker, now, unix_ms)
+            return FetchResponse(ask.id, Verdict.REFUSED, why="the owner tracks too many nodes")
+        me = self._receiver(rollout, requester, now, unix_ms)
         me.heard_at = now
         if me.pending_id == ask.id:
-            return FetchResponse(ask.id, Verdict.WAIT)  # said again, and still to be answered
+            return FetchResponse(ask.id, Verdict.WAIT)  # a resend of the pending request
         me.offset, me.total = need.offset, need.total or me.total or known.size
         me.can_serve_partial, me.is_done, me.has_lost = need.can_serve_partial, False, False
         me.parent, me.grew_at, me.pending_id = None, -math.inf, None
-        # A fetch that broke off goes on here, unless somebody has got more meanwhile.
+        # An interrupted fetch keeps its lease, unless another node is ahead by now.
         token, me.token = me.token, 0
         rollout.missing_bytes = max(rollout.missing_bytes, need.missing_bytes)
         me.failed.update(dict.fromkeys(failed))
@@ -134,15 +125,15 @@ class Owner:
         # A member that joined after a ring change cannot know the former owner, and tries each in turn.
         may_grant = ask.must_decide or known.is_former or (known.is_first and not known.is_young)
         placements = Placements(rollout, known, self._zones, now)
-        told = self._decide(
+        response = self._decide(
             placements, me, ask.id, token, may_grant=may_grant, is_lease_only=need.is_lease_only
         )
         if token and not me.token:
             self.counts["lost_ended"] += 1
-        if told.verdict == Verdict.WAIT:
+        if response.verdict == Verdict.WAIT:
             me.pending_id = None if need.is_lease_only else ask.id
             self._answer_soon(rollout, now)
-        return told
+        return response
 
     def _names(self, hashes: Sequence[int]) -> frozenset[str]:
         return frozenset(filter(None, map(self._name_of, hashes)))
@@ -207,10 +198,10 @@ class Owner:
             why="it has the whole blob" if is_whole else "its copy is read as it grows",
         )
 
-    # -- what is reported ---------------------------------------------------------------------
+    # -- reports --------------------------------------------------------------------------------
 
     def progress(self, sender: str, report: Progress, now: float, unix_ms: int) -> None:
-        """Take in how far a node is with its blobs."""
+        """Handle a progress report."""
         for item in report.items:
             if item.key not in self.rollouts and item.state != ProgressState.ARRIVING:
                 continue
@@ -238,10 +229,10 @@ class Owner:
             if one.offset > one.leased_with:
                 rollout.failures = 0
         elif item.parent and not (one.token or one.is_done or one.pending_id):
-            one.parent = self._name_of(item.parent) or NOBODY  # another owner may have said so
+            one.parent = self._name_of(item.parent) or NOBODY  # another owner may have assigned it
 
-    def noted_holder(self, key: PackedKey, name: str, now: float) -> None:
-        """Take in that the directory has a member's record of a blob."""
+    def holder_added(self, key: PackedKey, name: str, now: float) -> None:
+        """Handle a member's advertisement of a complete copy."""
         rollout = self.rollouts.get(key)
         if rollout is None:
             return
@@ -256,7 +247,7 @@ class Owner:
         rollout.failures, rollout.paused_until = 0, 0.0
 
     def _idle(self, rollout: Rollout, name: str, token: int) -> None:
-        """Keep no place for a node whose request ended, nor the lease that it gives back."""
+        """Free the place of a node whose request ended, and the lease if it released one."""
         one = rollout.receivers.get(name)
         if one is None or one.token != token:
             return  # it has asked again meanwhile
@@ -267,7 +258,7 @@ class Owner:
         one.grew_at = -math.inf
 
     def _ended(self, rollout: Rollout, name: str, now: float, *, has_failed: bool) -> None:
-        """Forget a node whose pull has ended, and send on those who read from it."""
+        """Forget a node whose pull has ended, and detach its readers."""
         one = rollout.receivers.pop(name, None)
         if one is not None and one.token:
             self.counts["lost_ended"] += 1
@@ -281,7 +272,7 @@ class Owner:
     # -- time ---------------------------------------------------------------------------------
 
     def member_gone(self, name: str, now: float) -> None:
-        """Take in that a member is dead or left."""
+        """Handle a member's failure or departure."""
         for rollout in self.rollouts.values():
             self._ended(rollout, name, now, has_failed=False)
             self._answer_soon(rollout, now)
@@ -293,7 +284,7 @@ class Owner:
         return min(self._check_at, *(rollout.turn_at for rollout in self.rollouts.values()), math.inf)
 
     def handle_timer(self, now: float) -> None:
-        """Do all that was due by `now`."""
+        """Reconsider pending requests and expire silent nodes."""
         for rollout in self.rollouts.values():
             if rollout.turn_at <= now:
                 self._answer_waiting(rollout, now)
@@ -309,8 +300,8 @@ class Owner:
             if not rollout.receivers:
                 del self.rollouts[rollout.key]
 
-    def told(self) -> list[tuple[str, FetchResponse]]:
-        """Drain the answers to questions that waited, with whom each is for."""
+    def drain_responses(self) -> list[tuple[str, FetchResponse]]:
+        """Drain the responses to pending requests, with their recipients."""
         outbox, self._outbox = self._outbox, []
         return outbox
 
@@ -325,8 +316,8 @@ class Owner:
             if one.token
         ]
 
-    def describe(self, key: PackedKey, asker: str, now: float, unix_ms: int) -> Spreading:
-        """Return who receives a blob, from whom, who fetches it, and what an asker is told if I decide."""
+    def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> Spreading:
+        """Return a blob's tree, and the response that a requester would get."""
         rollout = self.rollouts.get(key) or Rollout(key)
         receivers = [one for one in rollout.receivers.values() if not one.is_done]
         receivers.sort(key=lambda one: (not one.token, -one.offset, one.name))
@@ -340,25 +331,27 @@ class Owner:
             )
             for one in receivers[:MAX_ARRIVALS_TOLD]
         )
-        told = self._would_tell(asker, rollout, now, unix_ms)
-        advice = Advice(told.sources, told.verdict == Verdict.WAIT, told.why)
+        response = self._preview(requester, rollout, now, unix_ms)
+        advice = Advice(response.sources, response.verdict == Verdict.WAIT, response.why)
         return Spreading(arrivals, len(receivers), len(rollout.waiting), advice)
 
-    def _would_tell(self, asker: str, rollout: Rollout, now: float, unix_ms: int) -> FetchResponse:
-        """Answer an asker by a copy of all that is known here."""
+    def _preview(self, requester: str, rollout: Rollout, now: float, unix_ms: int) -> FetchResponse:
+        """Decide on a copy of the state, without side effects."""
         receivers = {name: replace(one) for name, one in rollout.receivers.items()}
         trial = Owner(self._known, self._zones, 0, self._name_of)
         trial.rollouts[rollout.key] = replace(rollout, receivers=receivers, served=rollout.served.copy())
-        offset = receivers[asker].offset if asker in receivers else 0
+        offset = receivers[requester].offset if requester in receivers else 0
         need = FetchNeed(offset, max((one.total for one in receivers.values()), default=0))
-        return trial.ask(asker, FetchRequest(0, rollout.key, 0, need, must_decide=True), (), (), now, unix_ms)
+        return trial.ask(
+            requester, FetchRequest(0, rollout.key, 0, need, must_decide=True), (), (), now, unix_ms
+        )
 
     def waiting(self) -> int:
-        """Return how many questions wait for an answer."""
+        """Return the number of pending requests."""
         return sum(len(rollout.waiting) for rollout in self.rollouts.values())
 
     def _answer_soon(self, rollout: Rollout, now: float) -> None:
-        """Answer those who wait: at once, unless that was done a moment ago."""
+        """Reconsider the pending requests now, or as soon as the rate limit allows."""
         if rollout.next_turn_at <= now:
             self._answer_waiting(rollout, now)
         else:
@@ -370,18 +363,18 @@ class Owner:
         if not waiting:
             return
         rollout.next_turn_at = now + len(rollout.receivers) * TURN_COST
-        placements = Placements(rollout, self._known_of(rollout), self._zones, now)
+        placements = Placements(rollout, self._record_of(rollout), self._zones, now)
         for one in waiting:
-            told = self._decide(placements, one, one.pending_id or 0)
-            if told.verdict != Verdict.WAIT:
+            response = self._decide(placements, one, one.pending_id or 0)
+            if response.verdict != Verdict.WAIT:
                 one.pending_id = None
-                self._outbox.append((one.name, told))
+                self._outbox.append((one.name, response))
         if rollout.paused_until > now and rollout.waiting:
             rollout.turn_at = rollout.paused_until
 
-    def _known_of(self, rollout: Rollout, asker: str = NOBODY) -> BlobRecord:
-        """Return what the directory knows; who receives a blob has lost it, whatever its record says."""
-        known = self._known(rollout.key, asker)
+    def _record_of(self, rollout: Rollout, requester: str = NOBODY) -> BlobRecord:
+        """Return the directory's record without holders that are downloading the blob again."""
+        known = self._known(rollout.key, requester)
         receivers = rollout.receivers
         holders = (name for name in known.holders if name not in receivers or receivers[name].is_done)
         return replace(known, holders=tuple(holders))
@@ -393,7 +386,7 @@ class Owner:
     def _receiver(self, rollout: Rollout, name: str, now: float, unix_ms: int) -> ReceivingNode:
         one = rollout.receivers.get(name)
         if one is None:
-            # By the clock, so that what two owners say can be compared; one after the other, where it stands.
+            # Wall-clock stamps are comparable between owners. They increase even if the clock does not.
             rollout.last_stamp = max(rollout.last_stamp + 1, unix_ms)
             rank = name_hash(name) ^ token_of(rollout.key)
             one = rollout.receivers[name] = ReceivingNode(name, rollout.last_stamp, rank, now)
@@ -415,6 +408,6 @@ def _will_have_source(
 
 
 def _had_more(rollout: Rollout, name: str, me: ReceivingNode, holders: Collection[str]) -> bool:
-    """Return whether a source had bytes that it might have sent."""
+    """Return whether a stalled source had more bytes to send."""
     one = rollout.receivers.get(name)
     return one is None or name in holders or one.is_done or one.offset > me.offset + STEP_BYTES

@@ -1,4 +1,4 @@
-"""One request of containerd's for a blob: what it lacks, how its sources did, and what it does next."""
+"""One blob request from containerd: its progress, its failed sources and its next action."""
 
 from __future__ import annotations
 
@@ -18,35 +18,35 @@ if TYPE_CHECKING:
     from spegel_gossip.routing.swarm.lease_request import LeaseRequest
 
 NO_DRIP: Final = 4_000_000.0
-"""Bytes a second that are enough, however fast it was before: a line that many share gives each a part."""
+"""Bytes per second that never count as a stall, however fast a shared link was before."""
 
 
 def stall_patience(depth: int) -> float:
-    """Return the seconds without a byte after which a growing source at this depth is left.
+    """Return the stall timeout for a partial copy at this depth.
 
-    The one nearest to a fault acts first: the node with the lease, which tells so in its next report, and
-    then those behind it, each half a report after the one before.
+    The node nearest to a fault acts first: the lease holder in its next report, then each descendant half a
+    report interval after its parent.
     """
     return STALL_TIMEOUT + REPORT_INTERVAL * (1 + min(depth, 32) / 2)
 
 
 class NextAction(Enum):
-    """What a request does, once an owner has decided or none is left."""
+    """What a request does after an owner has decided, or all have timed out."""
 
     READ = "read"
     """Read from `SwarmRequest.source`."""
 
     FETCH = "fetch"
-    """Answer 404: containerd fetches it from the registry, for all."""
+    """Respond 404: containerd fetches the blob from the registry under a lease."""
 
     FETCH_UNLEASED = "fetch unleased"
-    """The same, and nobody knows of it."""
+    """Respond 404 without a lease."""
 
     YIELD_SLOT = "yield slot"
-    """Answer 200, and end before the first byte: containerd asks again, and its slot is free meanwhile."""
+    """End the response early. containerd frees the slot and retries."""
 
     SEARCH = "search"
-    """No owner answers: do as if there were no swarm."""
+    """No owner responded: look for complete copies instead."""
 
 
 class Fault(Enum):
@@ -69,47 +69,38 @@ class Source:
 
     name: str
     size: int
-    """Bytes of the whole blob; 0 if nobody said."""
+    """The blob's size; 0 if unknown."""
     stamp: int
-    """The reader's place among those who receive the blob."""
+    """The reader's position in the order of receivers."""
     patience: float | None
-    """Seconds without a byte after which it is left; None where it has the whole blob."""
+    """The stall timeout in seconds; None for a complete copy."""
 
 
 class SwarmRequest:
-    """One request, from its first question to its last byte."""
+    """One request, from its first message to its last byte. `FetchNeed` describes the shared fields."""
 
     def __init__(
         self, digest: Digest, *, offset: int = 0, total: int = 0, can_serve_partial: bool = True
     ) -> None:
-        """Begin without a source.
-
-        Args:
-            digest: the blob
-            offset: bytes that are here
-            total: bytes in all; 0 if unknown
-            can_serve_partial: whether nobody can read what is here before it is whole
-        """
         self.digest = digest
         self.key = pack_key(digest)
         self.offset = offset
         self.total = total
         self.can_serve_partial = can_serve_partial
         self.is_lease_only = False
-        """Its slot is wanted here: it takes a lease, and neither waits nor reads."""
 
         self.next_action: NextAction | None = None
-        """What it does next; None while an owner is asked."""
+        """None while an owner is being asked."""
 
         self.source: Source | None = None
         self.lease_request: LeaseRequest | None = None
-        """Its present question, or the last one."""
+        """The current or most recent exchange with the owners."""
 
         self.may_ask_at = -math.inf
-        """When its owners may be asked next: sources may fail at once, one after the other."""
+        """Limits the request rate when sources fail immediately."""
 
         self.check_at = math.inf
-        """When it is to be looked whether it gives its slot back, while it has no byte."""
+        """When to check next whether a request without bytes must yield its slot."""
 
         self.has_bytes = False
         self.registry: str | None = None
@@ -127,19 +118,19 @@ class SwarmRequest:
 
         self.drip = Drip()
         self.failed: dict[int, None] = {}
-        """Name hashes of the sources that are of no use to it."""
+        """Name hashes of the sources that the request cannot use."""
 
         self._stalled: dict[int, None] = {}
 
     def left(self, source: str, fault: Fault) -> None:
-        """Take in that a source was left."""
+        """Record why a source was abandoned."""
         if fault is Fault.SILENT:
             self._stalled[name_hash(source)] = None
         elif fault is not Fault.NONE:
             self.failed[name_hash(source)] = None
 
     def need(self, *, missing_bytes: int = 0) -> FetchNeed:
-        """Return what the owner is asked; of a source that stalled it hears once."""
+        """Return the state to send to the owner. Each stall is reported once."""
         stalled, self._stalled = tuple(self._stalled), {}
         return FetchNeed(
             self.offset,
@@ -153,26 +144,25 @@ class SwarmRequest:
 
 
 class Drip:
-    """How far the growing sources of one request fall behind the rate at which its bytes came before.
+    """Detects partial copies that deliver far below the request's earlier rate.
 
-    Bytes that drip in keep a request from ever being silent, and whoever reads would crawl with a node
-    whose line is bad. Its owner knows whether another is better, and may name the same one again.
+    A trickle never triggers the stall timeout. The owner knows whether another source is better, and may
+    assign the same one again.
     """
 
     def __init__(self) -> None:
-        """Know no rate: whatever drips in may be all that there is."""
         self._best = 0.0
         self._waited = 0.0
         self._moved = 0
         self._missing = 0.0
-        """Seconds that are missing to what came before."""
+        """Seconds by which the source has fallen behind."""
 
     def begin(self) -> None:
-        """Begin with a source, which is not judged by the one before it."""
+        """Reset the deficit for a new source."""
         self._missing, self._waited, self._moved = 0.0, 0.0, 0
 
     def came(self, moved: int, *, waited: float, patience: float) -> bool:
-        """Count what came; return whether the owner should be asked again.
+        """Count received bytes, and return whether to ask the owner again.
 
         Args:
             moved: bytes since the last time
@@ -181,7 +171,7 @@ class Drip:
         """
         self._waited += waited
         self._moved += moved
-        if self._waited >= REPORT_INTERVAL:  # less would tell of one step, which comes at any rate
+        if self._waited >= REPORT_INTERVAL:  # a shorter sample measures one burst
             self._best = max(self._best, self._moved / self._waited)
             self._waited, self._moved = 0.0, 0
         enough = min(self._best / SLOW_FACTOR, NO_DRIP)

@@ -75,7 +75,7 @@ async def test_it_ends_once_and_goes_on_where_it_ended(
     with trio.fail_after(LONG / 3):
         ended, first = await consume(await fetcher.open(digest))
     assert ended.ending is Ending.SOURCE_FAILED
-    assert "slot is given back" in ended.detail
+    assert "slot yielded" in ended.detail
     assert 0 < len(first) < SIZE
     assert owner.gone == [digest]
 

@@ -311,7 +311,7 @@ async def test_when_every_source_died_the_body_ends_short(
     delivery, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))
 
     assert (delivery.moved, delivery.ending) == (5000, Ending.SOURCE_FAILED)
-    assert "dying: its connection ended in the middle" in delivery.detail
+    assert "dying: connection closed mid-transfer" in delivery.detail
     assert received == blob(SIZE)[:5000]
 
 
@@ -324,7 +324,7 @@ async def test_no_more_holders_are_tried_than_the_limit(
     with pytest.raises(AllHoldersFailedError) as caught:
         await fetcher.open(Digest.of(blob(1)))
 
-    assert caught.value.attempts == tuple(f"h{i}: it does not have it" for i in range(5))
+    assert caught.value.attempts == tuple(f"h{i}: blob not found" for i in range(5))
     assert [len(holder.requests) for holder in holders] == [1, 1, 1, 1, 1, 0, 0]
 
 

@@ -157,7 +157,7 @@ async def test_a_holder_that_answers_and_sends_no_byte_never_becomes_our_answer(
     with pytest.raises(AllHoldersFailedError) as caught:
         await fetcher.open(Digest.of(blob(SIZE)))
 
-    assert caught.value.attempts == ("empty: it ended before its first byte",)
+    assert caught.value.attempts == ("empty: connection closed before the first byte",)
 
 
 async def test_after_two_empty_answers_the_client_is_sent_upstream(

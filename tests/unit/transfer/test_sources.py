@@ -123,12 +123,12 @@ async def test_no_owner_to_ask_later_leaves_the_holders_that_failed() -> None:
 
     async def fail(holder: Candidate) -> None:
         router.is_reachable = False
-        raise HolderFailedError(Reason.BUSY, "it is busy")
+        raise HolderFailedError(Reason.BUSY, "upload limit reached")
 
     with pytest.raises(AllHoldersFailedError) as caught:
         await make(router).first(fail)
 
-    assert caught.value.attempts == ("a: it is busy",)
+    assert caught.value.attempts == ("a: upload limit reached",)
 
 
 @pytest.mark.parametrize("reason", list(Reason))

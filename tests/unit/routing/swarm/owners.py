@@ -70,9 +70,9 @@ class ScriptedOwner:
         item = ProgressItem(KEY, token, offset, TOTAL, state, name_hash(parent) if parent else 0)
         self.owner.progress(name, Progress(1, 0, False, (item,)), self.now, 1_000)
 
-    def told(self) -> dict[str, FetchResponse]:
+    def drain_responses(self) -> dict[str, FetchResponse]:
         """Return what those who waited were told since the last time."""
-        return dict(self.owner.told())
+        return dict(self.owner.drain_responses())
 
     def pass_time(self, seconds: float, *reporters: tuple[str, int, int]) -> None:
         """Let time go by while these (name, offset, token) repeat that they are where they are."""

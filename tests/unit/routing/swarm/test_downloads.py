@@ -100,7 +100,7 @@ def test_that_a_request_ended_is_told_at_once_and_once_more() -> None:
     assert report.downloads[0].state is ProgressState.ARRIVING
 
 
-def test_an_end_that_comes_after_nobody_was_told_of_it_any_more_is_told() -> None:
+def test_an_end_that_comes_after_nobody_was_told_of_it_any_more_is_drain_responses() -> None:
     downloads = arriving(A)
     downloads.left(A)
     for now in (0.0, 1.0):

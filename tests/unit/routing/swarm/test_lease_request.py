@@ -27,7 +27,7 @@ def send(asking: LeaseRequest, now: float = 0.0) -> tuple[str, bool]:
 
 
 def answer(asking: LeaseRequest, verdict: Verdict) -> None:
-    assert asking.told(asking.owner, FetchResponse(asking.id, verdict))
+    assert asking.handle_response(asking.owner, FetchResponse(asking.id, verdict))
 
 
 def test_a_question_goes_out_again_until_its_owner_counts_as_silent() -> None:
@@ -116,6 +116,6 @@ def test_without_an_owner_left_there_is_no_answer() -> None:
 def test_only_the_owner_that_is_asked_now_can_answer() -> None:
     asking = question()
     send(asking)
-    assert not asking.told("second", FetchResponse(asking.id, Verdict.LEASE))
-    assert not asking.told("first", FetchResponse(asking.id + 1, Verdict.LEASE))
+    assert not asking.handle_response("second", FetchResponse(asking.id, Verdict.LEASE))
+    assert not asking.handle_response("first", FetchResponse(asking.id + 1, Verdict.LEASE))
     assert not asking.is_over

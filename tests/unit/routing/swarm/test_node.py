@@ -57,7 +57,7 @@ class Cluster:
                 if reply is not None:
                     one.receive(reply, message.to, self.now, UNIX_MS)
 
-    def told(self, name: str) -> list[str]:
+    def handle_response(self, name: str) -> list[str]:
         """Return whom a member tells something of the swarm now; all of it arrives."""
         told = []
         self.nodes[name].handle_timer(self.now, UNIX_MS)
@@ -75,12 +75,12 @@ class Cluster:
         else:
             downloads.attached(blob, 1, decider, "x")
         downloads.changed(blob, offset=MIB, total=TOTAL, now=self.now)
-        self.told(name)
+        self.handle_response(name)
 
     def done(self, name: str, blob: Digest) -> list[str]:
         """Have a member receive the rest; return who is told that it has it all."""
         self.nodes[name].downloads.ended(blob, is_done=True)
-        return self.told(name)
+        return self.handle_response(name)
 
     def has_it_all(self, owner: str, blob: Digest, name: str) -> bool:
         """Return whether an owner takes a receiver to have it all."""

@@ -98,9 +98,9 @@ def test_who_does_not_know_the_length_reads_no_growing_copy() -> None:
     owner.ask("n0")
     assert owner.ask("n1", total=0).verdict == Verdict.WAIT
     owner.known = BlobRecord(("n0",), TOTAL)
-    owner.owner.noted_holder(KEY, "n0", owner.now)
+    owner.owner.holder_added(KEY, "n0", owner.now)
     owner.pass_time(0.01)
-    assert owner.told()["n1"].verdict == Verdict.READ
+    assert owner.drain_responses()["n1"].verdict == Verdict.READ
 
 
 def test_who_gives_way_takes_a_lease_and_is_told_of_no_source() -> None:
@@ -188,9 +188,9 @@ def test_pulls_that_fail_without_a_byte_hold_the_next_lease_back_for_longer_and_
         owner.report(fetching, 0, state=ProgressState.ENDED)
         other = "n1" if fetching == "n0" else "n0"
         owner.pass_time(pause - 0.01, (other, 0, 0))
-        assert owner.told() == {}
+        assert owner.drain_responses() == {}
         owner.pass_time(0.02, (other, 0, 0))
-        assert owner.told()[other].verdict == Verdict.LEASE
+        assert owner.drain_responses()[other].verdict == Verdict.LEASE
 
 
 def test_who_read_from_a_node_that_is_gone_is_not_waited_for() -> None:
@@ -264,7 +264,7 @@ def test_what_nobody_can_read_before_it_is_whole_is_waited_for() -> None:
     assert owner.ask("n1").verdict == Verdict.WAIT
     owner.report("n0", TOTAL, token=token, state=ProgressState.DONE)
     owner.pass_time(0.01)
-    assert source(owner.told()["n1"]) == "n0"
+    assert source(owner.drain_responses()["n1"]) == "n0"
 
 
 def test_who_says_nothing_any_more_is_forgotten_with_its_question() -> None:
