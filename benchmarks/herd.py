@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import resource
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -128,6 +129,12 @@ def measure_herds(bench: Bench, version: str) -> None:
         name = f"{version}, {what}, {release}"
         bench.figure(name, _describe(pulls))
         bench.at_most(f"{name}: pulls that failed", sum(len(one.failed) for one in pulls), 0)
+        if HERDS[what][1]:
+            bench.at_most(
+                f"{name}: copies sent by the holder",
+                max(one.first_node_bytes / one.size for one in pulls),
+                1.1,
+            )
         limit = 0.0 if HERDS[what][1] else MAX_EGRESS
         bench.at_most(f"{name}: blob bytes, sizes of the image", max(one.egress for one in pulls), limit)
     for what in wanted if len(releases) > 1 else ():
@@ -154,10 +161,11 @@ def pull(
         for node in nodes:
             node.wait_holders(reference, first.name)
     herds.limit(lab, links)
+    uploaded = lab.nodes[0].namespace.bytes_sent()
     with Herd(lab, image, reference) as herd:
         herd.begin(*nodes)
         herd.wait_ended(timeout=timeout)
-    result = herd.result()
+    result = replace(herd.result(), first_node_bytes=lab.nodes[0].namespace.bytes_sent() - uploaded)
     for node in lab.nodes:
         node.containerd.remove(reference)
     herds.lift(lab)

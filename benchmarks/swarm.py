@@ -92,6 +92,8 @@ def measure(bench: Bench) -> None:
         measure_gpu(bench)
     if bench.wants("kraken") and not bench.is_short:
         measure_kraken(bench)
+    if bench.wants("uneven"):
+        measure_uneven(bench)
 
 
 def measure_settings(bench: Bench) -> None:
@@ -167,6 +169,22 @@ def measure_kraken(bench: Bench) -> None:
     bench.figure("kraken_setting_makespan_s", swarm.makespan)
     bench.figure("kraken_setting_egress", swarm.egress)
     bench.at_most("egress, Kraken's setting", swarm.egress, 1.05)
+    bench.at_most("p99, Kraken's setting", quantile(took, 0.99), 13.0)
+
+
+def measure_uneven(bench: Bench) -> None:
+    """One blob of 1 GB on links of 1 Gbit/s, while one node in twenty has a tenth of that."""
+    n = 200 if bench.is_short else 1000
+    swarm = VirtualSwarm(n, [GIGABYTE], node_rate=GBIT, registry_rate=GBIT, seed=bench.seed, step=2 * MIB)
+    swarm.pull()
+    for node in list(swarm.nodes.values())[::20]:
+        node.uplink.rate = node.downlink.rate = GBIT / 10
+        swarm.want_no_more(node)
+    swarm.run(1e6)
+    uniform = herd(n, [GIGABYTE], 1.0, 1.0, seed=bench.seed, step=2 * MIB)
+    bench.figure("uneven_fast_nodes_makespan_s", swarm.makespan)
+    bench.figure("uneven_egress", swarm.egress)
+    bench.at_most("fast nodes' makespan, relative to equal links", swarm.makespan / uniform.makespan, 1.25)
 
 
 if __name__ == "__main__":

@@ -52,6 +52,9 @@ class HerdResult:
     sent_bytes: int
     """All that left the registry, headers and repetitions with it."""
 
+    first_node_bytes: int = 0
+    """All that the first node sent, where a benchmark measured it."""
+
     @property
     def seconds(self) -> float:
         """Until the last node had it."""
