@@ -190,7 +190,9 @@ class TransferServer:
         def poll() -> tuple[int, int]:
             if is_committed(source):
                 return outlet.acknowledged(), body.length
-            status = source.poll()
+            status = None
+            with suppress(OSError):  # this runs in the timer loop; the upload itself reports disk errors
+                status = source.poll()
             return outlet.acknowledged(), 0 if status is None else min(status.offset, body.stop) - body.start
 
         return self._measuring(Upload(reader, poll))

@@ -96,8 +96,8 @@ class SwarmNode:
         if download is not None and download.is_open and not download.is_whole:
             if is_done:
                 self.ingest_changed(digest, offset=max(download.offset, download.total), total=0, now=now)
-            elif download.token:
-                self.steering.pulls.of(digest).upstream.failed(now)
+            elif download.token and (pull := self.steering.pulls.of(digest)).has_bypassed:
+                pull.upstream.failed(now)
         self.downloads.ended(digest, is_done=is_done)
 
     def watch_slot(self, request: SwarmRequest, now: float) -> None:

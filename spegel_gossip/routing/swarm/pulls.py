@@ -35,6 +35,8 @@ class Pull:
     """When containerd requested the first blob."""
     roles: dict[Digest, Role] = field(default_factory=dict)
     upstream: Upstream = field(default_factory=Upstream)
+    has_bypassed: bool = False
+    """Whether the registry replaced a slow peer."""
     fetched: set[Digest] = field(default_factory=set)
     """Blobs for which containerd was sent to the registry."""
 

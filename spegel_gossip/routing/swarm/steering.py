@@ -90,6 +90,7 @@ class Steering:
     def leased(self, request: SwarmRequest, now: float) -> None:
         """Record a lease. A response with bytes ends first, and containerd's next request gets the 404."""
         pull = self.pulls.of(request.digest)
+        pull.has_bypassed |= bool(_last_need(request).slower_than_registry)
         if not request.has_bytes:
             pull.fetched.add(request.digest)
         if all(one.is_byteless for one in self._downloads.leases()):
