@@ -92,7 +92,7 @@ class TcpFailure:
         if self.is_misaddressed:
             return (
                 f"set --advertise-address {self.source_host} on {to}; "
-                f"behind NAT, forward TCP and UDP {self.address} to it instead"
+                f"if {self.address.host} is correct (NAT, several interfaces), open or forward TCP {port}"
             )
         match self.fault:
             case TcpFault.NO_CONNECTION:
