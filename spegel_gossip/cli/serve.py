@@ -19,9 +19,9 @@ from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen as listen_at
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DEFAULT_TAG, TagName
-from spegel_gossip.registry.alone import Nobody
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
+from spegel_gossip.registry.standalone import NoPeers
 from spegel_gossip.stores.content import ContentEvent, ContentNotFoundError, TagChanged
 from spegel_gossip.stores.layout.directory import LayoutDirectory, in_thread
 from spegel_gossip.stores.layout.index import NamedEntry, images_of
@@ -70,12 +70,12 @@ def serve(layout: Path, listen: str) -> None:
 
 
 async def _run(store: ServedLayout, listener: socket.socket) -> None:
-    nobody, pump = Nobody(), Pump()
+    no_peers, pump = NoPeers(), Pump()
     registry = RegistryServer(
         listener,
         store=store,
-        router=nobody,
-        fetcher=nobody,
+        router=no_peers,
+        fetcher=no_peers,
         health=lambda: _health(store),
         filters=ContentFilter(),
         config=RegistryConfig(default_registry=ANY_REGISTRY),

@@ -141,7 +141,7 @@ class TagHolders:
 class Router(Protocol):
     """Finds holders and keeps the owners informed.
 
-    It is `lookup.router.Lookup`, or `registry.alone.Nobody` where there is no cluster.
+    It is `lookup.router.Lookup`, or `registry.standalone.NoPeers` without a cluster.
     """
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:

@@ -109,7 +109,7 @@ class BlobStream(Protocol):
 class BlobFetcher(Protocol):
     """Gets blobs from other nodes.
 
-    It is `transfer.fetcher.PeerBlobFetcher`, or `registry.alone.Nobody` where there is no cluster.
+    It is `transfer.fetcher.PeerBlobFetcher`, or `registry.standalone.NoPeers` without a cluster.
     """
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> BlobStream:

@@ -1,4 +1,1 @@
-"""The only place that moves blob bytes: by splice, from files and from other nodes' sockets.
-
-Python decides, the kernel copies. `pump` owns the loop's share of that work.
-"""
+"""Zero-copy transfer of blobs from files and peer sockets to clients. `pump` is the entry point."""

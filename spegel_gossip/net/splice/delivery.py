@@ -1,9 +1,7 @@
-"""One body on its way to a client: how fast it may go, how much the client took, and what ended it.
+"""The client side of a response body: rate limit, send queue, progress and result.
 
-Everything that can fail on the client's side fails here, as `ClientGoneError` or `ClientStalledError`,
-so that it is never taken for a failing source. Most short deliveries are nobody's error (a client that
-closes early is normal, see containerd's ranged reads), so the ending is a value; who asked decides
-whether it deserves a log line, another source, or nothing.
+Client failures raise `ClientGoneError` or `ClientStalledError`, so they are never blamed on a source. An
+incomplete delivery is often normal, so the result is a value and the caller decides whether to log it.
 """
 
 from __future__ import annotations
@@ -26,82 +24,79 @@ from spegel_gossip.net.http.places import Place
 
 
 class TransferError(SpegelGossipError):
-    """A body cannot go on."""
+    """A response body cannot be completed."""
 
 
 class ClientGoneError(TransferError):
-    """The reading side closed: stop, nobody is listening."""
+    """The client closed the connection."""
 
 
 class ClientStalledError(TransferError):
-    """The reading side took nothing for too long: close it, it holds a source and a slot."""
+    """The client stopped reading. Closing it frees a source and a connection slot."""
 
 
 class SourceFailedError(TransferError):
-    """The bytes ran out before the promised length: end the answer short, never cleanly."""
+    """The source ended before the promised length. The client must see a truncated response."""
 
 
 class Ending(Enum):
-    """Why no more bytes go out; the values are fit for a metric's label."""
+    """Why a delivery ended. The values are metric labels."""
 
     COMPLETE = "complete"
-    """Everything that was asked for was handed to the client's socket."""
+    """All requested bytes were written to the client's socket."""
 
     CLIENT_GONE = "client_gone"
-    """The client closed or reset its side: stop, nothing is wrong here."""
+    """The client closed or reset the connection."""
 
     CLIENT_STALLED = "client_stalled"
-    """The client took nothing for the whole progress timeout."""
+    """The client read nothing within the progress timeout."""
 
     SOURCE_FAILED = "source_failed"
-    """The source ended short, failed or stalled, and there is no other."""
+    """The last available source ended early, failed or stalled."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """What became of one body."""
+    """The result of sending one response body."""
 
     moved: int
     """Bytes handed to the client's socket."""
 
     ending: Ending
     detail: str = ""
-    """What the source said, for the log; empty if there is nothing to add."""
+    """The error message for the log, if any."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether all that was asked for went out."""
         return self.ending is Ending.COMPLETE
 
 
 BURST_SECONDS = 0.25
-"""Seconds of unused rate that may be made up for at once; more would not be a bound."""
+"""Seconds of unused bandwidth that may be spent in one burst."""
 
 ROUND_SECONDS = 0.25
-"""Seconds in which everybody has had a turn; who reads gives up a source that sends nothing for 2 s."""
+"""Seconds in which every transfer gets a turn. Readers abandon a source that is silent for 2 s."""
 
 MIN_TURN = 16 << 10
-"""Bytes taken at once however many wait; less costs more in turns than in bytes."""
+"""Minimum bytes per turn. Below this, scheduling costs more than sending."""
 
 
 class Throttle:
-    """A token bucket, kept as the time at which it will be full again.
+    """A token bucket, stored as the time at which it is full again.
 
-    Who asks first goes first, and whoever asks waits for its own bytes alone, so many
-    transfers share the rate turn by turn.
+    Transfers are served in FIFO order, so they share the bandwidth in turns.
     """
 
     def __init__(self, bytes_per_second: float) -> None:
-        """Start full."""
         if bytes_per_second <= 0:
-            raise ValueError(f"a rate of {bytes_per_second} bytes a second moves nothing")
+            raise ValueError(f"the rate must be positive, got {bytes_per_second} bytes per second")
         self._rate = bytes_per_second
         self._free_at = -math.inf
         self._waiting = 0
 
     @property
     def turn(self) -> int:
-        """The bytes to take at once, so that all who wait come round in about `ROUND_SECONDS`."""
+        """Bytes per turn, sized so that all waiting transfers are served within about `ROUND_SECONDS`."""
         return max(MIN_TURN, int(self._rate * ROUND_SECONDS / (self._waiting + 1)))
 
     async def take(self, count: int) -> None:
@@ -111,9 +106,7 @@ class Throttle:
         self._free_at = begins_at + count / self._rate
         self._waiting += 1
         try:
-            await trio.sleep_until(
-                max(begins_at, now)
-            )  # a checkpoint also where there is nothing to wait for
+            await trio.sleep_until(max(begins_at, now))
         finally:
             self._waiting -= 1
 
@@ -125,7 +118,7 @@ MIN_QUEUE, MAX_QUEUE = 32 << 10, 1 << 20
 
 
 class Outlet:
-    """A client's socket for the length of one body."""
+    """A client's socket for the duration of one response body."""
 
     def __init__(
         self,
@@ -136,14 +129,10 @@ class Outlet:
         place: Place | None = None,
         count_transfers: Callable[[], int] = lambda: 1,
     ) -> None:
-        """Begin to count.
+        """Start tracking progress.
 
-        Args:
-            sock: the client's
-            progress_timeout: seconds without a byte taken after which it is given up
-            throttle: bounds the rate, together with that of others
-            place: of the connection; who takes nothing may lose it
-            count_transfers: returns the number of transfers that share `QUEUE_BUDGET`
+        The transfer times out after `progress_timeout` seconds without progress. A stalled client may also
+        lose its connection slot. `count_transfers` returns the number of transfers that share `QUEUE_BUDGET`.
         """
         self._place = place
         self.moved = 0
@@ -157,8 +146,8 @@ class Outlet:
         self._limit_queue()
 
     @property
-    def give_up_at(self) -> float:
-        """When the transfer is given up unless a byte moves before (trio's clock)."""
+    def deadline(self) -> float:
+        """The deadline for the next progress, on trio's clock."""
         return self._progress_at + self._progress_timeout
 
     def fileno(self) -> int:
@@ -166,8 +155,11 @@ class Outlet:
         return self._sock.fileno()
 
     @contextmanager
-    def whole_segments(self) -> Iterator[None]:
-        """Have the kernel send no part of a segment meanwhile: of a file, the rest is there at once."""
+    def corked(self) -> Iterator[None]:
+        """Cork the socket so that only full TCP segments are sent.
+
+        Suits files, whose next bytes are ready.
+        """
         self._cork(1)
         try:
             yield
@@ -175,18 +167,18 @@ class Outlet:
             self._cork(0)
 
     def turn(self, usual: int) -> int:
-        """Return how many bytes to send at once: less than usual where others wait for the same rate."""
+        """Return the bytes to send at once: `usual`, or fewer under a rate limit."""
         return usual if self._throttle is None else min(usual, self._throttle.turn)
 
     async def permit(self, count: int) -> None:
-        """Wait until the rate allows the next so many bytes; no time is held against anybody meanwhile."""
+        """Wait until the rate limit allows `count` more bytes. The wait does not count as a stall."""
         more = self.moved + count - self._permitted
         if self._throttle is not None and more > 0:
             await self._throttle.take(more)
             self._permitted += more
             self._progress_at = trio.current_time()
 
-    def took(self, count: int) -> None:
+    def record_sent(self, count: int) -> None:
         """Count bytes that the kernel accepted for the client."""
         self._limit_queue()
         self.moved += count
@@ -201,36 +193,36 @@ class Outlet:
         return max(0, self.moved - int.from_bytes(queued, sys.byteorder))
 
     def check_open(self) -> None:
-        """Look whether the client is still there, while there is nothing to send.
+        """Detect a disconnect while there is nothing to send.
 
         Raises:
-            ClientGoneError: it closed.
+            ClientGoneError: the client disconnected.
         """
         poller = select.poll()
         try:
             poller.register(self._sock.fileno(), select.POLLRDHUP)
             has_ended = bool(poller.poll(0))
         except (OSError, ValueError) as exc:
-            raise ClientGoneError(f"the client closed: {exc}") from exc
+            raise ClientGoneError(f"the client disconnected: {exc}") from exc
         if has_ended:
-            raise ClientGoneError("the client closed")
+            raise ClientGoneError("the client disconnected")
 
     async def wait_writable(self) -> None:
-        """Wait until the socket takes more.
+        """Wait until the socket is writable.
 
         Raises:
-            ClientGoneError: it was closed meanwhile.
-            ClientStalledError: it took nothing within the progress timeout.
+            ClientGoneError: the socket was closed.
+            ClientStalledError: the client read nothing within the progress timeout.
         """
         stalling = nullcontext() if self._place is None else self._place.stalling()
-        # Counted from here: what the source took before is no fault of the client.
+        # The timeout restarts here, so that a slow source does not count against the client.
         with stalling, trio.move_on_after(self._progress_timeout):
             try:
                 await trio.lowlevel.wait_writable(self._sock)
             except (trio.ClosedResourceError, OSError, ValueError) as exc:
                 raise ClientGoneError("the client's socket was closed") from exc
             return
-        raise ClientStalledError(f"the client took nothing for {self._progress_timeout:g} s")
+        raise ClientStalledError(f"the client read nothing for {self._progress_timeout:g} s")
 
     def _limit_queue(self) -> None:
         """Unlike SO_SNDBUF, this does not limit the bytes in flight, so long links stay full."""
@@ -241,15 +233,15 @@ class Outlet:
                 self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, limit)
 
     def _cork(self, value: int) -> None:
-        with suppress(OSError):  # no TCP, or closed
+        with suppress(OSError):  # not TCP, or closed
             self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, value)
 
     async def write(self, data: bytes | memoryview) -> None:
-        """Send bytes that are already in this process.
+        """Send bytes from memory.
 
         Raises:
-            ClientGoneError: the client closed.
-            ClientStalledError: it took nothing within the progress timeout.
+            ClientGoneError: the client disconnected.
+            ClientStalledError: the client read nothing within the progress timeout.
         """
         rest = memoryview(data)
         while rest:
@@ -258,8 +250,8 @@ class Outlet:
                 try:
                     sent = await self._sock.send(rest)
                 except (trio.ClosedResourceError, OSError) as exc:
-                    raise ClientGoneError(f"the client closed: {exc}") from exc
+                    raise ClientGoneError(f"the client disconnected: {exc}") from exc
             if sent == 0:
-                raise ClientStalledError(f"the client took nothing for {self._progress_timeout:g} s")
-            self.took(sent)
+                raise ClientStalledError(f"the client read nothing for {self._progress_timeout:g} s")
+            self.record_sent(sent)
             rest = rest[sent:]

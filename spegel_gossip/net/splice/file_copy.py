@@ -1,7 +1,4 @@
-"""From a file to a socket, in threads: the disk may keep them waiting, and the loop has pings to answer.
-
-An ingest that still grows is sent up to its end, then as it goes on.
-"""
+"""Sends files and growing ingests to sockets. Worker threads keep disk waits off the event loop."""
 
 from __future__ import annotations
 
@@ -20,58 +17,57 @@ from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pip
 from spegel_gossip.stores.content import PartialBlob
 
 FIRST_BYTES: Final = 64 << 10
-"""Bytes of a file that leave together with the head of an answer, if they are in memory."""
+"""Bytes sent together with the response headers, if they are in the page cache."""
 
 
 def read_first(fd: int, offset: int, count: int) -> bytes:
-    """Return the beginning of a piece of a file; nothing where the disk would be waited for."""
+    """Return the first bytes of a file range, or none if reading them would block."""
     data = bytearray(min(count, FIRST_BYTES))
     try:
         found = os.preadv(fd, [data], offset, os.RWF_NOWAIT)
     except OSError:
-        return b""  # not in memory, or a file system that cannot tell
+        return b""  # not cached, or the file system lacks RWF_NOWAIT
     return bytes(data[:found])
 
 
 THREADS: Final = 8
-"""Threads that send files; where there are more files, these take turns."""
+"""Worker threads. Additional transfers take turns."""
 
 ROUND_SECONDS: Final = 0.1
-"""Seconds in which each file has had its turn. A thread stays so long with one that is alone."""
+"""Seconds in which every transfer gets a turn, and the length of a turn without contention."""
 
-QUICK_BYTES: Final = 256 << 10
-"""Bytes that a client takes in a turn before its thread waits for it. The loop waits for slower ones."""
+FAST_CLIENT_BYTES: Final = 256 << 10
+"""Bytes per turn above which the worker thread waits for a client. The event loop waits for slower ones."""
 
-PATIENCE: Final = 0.002
-"""Seconds for which a thread waits for such a client. One that reads a gigabyte a second needs half of it."""
+FAST_CLIENT_TIMEOUT: Final = 0.002
+"""Seconds that a worker thread waits for a fast client. A client at 1 GB/s needs half of this."""
 
-PIECE: Final = 1 << 20
-"""Bytes that one call of sendfile sends at most, so that it ends in time however fast the client is."""
+MAX_SENDFILE_BYTES: Final = 1 << 20
+"""Maximum bytes per sendfile call, so that a turn ends on time even with a fast client."""
 
 
 class FileSender:
-    """Sends files; made once per pump."""
+    """Schedules the file transfers of one pump on its worker threads."""
 
     def __init__(self, pipes: PipePool) -> None:
-        """Begin with nothing to send; the pipes are the caller's."""
         self._pipes = pipes
         self._threads = trio.CapacityLimiter(THREADS)
         self._ready = 0
-        """Files whose client takes bytes: they have a thread, or wait for one."""
+        """Transfers that are using or waiting for a thread."""
 
     async def send(self, outlet: Outlet, fd: int, offset: int, available: int) -> int:
-        """Send some of the `available` bytes at `offset`; return how many went.
+        """Send up to `available` bytes from `offset`, and return the number sent.
 
         Raises:
-            SourceFailedError: the file cannot be read, or ends before.
-            ClientGoneError: the client closed.
-            ClientStalledError: the client took nothing for too long.
+            SourceFailedError: the file is unreadable or too short.
+            ClientGoneError: the client disconnected.
+            ClientStalledError: the client stopped reading.
         """
         count = outlet.turn(available)
         await outlet.permit(count)
         while True:
             sent, is_full = await self._take_turn(outlet, fd, offset, count)
-            outlet.took(sent)
+            outlet.record_sent(sent)
             if is_full:
                 await outlet.wait_writable()
             if sent:
@@ -86,18 +82,14 @@ class FileSender:
             )
         except OSError as exc:
             if exc.errno in GONE:
-                raise ClientGoneError(f"the client closed: {exc}") from exc
-            raise SourceFailedError(f"the blob's file cannot be read at {offset}: {exc}") from exc
+                raise ClientGoneError(f"the client disconnected: {exc}") from exc
+            raise SourceFailedError(f"cannot read the blob file at offset {offset}: {exc}") from exc
         finally:
             self._ready -= 1
 
 
 def _send(out: int, fd: int, pipes: PipePool, offset: int, count: int, seconds: float) -> tuple[int, bool]:
-    """Send up to `count` bytes of a file, for so many seconds at most.
-
-    Returns:
-        How many went, and whether the client has to be waited for.
-    """
+    """Send up to `count` bytes within `seconds`. Return the number sent, and whether the socket is full."""
     ends_at = time.monotonic() + seconds
     sent = 0
     with pipes.lend() as pipe:
@@ -105,24 +97,24 @@ def _send(out: int, fd: int, pipes: PipePool, offset: int, count: int, seconds: 
             try:
                 sent += _move(out, fd, pipe, offset + sent, count - sent)
             except BlockingIOError:
-                # Never before a refusal: a corked socket holds bytes back, and may not count as writable.
-                if sent < QUICK_BYTES or not _takes_more(out):
+                # Poll only after EAGAIN: a corked socket holds bytes back and may not report as writable.
+                if sent < FAST_CLIENT_BYTES or not _becomes_writable(out):
                     return sent, True
             except OSError:
                 if sent:
-                    break  # what went is counted first; the error shows again the next time
+                    break  # report the progress first; the next call hits the error again
                 raise
     return sent, False
 
 
-def _takes_more(out: int) -> bool:
+def _becomes_writable(out: int) -> bool:
     client = select.poll()
     client.register(out, select.POLLOUT)
-    return bool(client.poll(1000 * PATIENCE))
+    return bool(client.poll(1000 * FAST_CLIENT_TIMEOUT))
 
 
 def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:
-    """Send some bytes of a file through the pipe; without it where it is small, or a sandbox forbids that."""
+    """Splice part of a file. Fall back to sendfile if the pipe is small or splice is unavailable."""
     moved = None
     if pipe.is_useful:
         try:
@@ -134,17 +126,17 @@ def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:
             if exc.errno not in UNSUPPORTED_ERRNOS:
                 raise
     if moved is None:
-        moved = os.sendfile(out, fd, offset, min(count, PIECE))
+        moved = os.sendfile(out, fd, offset, min(count, MAX_SENDFILE_BYTES))
     if not moved:
-        raise OSError(errno.ENODATA, f"it ends {count} bytes early")
+        raise OSError(errno.ENODATA, f"the file ends {count} bytes early")
     return moved
 
 
 POLL_INTERVAL: Final = 0.2
-"""Seconds after which an ingest is looked at though its store heard of nothing: not every disk tells."""
+"""Seconds between polls of an ingest, for file systems without change notifications."""
 
 GROWTH_TIMEOUT: Final = 20.0
-"""Seconds without growth after which the answer ends; who reads has its own patience, and a shorter one."""
+"""Seconds without growth after which the response ends. Readers have their own, shorter timeout."""
 
 
 async def push_growing(
@@ -156,37 +148,31 @@ async def push_growing(
     files: FileSender,
     is_over: Callable[[int], bool],
 ) -> None:
-    """Send bytes of a growing file as they come, and once no more come, all that are there.
+    """Send `count` bytes from `offset` of an ingest as they arrive.
 
-    Args:
-        outlet: where to
-        growing: the file
-        offset: of the first byte
-        count: bytes
-        files: sends what is there
-        is_over: whether nobody need wait for more than so many bytes
+    `is_over(size)` returns whether the ingest will not grow beyond `size`.
 
     Raises:
-        SourceFailedError: it was aborted, or has not grown for too long.
-        ClientGoneError: the client closed.
-        ClientStalledError: the client took nothing for too long.
+        SourceFailedError: the ingest was aborted or stopped growing.
+        ClientGoneError: the client disconnected.
+        ClientStalledError: the client stopped reading.
     """
     stop = offset + count
-    give_up_at = trio.current_time() + GROWTH_TIMEOUT
+    deadline = trio.current_time() + GROWTH_TIMEOUT
     while offset < stop:
         status = growing.poll()
         if status is None:
-            raise SourceFailedError(f"the ingest was given up at {offset}")
+            raise SourceFailedError(f"the ingest was aborted at offset {offset}")
         available = min(status.offset, stop) - offset
         if available <= 0:
             if is_over(status.offset):
-                raise SourceFailedError(f"nobody sends more of the ingest than {status.offset} bytes")
-            if trio.current_time() >= give_up_at:
-                raise SourceFailedError(f"the ingest stands at {offset}")
-            # Nothing is sent now, so nothing else would show it, and its place is wanted by others.
+                raise SourceFailedError(f"the ingest lost its source after {status.offset} bytes")
+            if trio.current_time() >= deadline:
+                raise SourceFailedError(f"the ingest stalled at offset {offset}")
+            # Without a write, a disconnect would go unnoticed and keep the connection slot occupied.
             outlet.check_open()
             with trio.move_on_after(POLL_INTERVAL):
                 await growing.change()
             continue
         offset += await files.send(outlet, growing.fileno(), offset, available)
-        give_up_at = trio.current_time() + GROWTH_TIMEOUT
+        deadline = trio.current_time() + GROWTH_TIMEOUT

@@ -1,4 +1,4 @@
-"""The pipes through which bytes pass from one descriptor to another, without passing through Python."""
+"""A pool of the pipes that splice needs between two descriptors."""
 
 from __future__ import annotations
 
@@ -11,23 +11,22 @@ from collections.abc import Iterator
 SPLICE_FLAGS = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 
 UNSUPPORTED_ERRNOS = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM})
-"""What splice says when it cannot be used at all."""
+"""Errors that mean splice is unavailable."""
 
 PIPE_SIZES = (1 << 20, 256 << 10)
-"""Bytes asked for, in turn. Beyond 64 MiB of pipes per user F_SETPIPE_SZ answers EPERM."""
+"""Capacities to try, in order. F_SETPIPE_SZ fails with EPERM beyond 64 MiB of pipes per user."""
 
 USEFUL_SIZE = 64 << 10
-"""Bytes below which a pipe costs more than it saves. Beyond its pages per user the kernel gives 8 KiB."""
+"""Smallest capacity at which splice beats a copy. A user over the pipe budget gets 8 KiB pipes."""
 
 MAX_IDLE_PIPES = 16
-"""Drained pipes kept: 16 MiB at most, and only of address space while they are empty."""
+"""Empty pipes kept for reuse. They hold no pages."""
 
 
 class Pipe:
-    """One pipe; `pending` bytes lie in it."""
+    """A pipe of the largest available capacity, which currently holds `pending` bytes."""
 
     def __init__(self) -> None:
-        """Open it, as large as the kernel lets us."""
         self.reader, self.writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self.pending = 0
         for size in PIPE_SIZES:
@@ -38,11 +37,10 @@ class Pipe:
 
     @property
     def is_useful(self) -> bool:
-        """Whether it is large enough to be faster than other ways."""
         return self.capacity >= USEFUL_SIZE
 
     def close(self) -> None:
-        """Close both ends, with whatever lies between them."""
+        """Close both ends, discarding pending bytes."""
         os.close(self.reader)
         os.close(self.writer)
 
@@ -51,13 +49,12 @@ class PipePool:
     """The idle pipes of one pump."""
 
     def __init__(self, *, max_idle: int = MAX_IDLE_PIPES) -> None:
-        """Start empty; pipes are made when they are needed."""
         self._idle: list[Pipe] = []
         self._max_idle = max_idle
 
     @contextlib.contextmanager
     def lend(self) -> Iterator[Pipe]:
-        """Lend an empty pipe; it is kept only if it is empty again, and no small one."""
+        """Lend an empty pipe. It returns to the pool only if it is drained and large enough."""
         try:
             pipe = self._idle.pop()
         except IndexError:
@@ -76,5 +73,5 @@ class PipePool:
             self._idle.pop().close()
 
     def __del__(self) -> None:
-        """Close them also where nobody said so: descriptors are few."""
+        """Avoid leaking descriptors if `close` was never called."""
         self.close()

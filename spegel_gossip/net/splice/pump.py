@@ -1,6 +1,6 @@
-"""Moves blob bytes to clients' sockets, in turns.
+"""Sends blobs to client sockets.
 
-One pump for the whole process, because all transfers stand in one line, whichever server they belong to.
+The process has one pump, so the transfers of all its servers are scheduled together.
 """
 
 from __future__ import annotations
@@ -35,35 +35,32 @@ from spegel_gossip.transfer.interface import BlobStream, Segment
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PumpConfig:
-    """Settings of the pump."""
-
     progress_timeout: float = 20.0
-    """Seconds without any progress after which a transfer is given up.
+    """Seconds without progress after which a transfer is aborted.
 
-    Well below containerd's own patience (1 to 5 minutes, and none in 1.6).
+    Well below containerd's own timeout (1 to 5 minutes, and none in 1.6).
     """
 
     drop_cache_above: int | None = None
-    """Bytes from which on a file's pages are dropped from the page cache once sent; None for never."""
+    """Minimum file size in bytes for evicting sent pages from the page cache; None disables eviction."""
 
     def __post_init__(self) -> None:
-        """Check the bounds."""
         if self.progress_timeout <= 0:
             raise ConfigError(f"progress_timeout must be > 0 seconds, got {self.progress_timeout}")
         if self.drop_cache_above is not None and self.drop_cache_above < 0:
             raise ConfigError(f"drop_cache_above must not be negative, got {self.drop_cache_above}")
 
 
-class Answering(Protocol):
-    """A request that can be answered with a blob: `Exchange`, and what peers' requests make of it."""
+class Responder(Protocol):
+    """The response side of a request from containerd or from a peer."""
 
     async def start(
         self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes
     ) -> trio.socket.SocketType:
-        """Send the head of an answer and the first bytes of its body; return the socket for the rest."""
+        """Send the response headers and the first body bytes. Return the socket for the rest."""
 
     def finish(self, *, sent: int) -> None:
-        """Say how many bytes of the body went out."""
+        """Record the number of body bytes sent."""
 
 
 Observer = Callable[[Outlet], AbstractContextManager[object]]
@@ -77,7 +74,7 @@ CLOSE_TIMEOUT = 1.0
 
 
 async def close_source(source: BlobReader | BlobStream, *, delivered: int = 0) -> None:
-    """Close what a body came from, within a second even in a cancelled scope."""
+    """Close a source within `CLOSE_TIMEOUT`, even in a cancelled scope."""
     with trio.move_on_after(CLOSE_TIMEOUT, shield=True):
         if is_committed(source):
             await source.aclose()
@@ -86,7 +83,7 @@ async def close_source(source: BlobReader | BlobStream, *, delivered: int = 0) -
 
 
 class Pump:
-    """Sends blobs. Made once per process; belongs to the loop it runs on."""
+    """Sends blobs. Not thread-safe: use it from one event loop."""
 
     def __init__(
         self,
@@ -94,33 +91,32 @@ class Pump:
         *,
         make_copier: Callable[[PipePool], SocketCopier] = SocketCopier,
     ) -> None:
-        """Start with no transfer under way."""
         self._config = config or PumpConfig()
         self._idle = trio.Event()
         self._idle.set()
-        self._under_way = 0
+        self._active = 0
         self._pipes = PipePool()
         self._files = FileSender(self._pipes)
         self._socket_copier = make_copier(self._pipes)
 
     @property
     def is_zero_copy(self) -> bool:
-        """Whether bytes from other nodes can pass within the kernel here."""
+        """Whether splice is available for relaying from peers."""
         return self._socket_copier.can_splice
 
     @property
     def active(self) -> int:
-        """Transfers under way."""
-        return self._under_way
+        """The number of active transfers."""
+        return self._active
 
     async def wait_idle(self) -> None:
-        """Return once no transfer is under way."""
-        while self._under_way:
+        """Wait until no transfer is active."""
+        while self._active:
             await self._idle.wait()
 
     async def answer(
         self,
-        exchange: Answering,
+        exchange: Responder,
         status: int,
         headers: Mapping[str, str],
         source: BlobReader | BlobStream,
@@ -130,17 +126,17 @@ class Pump:
         place: Place | None = None,
         observer: Observer = nullcontext,
     ) -> Delivery:
-        """Answer a request with a part of a blob, and close the source; the rest is as for `send`.
+        """Respond with a range of a blob, and close the source. See `send` for the options.
 
-        Its first bytes leave together with the head: all of a small one, and of a large one so many that
-        nobody takes this node for silent while others have their turn.
+        The first bytes go out with the headers. A small blob then needs one write, and the reader of a large
+        one does not time out while it waits for its turn.
 
         Raises:
-            OSError, BrokenResourceError: the client left before the head of the answer.
+            OSError, BrokenResourceError: the client disconnected before the headers were sent.
         """
         sock = None
         try:
-            first = _at_hand(source, part)
+            first = _first_bytes(source, part)
             if throttle is not None:
                 first = first[: throttle.turn]
                 await throttle.take(len(first))
@@ -177,10 +173,8 @@ class Pump:
     ) -> Delivery:
         """Send `count` bytes of a blob from `offset`, and close the source.
 
-        Where other nodes send them, a source that ends short or stalls is replaced by the next one,
-        within the same body. The socket must stay open until this returns: a worker thread may be using
-        its descriptor. A `throttle` bounds what is sent from the local store. A client that takes nothing may
-        lose its `place`.
+        A peer that fails or stalls is replaced within the same body. The socket must stay open until this
+        returns, because a worker thread may be using it. `throttle` applies only to local content.
         """
         outlet = self._outlet(sock, throttle, place)
         if not is_committed(source):
@@ -206,9 +200,9 @@ class Pump:
         throttle: Throttle | None = None,
         observer: Observer = nullcontext,
     ) -> Delivery:
-        """Send `count` bytes from `offset` of a blob that is still arriving, as they arrive, and close it.
+        """Send `count` bytes from `offset` of an ingest as they arrive, and close it.
 
-        It ends short where `is_over` says that no more than so many bytes are to be waited for.
+        The body ends early once `is_over(size)` reports that the ingest will not grow.
         """
         outlet = self._outlet(sock, throttle)
         try:
@@ -243,7 +237,7 @@ class Pump:
         )
 
     async def _deliver(self, outlet: Outlet, work: Callable[[], Awaitable[None]]) -> Delivery:
-        self._under_way += 1
+        self._active += 1
         if self._idle.is_set():
             self._idle = trio.Event()
         try:
@@ -255,17 +249,17 @@ class Pump:
         except SourceFailedError as exc:
             return Delivery(outlet.moved, Ending.SOURCE_FAILED, str(exc))
         finally:
-            self._under_way -= 1
-            if not self._under_way:
+            self._active -= 1
+            if not self._active:
                 self._idle.set()
         return Delivery(outlet.moved, Ending.COMPLETE)
 
     async def _push_file(self, outlet: Outlet, fd: int, offset: int, count: int) -> None:
         stop = offset + count
-        # What left with the head was read as well.
+        # Include the bytes that were sent with the headers.
         read_from = max(0, offset - FIRST_BYTES)
         release = CacheRelease(fd, start=read_from, threshold=self._config.drop_cache_above)
-        with outlet.whole_segments():
+        with outlet.corked():
             while offset < stop:
                 offset += await self._files.send(outlet, fd, offset, stop - offset)
                 release.sent(offset)
@@ -275,13 +269,15 @@ class Pump:
         stop = offset + count
         while offset < stop:
             data = b""
-            with trio.move_on_at(outlet.give_up_at):
+            with trio.move_on_at(outlet.deadline):
                 try:
                     data = await reader.read_at(offset, min(outlet.turn(READ_CHUNK), stop - offset))
                 except ContentStoreError as exc:
                     raise SourceFailedError(str(exc)) from exc
             if not data:
-                raise SourceFailedError(f"the store gave no bytes at {offset}, {stop - offset} bytes early")
+                raise SourceFailedError(
+                    f"the store returned no data at offset {offset}, with {stop - offset} bytes remaining"
+                )
             await outlet.permit(len(data))
             await outlet.write(data)
             offset += len(data)
@@ -296,16 +292,16 @@ class Pump:
             await self._socket_copier.move(segment, outlet, wanted - len(head))
 
     async def _next_segment(self, outlet: Outlet, stream: BlobStream, offset: int) -> Segment:
-        with trio.move_on_at(outlet.give_up_at):
+        with trio.move_on_at(outlet.deadline):
             try:
                 return await stream.next_segment(offset)
             except SpegelGossipError as exc:
                 raise SourceFailedError(str(exc)) from exc
-        raise SourceFailedError(f"no source took over at {offset} in time")
+        raise SourceFailedError(f"timed out waiting for another source at offset {offset}")
 
 
-def _at_hand(source: BlobReader | BlobStream, part: ByteRange) -> bytes:
-    """Return the first bytes of a part of a blob, as far as they are in memory."""
+def _first_bytes(source: BlobReader | BlobStream, part: ByteRange) -> bytes:
+    """Return the first bytes of a range, if they are available without blocking."""
     if not is_committed(source):
         return source.head if len(source.head) == part.length else b""
     fd = source.fileno()

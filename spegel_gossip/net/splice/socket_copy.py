@@ -1,7 +1,7 @@
-"""From a peer's socket to a client's, through a pipe, without passing through Python.
+"""Relays bytes from a peer's socket to a client's with splice.
 
-Where splice does not work (a sandbox that forbids it, a socket type that lacks it) the same bytes are
-received and sent; that choice is made once, here.
+Falls back to a plain copy if a sandbox or the socket type rules out splice, or if only a small pipe is
+available.
 """
 
 from __future__ import annotations
@@ -17,66 +17,61 @@ from spegel_gossip.net.splice.delivery import ClientGoneError, Outlet
 from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
 from spegel_gossip.transfer.interface import Segment
 
-JUDGE_INTERVAL = 0.5
-"""Seconds between two judgements of a source's pace."""
+PACE_CHECK_INTERVAL = 0.5
+"""Seconds between checks of a source's throughput."""
 
 GATHER_SECONDS = 0.1
-"""Seconds in which a source's bytes may gather before they are moved.
-
-Moved as they come, a gigabit a second costs three times the processor time.
-"""
+"""Seconds for which incoming bytes are batched. Without batching, 1 Gbit/s costs three times the CPU."""
 
 MAX_GATHERED = 1 << 20
-"""Bytes that may gather; what a pipe takes."""
+"""Maximum bytes per batch: the capacity of a pipe."""
 
 
 class Inlet:
-    """A segment while it is read."""
+    """Reads a segment from a peer and measures its throughput."""
 
     def __init__(self, segment: Segment) -> None:
-        """Begin to count what is read, and for how long it was waited for."""
         self._segment = segment
         self._waited = 0.0
         self._moved = 0
-        self._judged_at = self._asked_at = trio.current_time()
-        self._came = 0
-        self._gathers = 1
+        self._checked_at = self._wait_began_at = trio.current_time()
+        self._batch_bytes = 0
+        self._low_watermark = 1
 
     def fileno(self) -> int:
-        """Return the socket's descriptor."""
         return self._segment.fileno()
 
-    def gave(self, count: int) -> None:
+    def record_received(self, count: int) -> None:
         """Count bytes that were read."""
         self._moved += count
-        self._came += count
+        self._batch_bytes += count
 
     def gather(self, count: int) -> None:
-        """Have the kernel wake us for so many bytes, and no fewer."""
-        if count != self._gathers:
+        """Set the number of bytes at which the socket becomes readable (SO_RCVLOWAT)."""
+        if count != self._low_watermark:
             self._segment.gather(count)
-            self._gathers = count
+            self._low_watermark = count
 
     async def wait(self, left: int, *, until: float) -> bool:
-        """Wait for the source to send; False when it is not to be waited for any more.
+        """Wait for a batch of at most `left` bytes.
 
-        That is: it stalled, was closed, is too slow to go on with, or `until` has come.
-
-        Args:
-            left: bytes that are still to come
-            until: when to wait no longer (trio's clock)
+        Return False if the source stalled, closed or is too slow, or at the deadline `until`.
         """
-        asked_at = trio.current_time()
-        pace = self._came / max(asked_at - self._asked_at, 1e-6)
-        self._asked_at, self._came = asked_at, 0
-        much = min(int(pace * GATHER_SECONDS), MAX_GATHERED, left)
-        is_here = much > 1 and await self._has_come(much, until=min(until, asked_at + 2 * GATHER_SECONDS))
-        if not is_here:
-            is_here = await self._has_come(1, until=min(until, asked_at + self._segment.stall_timeout))
-        return is_here and self._keeps_pace(trio.current_time() - asked_at)
+        wait_began_at = trio.current_time()
+        pace = self._batch_bytes / max(wait_began_at - self._wait_began_at, 1e-6)
+        self._wait_began_at, self._batch_bytes = wait_began_at, 0
+        batch = min(int(pace * GATHER_SECONDS), MAX_GATHERED, left)
+        is_readable = batch > 1 and await self._wait_readable(
+            batch, until=min(until, wait_began_at + 2 * GATHER_SECONDS)
+        )
+        if not is_readable:
+            is_readable = await self._wait_readable(
+                1, until=min(until, wait_began_at + self._segment.stall_timeout)
+            )
+        return is_readable and self._keeps_pace(trio.current_time() - wait_began_at)
 
-    async def _has_come(self, count: int, *, until: float) -> bool:
-        """Wait for so many bytes, or the end; False if the source was closed or `until` has come."""
+    async def _wait_readable(self, count: int, *, until: float) -> bool:
+        """Wait for `count` bytes or EOF. Return False if the socket was closed or the deadline passed."""
         with trio.move_on_at(until):
             try:
                 self.gather(count)
@@ -87,7 +82,7 @@ class Inlet:
         return False
 
     async def receive(self, count: int, *, until: float) -> bytes:
-        """Return up to `count` bytes from the source; empty when there are no more to be had."""
+        """Return up to `count` bytes, or none if the source has ended or failed."""
         while True:
             try:
                 data = os.read(self._segment.fileno(), count)
@@ -97,23 +92,26 @@ class Inlet:
             except OSError:
                 return b""
             else:
-                self.gave(len(data))
+                self.record_received(len(data))
                 return data
 
-    def goes_on(self) -> bool:
-        """Return whether to go on, judged now and then where the client is what is waited for too."""
-        return trio.current_time() < self._judged_at + JUDGE_INTERVAL or self._is_judged_well()
+    def should_continue(self) -> bool:
+        """Return whether to keep this source.
+
+        Checked periodically, even when the client is the bottleneck.
+        """
+        return trio.current_time() < self._checked_at + PACE_CHECK_INTERVAL or self._check_pace()
 
     def _keeps_pace(self, waited: float) -> bool:
-        if waited >= JUDGE_INTERVAL and self._moved and not self._is_judged_well():
+        if waited >= PACE_CHECK_INTERVAL and self._moved and not self._check_pace():
             return False
         self._waited += waited
-        return self._waited < JUDGE_INTERVAL or self._is_judged_well()
+        return self._waited < PACE_CHECK_INTERVAL or self._check_pace()
 
-    def _is_judged_well(self) -> bool:
-        """Have what was read, and waited for, judged; apart from a long wait that followed it."""
+    def _check_pace(self) -> bool:
+        """Report the bytes and waiting time since the last check, and return whether to keep the source."""
         keeps = self._segment.keeps_pace(waited=self._waited, moved=self._moved)
-        self._waited, self._moved, self._judged_at = 0.0, 0, trio.current_time()
+        self._waited, self._moved, self._checked_at = 0.0, 0, trio.current_time()
         return keeps
 
 
@@ -121,14 +119,14 @@ COPY_CHUNK = 256 << 10
 """Bytes received at once where splice cannot be used."""
 
 
-AT_ONCE = 8
-"""Segments of which bytes are moved between two looks at the sockets; the others stand in line.
+RELAYS_PER_ITERATION = 8
+"""Transfers served per iteration of the event loop.
 
-More and shorter turns keep the loop as prompt, and cost twice the processor time.
+More and shorter turns give the same latency at twice the CPU.
 """
 
-TOGETHER = 8 << 20
-"""Bytes that are moved of them in all."""
+BYTES_PER_ITERATION = 8 << 20
+"""Total bytes relayed per iteration of the event loop."""
 
 
 MAX_AUTOTUNED = 16
@@ -153,41 +151,35 @@ def _fixed_receive_buffer(fd: int) -> Iterator[None]:
 
 
 class SocketCopier:
-    """Moves segments to outlets, in turns: the loop also has pings to answer."""
+    """Relays segments to clients in turns, so that the event loop stays responsive to pings."""
 
     def __init__(self, pipes: PipePool, *, splice: Callable[..., int] = os.splice) -> None:
-        """Begin with nothing to move.
-
-        Args:
-            pipes: the caller's
-            splice: the system call; the first time it answers that it cannot be used
-                here is the last time it is asked
-        """
+        """`splice` is the system call. It is not tried again once it reports that it is unsupported."""
         self._pipes = pipes
-        # Who takes a place begins in the loop's next pass, so no pass has more of them.
-        self._places = trio.Semaphore(AT_ONCE)
-        self._under_way = 0
+        # A task that acquires the semaphore resumes in the next iteration, which bounds the work in each.
+        self._turns = trio.Semaphore(RELAYS_PER_ITERATION)
+        self._active = 0
         self._splice_call = splice
         self.can_splice = True
-        """Whether the kernel can pass bytes from socket to socket here, as far as was tried."""
+        """False once splice has failed as unsupported."""
 
     async def move(self, segment: Segment, outlet: Outlet, count: int) -> None:
-        """Move up to `count` bytes; returns early when the source ends, fails or stalls.
+        """Relay up to `count` bytes. Return early if the source ends, fails or stalls.
 
         Raises:
-            ClientGoneError: the client closed.
-            ClientStalledError: the client took nothing for too long.
+            ClientGoneError: the client disconnected.
+            ClientStalledError: the client stopped reading.
         """
         stop = outlet.moved + count
         inlet = Inlet(segment)
-        self._under_way += 1
-        is_crowded = self._under_way > MAX_AUTOTUNED
+        self._active += 1
+        is_crowded = self._active > MAX_AUTOTUNED
         try:
             with _fixed_receive_buffer(inlet.fileno()) if is_crowded else contextlib.nullcontext():
                 if count and not (self.can_splice and await self._try_splice(inlet, outlet, stop)):
                     await self._copy(inlet, outlet, stop)
         finally:
-            self._under_way -= 1
+            self._active -= 1
 
     async def _try_splice(self, inlet: Inlet, outlet: Outlet, stop: int) -> bool:
         """Return False if splice is unavailable, or if the pipe is so small that copying is cheaper."""
@@ -203,32 +195,32 @@ class SocketCopier:
 
     async def _splice(self, inlet: Inlet, outlet: Outlet, stop: int, pipe: Pipe) -> None:
         has_more = True
-        while outlet.moved < stop and inlet.goes_on():
+        while outlet.moved < stop and inlet.should_continue():
             room = min(stop - outlet.moved, outlet.queue_limit)
-            if not has_more and not await inlet.wait(room, until=outlet.give_up_at):
+            if not has_more and not await inlet.wait(room, until=outlet.deadline):
                 return
-            turn = TOGETHER // min(self._under_way, AT_ONCE)
+            turn = BYTES_PER_ITERATION // min(self._active, RELAYS_PER_ITERATION)
             wanted = min(turn, pipe.capacity, room)
             try:
-                async with self._places:
+                async with self._turns:
                     filled = self._splice_call(inlet.fileno(), pipe.writer, wanted, flags=SPLICE_FLAGS)
             except BlockingIOError:
                 has_more = False
                 continue
             except OSError as exc:
-                # Every other error is the source's: the pipe is empty and ours.
+                # Any other error comes from the source, because the pipe is empty.
                 self.can_splice = exc.errno not in UNSUPPORTED_ERRNOS
                 return
             if filled == 0:
                 return
             has_more = filled > wanted // 2
             pipe.pending = filled
-            inlet.gave(filled)
+            inlet.record_received(filled)
             await self._drain(pipe, outlet)
 
     async def _drain(self, pipe: Pipe, outlet: Outlet) -> None:
-        # To the last byte before the pipe is filled again: else EAGAIN on filling could mean
-        # a full pipe as well as a silent source, and bytes could be left behind at the end.
+        # Drain completely before refilling. Otherwise EAGAIN could mean a full pipe as well as an idle
+        # source, and bytes could be left behind at the end.
         while pipe.pending:
             try:
                 moved = self._splice_call(pipe.reader, outlet.fileno(), pipe.pending, flags=SPLICE_FLAGS)
@@ -236,15 +228,15 @@ class SocketCopier:
                 await outlet.wait_writable()
                 continue
             except OSError as exc:
-                raise ClientGoneError(f"the client closed: {exc}") from exc
+                raise ClientGoneError(f"the client disconnected: {exc}") from exc
             pipe.pending -= moved
-            outlet.took(moved)
+            outlet.record_sent(moved)
 
     async def _copy(self, inlet: Inlet, outlet: Outlet, stop: int) -> None:
         while outlet.moved < stop:
-            data = await inlet.receive(min(COPY_CHUNK, stop - outlet.moved), until=outlet.give_up_at)
+            data = await inlet.receive(min(COPY_CHUNK, stop - outlet.moved), until=outlet.deadline)
             if not data:
                 return
             await outlet.write(data)
-            if not inlet.goes_on():
+            if not inlet.should_continue():
                 return

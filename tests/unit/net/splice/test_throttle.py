@@ -70,5 +70,5 @@ async def test_whoever_sends_under_it_is_not_silent_for_as_long_as_readers_bear(
 
 
 def test_no_rate_at_all_is_a_mistake() -> None:
-    with pytest.raises(ValueError, match="moves nothing"):
+    with pytest.raises(ValueError, match="must be positive"):
         Throttle(0)

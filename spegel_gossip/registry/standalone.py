@@ -1,4 +1,4 @@
-"""A registry without a cluster behind it: nobody else has anything."""
+"""Stands in for the cluster when the server runs as a standalone registry."""
 
 from __future__ import annotations
 
@@ -11,50 +11,44 @@ from spegel_gossip.routing.interface import Holders, Purpose, TagHolders
 from spegel_gossip.transfer.interface import BlobStream
 
 
-class Nobody:
-    """A `Router` that knows nobody, and a `BlobFetcher` that finds nothing."""
+class NoPeers:
+    """A `Router` and `BlobFetcher` without peers: every lookup misses."""
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:  # noqa: ARG002 - the port's signature
-        """Say that nobody has it."""
         raise NotHereError(digest)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        """Say that nobody has it."""
         raise NotHereError(name)
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
-        """Do nothing: there is nobody to ask."""
+        """Ignored."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Do nothing: there is nobody to tell."""
+        """Ignored."""
 
-    def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:  # noqa: ARG002 - the same
-        """Say that nobody knows."""
+    def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:  # noqa: ARG002
         return 0.0
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Do nothing: there is nobody to tell."""
+        """Ignored."""
 
     def report_unreachable(self, holder: str) -> None:
-        """Do nothing: no holder was ever named."""
+        """Ignored."""
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Do nothing: no holder was ever named."""
+        """Ignored."""
 
     async def open(
         self,
         digest: Digest,
         *,
-        start: int = 0,  # noqa: ARG002 - the same
-        stop: int | None = None,  # noqa: ARG002 - the same
+        start: int = 0,  # noqa: ARG002
+        stop: int | None = None,  # noqa: ARG002
     ) -> BlobStream:
-        """Say that nobody has it."""
         raise NotHereError(digest)
 
     async def size(self, digest: Digest) -> int:
-        """Say that nobody has it."""
         raise NotHereError(digest)
 
-    async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:  # noqa: ARG002 - the same
-        """Say that nobody has it."""
+    async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:  # noqa: ARG002
         raise NotHereError(digest)

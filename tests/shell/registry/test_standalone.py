@@ -6,7 +6,7 @@ import pytest
 
 from fakes.http_client import HttpClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.registry.alone import Nobody
+from spegel_gossip.registry.standalone import NoPeers
 from spegel_gossip.registry.tag_lists import TagsOf
 
 DIGEST = Digest.of(b"not here")
@@ -18,13 +18,13 @@ TAGS = {
 
 
 @pytest.fixture
-def router() -> Nobody:
-    return Nobody()
+def router() -> NoPeers:
+    return NoPeers()
 
 
 @pytest.fixture
-def fetcher() -> Nobody:
-    return Nobody()
+def fetcher() -> NoPeers:
+    return NoPeers()
 
 
 @pytest.fixture
