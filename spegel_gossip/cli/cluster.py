@@ -29,7 +29,7 @@ _SHOWN_HEX = 12
 _GROUPS = {
     "cluster": ("responding", "joined", "versions", "members", "seeds", "api-server", "node-name"),
     "network": ("peer-udp", "peer-tcp", "cluster-key", "plaintext"),
-    "containerd": ("containerd", "hosts-read", "hosts-written", "mirror-port", "layers-kept"),
+    "containerd": ("containerd", "hosts-read", "hosts-written", "layers-kept"),
     "images": ("registry", "image", "wrong-blobs", "copies"),
 }
 _DEFAULT_GROUP = "nodes"

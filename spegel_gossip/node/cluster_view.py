@@ -53,10 +53,7 @@ class Reporter:
         return None if images is None else encode(images)
 
     def _source_of(self, digest: Digest, offset: int) -> str:
-        arrivals = self._parts.reports.arrivals
-        senders = list(self._parts.fetcher.senders(digest))
-        is_from_peer = arrivals.is_sent(digest) or arrivals.upstream_and_peers([digest])[1] >= offset
-        return senders[-1] if senders and is_from_peer else REGISTRY
+        return self._parts.reports.arrivals.sender_at(digest, offset) or REGISTRY
 
 
 def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:

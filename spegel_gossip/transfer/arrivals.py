@@ -215,6 +215,19 @@ class Arrivals:
         if (arrival := self._arrivals.get(digest)) is not None:
             arrival.streams += 1
 
+    def reading_from(self, digest: Digest, peer: str) -> None:
+        """Record which peer a stream reads from now."""
+        if (arrival := self._arrivals.get(digest)) is not None:
+            arrival.latest_peer = peer
+
+    def sender_at(self, digest: Digest, offset: int) -> str | None:
+        """Return the peer that sent a blob's latest bytes, which end at `offset`; None for the registry."""
+        arrival = self._arrivals.get(digest)
+        # The store may report the last bytes after their stream has ended.
+        if arrival is not None and (arrival.streams > 0 or arrival.received.total() >= offset):
+            return arrival.latest_peer
+        return None
+
     def received(self, digest: Digest, count: int, origin: Origin) -> None:
         """Count bytes from a peer."""
         arrival = self._arrivals.get(digest)
@@ -367,6 +380,7 @@ class _Arrival:
     begun_at: float
     is_manifest: bool
     received: Counter[Origin] = field(default_factory=Counter)
+    latest_peer: str | None = None
     streams: int = 0
     """Open streams. Their bytes are counted when they end."""
 

@@ -155,6 +155,7 @@ class PeerBlobStream:
         now = trio.current_time()
         self._segment = PeerSegment(holder, opened, pace, now, opened.start, self._sources, judged_at=now)
         self._sources.session.on_interrupt(self._interrupt)
+        self._history.arrivals.reading_from(self.digest, self._segment.source)
         return self._segment
 
     async def _ask(self, wanted: Wanted, holder: Candidate) -> Opened:

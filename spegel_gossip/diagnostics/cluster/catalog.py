@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import fnmatch
+import re
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from typing import Final
 
 from spegel_gossip.diagnostics.cluster.reports import HeldImage
@@ -104,13 +105,14 @@ class Catalog:
 def select(catalog: CatalogShape, pattern: str, *, only_at_risk: bool = False) -> CatalogShape:
     """Keep the images whose `name@digest` contains `pattern`, which may have shell wildcards."""
     pattern = without_transport(pattern.strip()).lower()
-    # Otherwise "db" or "12" would match every fourth image by its digest.
+    wildcard = re.compile(fnmatch.translate(f"*{pattern}*"))
+    # Search digests only on request: "db" or "12" occurs in one digest out of five.
     has_digest = "sha256:" in pattern or "sha512:" in pattern
 
     def matches(image: ClusterImageShape) -> bool:
         name, digest = image["name"].lower().partition("@")[0], image["digest"]
         texts = (f"{name}@{digest}", f"{name.rpartition(':')[0]}@{digest}") if has_digest else (name,)
-        return any(pattern in text or fnmatchcase(text, f"*{pattern}*") for text in texts)
+        return any(pattern in text or wildcard.match(text) for text in texts)
 
     images = [one for one in catalog["images"] if one["risk"] or not only_at_risk]
     if pattern:
