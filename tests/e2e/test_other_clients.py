@@ -141,6 +141,7 @@ def test_a_cached_manifest_is_withheld_once_a_layer_is_gone(scene):
     scene.pull(name)
     scene.holder.containerd.ctr("content", "rm", image.blobs[1].digest)
     scene.holder.containerd.blob_path(image.blobs[1].digest).unlink(missing_ok=True)
+    wait_until(lambda: not scene.node.holders(image.blobs[1].digest), what="the layer to be withdrawn")
 
     assert scene.pull(name) == image_id(image)
 
