@@ -252,7 +252,7 @@ def measure_change(bench: Bench) -> None:
     more = True
     while more:
         started_at = time.process_time()
-        more = change.look_at_some()
+        more = change.compare_batch()
         slices.append(time.process_time() - started_at)
     started_at = time.process_time()
     engine.apply(change, 3.0)

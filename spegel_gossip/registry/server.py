@@ -143,7 +143,7 @@ class RegistryServer:
     async def _send_blob(self, response: RegistryResponse, body: BlobBody, exchange: Exchange) -> int:
         """Send a blob response, and return the number of body bytes sent."""
         delivery = await self._pump.answer(
-            exchange, response.status, response.headers, body.source, body.part, place=exchange.place
+            exchange, response.status, response.headers, body.source, body.part, permit=exchange.permit
         )
         metrics.DELIVERIES.labels(delivery.ending.value).inc()
         if not delivery.is_complete:

@@ -40,7 +40,7 @@ _DIRECTORIES = ("blobs", "ingest")
 
 
 @dataclass(frozen=True, slots=True)
-class DiskNews:
+class DiskCallbacks:
     """Synchronous callbacks for changes on disk."""
 
     on_watching: Callable[[], None]
@@ -62,9 +62,9 @@ class DiskNews:
 class DiskWatch:
     """Watches one content root with inotify, falling back to polling."""
 
-    def __init__(self, ingests: Ingests, news: DiskNews) -> None:
+    def __init__(self, ingests: Ingests, callbacks: DiskCallbacks) -> None:
         self._ingests = ingests
-        self._news = news
+        self._callbacks = callbacks
         self._root: ContentRoot | None = None
         self._seen: set[Digest] | None = None
         self._turn = trio.CancelScope()
@@ -104,7 +104,7 @@ class DiskWatch:
             return
         try:
             await _until_made(inotify, root.path)
-            await _Watches(inotify, root, self._ingests, self._news).follow()
+            await _Watches(inotify, root, self._ingests, self._callbacks).follow()
         except OSError as exc:
             # The root is missing, or the inotify watch limit is reached.
             log.debug("content root cannot be watched", root=str(root.path), reason=str(exc))
@@ -116,8 +116,8 @@ class DiskWatch:
         present = root.digests()
         if self._seen is not None:
             for digest in present - self._seen:
-                self._news.on_arrival(digest)
-            self._news.on_removal(sorted(self._seen - present))
+                self._callbacks.on_arrival(digest)
+            self._callbacks.on_removal(sorted(self._seen - present))
         self._seen = present
 
 
@@ -140,11 +140,13 @@ async def _until_made(inotify: Inotify, path: Path) -> None:
 class _Watches:
     """The watches of one inotify instance on one root."""
 
-    def __init__(self, inotify: Inotify, root: ContentRoot, ingests: Ingests, news: DiskNews) -> None:
+    def __init__(
+        self, inotify: Inotify, root: ContentRoot, ingests: Ingests, callbacks: DiskCallbacks
+    ) -> None:
         self._inotify = inotify
         self._root = root
         self._ingests = ingests
-        self._news = news
+        self._callbacks = callbacks
         self._top = inotify.watch(root.path, _FILES | Mask.MOVE_SELF)
         self._ingests_top = -1
         self._algorithms: dict[int, str] = {}
@@ -167,7 +169,7 @@ class _Watches:
         self._watch_if_there(self._root.blobs, _DIRECTORY)
         for algorithm in ALGORITHMS:
             self._watch_blobs(algorithm)
-        self._news.on_watching()
+        self._callbacks.on_watching()
 
     def _watch_if_there(self, path: Path, mask: int) -> int:
         try:
@@ -215,7 +217,7 @@ class _Watches:
                 self._handle_blob(event, removed)
             else:
                 self._handle_directory(event)
-        self._news.on_removal([digest for digest in removed if self._root.blob_size(digest) is None])
+        self._callbacks.on_removal([digest for digest in removed if self._root.blob_size(digest) is None])
         for ingest_id in changed:
             self._ingests.refresh(self._root, ingest_id)
         for ingest_id in left:
@@ -229,9 +231,9 @@ class _Watches:
         if event.mask & _GONE:
             removed[digest] = None
         elif event.mask & Mask.MOVED_TO:
-            self._news.on_arrival(digest)
+            self._callbacks.on_arrival(digest)
         else:
-            self._news.on_written_in_place(digest)
+            self._callbacks.on_written_in_place(digest)
 
     def _handle_directory(self, event: FileEvent) -> None:
         is_gone = bool(event.mask & _GONE)
@@ -241,11 +243,11 @@ class _Watches:
             else:
                 self._watch_ingest(event.name)
         elif event.watch == self._top and event.name not in _DIRECTORIES:
-            self._news.on_file(event.name)
+            self._callbacks.on_file(event.name)
         elif not is_gone:
             # The first pull into a new store created blobs/, ingest/ or an algorithm's directory. Files may
             # have appeared in it before it was watched.
             self._watch_all()
             for digest in sorted(self._root.digests()):
                 if event.name in ("blobs", digest.algorithm):
-                    self._news.on_written_in_place(digest)
+                    self._callbacks.on_written_in_place(digest)

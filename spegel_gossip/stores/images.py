@@ -46,8 +46,8 @@ class Images:
         self._aliases: dict[Reference, dict[str, ImageRecord]] = {}
         self._whole: dict[TagName, dict[str, ImageRecord]] = {}
         self._looked_at: dict[str, tuple[Digest, ...]] = {}
-        self._resting: dict[Digest, dict[str, None]] = {}
-        self._odd: dict[str, Digest] = {}
+        self._dependents: dict[Digest, dict[str, None]] = {}
+        self._invalid: dict[str, Digest] = {}
         self._unread: dict[str, None] = {}
 
     def put(self, record: ImageRecord) -> bool:
@@ -64,8 +64,8 @@ class Images:
         if record is not None and record.reference is not None:
             del self._aliases[record.reference][name]
             self._publish_image(record.reference)
-            self._rest(name, ())
-            self._odd.pop(name, None)
+            self._set_dependencies(name, ())
+            self._invalid.pop(name, None)
             self._unread.pop(name, None)
             self._publish(record, is_whole=False)
 
@@ -85,7 +85,7 @@ class Images:
         names: dict[str, None] = {}
         for digest in digests:
             self._manifests.forget(digest)
-            names |= self._resting.get(digest, {})
+            names |= self._dependents.get(digest, {})
         return list(names)
 
     def judge(self, name: str) -> bool:
@@ -99,12 +99,12 @@ class Images:
             verdict = wholeness(record.target.digest, is_held=held, manifest=self._manifests.peek)
         except NotCachedError as exc:
             self._unread[name] = None
-            self._rest(name, (exc.digest,))
+            self._set_dependencies(name, (exc.digest,))
             self._publish(record, is_whole=False)
             return False
         except InvalidManifestError as exc:
             verdict = self._skip(record, str(exc))
-        self._rest(name, verdict.looked_at)
+        self._set_dependencies(name, verdict.looked_at)
         self._publish(record, is_whole=verdict.is_whole)
         return True
 
@@ -123,24 +123,24 @@ class Images:
             await trio.lowlevel.checkpoint()
 
     def _skip(self, record: ImageRecord, reason: str) -> Wholeness:
-        if self._odd.get(record.name) != record.target.digest:
-            self._odd[record.name] = record.target.digest
+        if self._invalid.get(record.name) != record.target.digest:
+            self._invalid[record.name] = record.target.digest
             metrics.IMAGES_SKIPPED.inc()
             log.warning(
                 "not sharing an image with an invalid manifest", image=record.name[:200], reason=reason
             )
         return Wholeness(is_whole=False, looked_at=(record.target.digest,))
 
-    def _rest(self, name: str, digests: tuple[Digest, ...]) -> None:
+    def _set_dependencies(self, name: str, digests: tuple[Digest, ...]) -> None:
         for digest in self._looked_at.pop(name, ()):
-            names = self._resting.get(digest, {})
+            names = self._dependents.get(digest, {})
             names.pop(name, None)
             if not names:
-                self._resting.pop(digest, None)
+                self._dependents.pop(digest, None)
         if digests:
             self._looked_at[name] = digests
         for digest in digests:
-            self._resting.setdefault(digest, {})[name] = None
+            self._dependents.setdefault(digest, {})[name] = None
 
     def _publish_image(self, reference: Reference) -> None:
         if records := self._aliases[reference]:

@@ -68,7 +68,7 @@ class Ingests:
         self._on_commit = on_commit
         self._observer = observer
         self._ingests: dict[str, IngestDirectory] = {}
-        self._of: dict[Digest, dict[str, IngestDirectory]] = {}
+        self._by_digest: dict[Digest, dict[str, IngestDirectory]] = {}
         """The index by digest, so that a miss does not scan every abandoned ingest."""
 
         self._foreign: dict[str, None] = {}
@@ -78,7 +78,7 @@ class Ingests:
 
     def find(self, digest: Digest) -> IngestDirectory | None:
         """Return the readable ingest of a blob that has the most data."""
-        candidates = [ingest for ingest in self._of.get(digest, {}).values() if ingest.has_data]
+        candidates = [ingest for ingest in self._by_digest.get(digest, {}).values() if ingest.has_data]
         return max(candidates, key=lambda ingest: (ingest.offset, ingest.id), default=None)
 
     def open(self, root: ContentRoot, digest: Digest) -> GrowingFile:
@@ -127,7 +127,7 @@ class Ingests:
     def _look_at(self, root: ContentRoot, ingest_id: str) -> None:
         ingest = self._ingests.get(ingest_id)
         if ingest is None:
-            ingest = self._meet(root, ingest_id)
+            ingest = self._track(root, ingest_id)
             if ingest is None:
                 return
         if ingest.total == 0:
@@ -142,7 +142,7 @@ class Ingests:
             if ingest.has_data:
                 self.end(root, ingest_id)
                 return
-        self._show(ingest.digest)
+        self._publish(ingest.digest)
 
     def left(self, root: ContentRoot, ingest_id: str) -> None:
         """Handle a writer closing an ingest, either to commit it or because its pull ended."""
@@ -157,21 +157,21 @@ class Ingests:
         ingest = self._ingests.pop(ingest_id, None)
         if ingest is None:
             return
-        self._of[ingest.digest].pop(ingest_id)
-        if not self._of[ingest.digest]:
-            del self._of[ingest.digest]
+        self._by_digest[ingest.digest].pop(ingest_id)
+        if not self._by_digest[ingest.digest]:
+            del self._by_digest[ingest.digest]
         size = root.blob_size(ingest.digest)
         if ingest.has_data and self._observer is not None:
             self._observer.data_went(ingest, is_committed=size is not None)
         if size is not None and ingest.digest not in self._inventory.blobs:
             self._committing[ingest.digest] = size
             self._on_commit(ingest.digest)
-        self._show(ingest.digest)
+        self._publish(ingest.digest)
 
     def settle(self, digest: Digest) -> None:
         """Stop listing a blob as partial once the outcome of its commit is known."""
         if self._committing.pop(digest, None) is not None:
-            self._show(digest)
+            self._publish(digest)
 
     def scan(self, root: ContentRoot) -> list[str]:
         """Refresh all ingests and return the ids found on disk."""
@@ -186,16 +186,16 @@ class Ingests:
     def _look_for(self, root: ContentRoot, digest: Digest) -> None:
         """Refresh one blob's ingests, and any ingests not seen before."""
         present = dict.fromkeys(root.ingest_ids())
-        for ingest_id in list(self._of.get(digest, ())):
+        for ingest_id in list(self._by_digest.get(digest, ())):
             if ingest_id not in present:
                 self.end(root, ingest_id)
-        known = self._of.get(digest, {})
+        known = self._by_digest.get(digest, {})
         for ingest_id in present:
             is_new = ingest_id not in self._ingests and ingest_id not in self._foreign
             if is_new or ingest_id in known:
                 self.refresh(root, ingest_id)
 
-    def _meet(self, root: ContentRoot, ingest_id: str) -> IngestDirectory | None:
+    def _track(self, root: ContentRoot, ingest_id: str) -> IngestDirectory | None:
         """Start tracking a new ingest. Return None if it is foreign or has no ref yet."""
         if ingest_id in self._foreign:
             return None
@@ -203,7 +203,7 @@ class Ingests:
         digest = None if ref is None or not ref.startswith(self._prefix) else digest_of_ref(ref)
         if digest is not None:
             ingest = self._ingests[ingest_id] = IngestDirectory(ingest_id, digest)
-            self._of.setdefault(digest, {})[ingest_id] = ingest
+            self._by_digest.setdefault(digest, {})[ingest_id] = ingest
             return ingest
         if ref is not None and root.ingest_data(ingest_id).exists():
             # The data file is created last, so the ref is final.
@@ -218,11 +218,11 @@ class Ingests:
             if (digest := digest_of_ref(record.ref)) is not None
         }
         changed = [ingest.digest for ingest in (*self._ingests.values(), *found.values())]
-        self._ingests, self._of = found, {}
+        self._ingests, self._by_digest = found, {}
         for ingest in found.values():
-            self._of.setdefault(ingest.digest, {})[ingest.id] = ingest
+            self._by_digest.setdefault(ingest.digest, {})[ingest.id] = ingest
         for digest in dict.fromkeys(changed):
-            self._show(digest)
+            self._publish(digest)
 
     def clear(self) -> None:
         """Drop all ingests, because their content root is no longer watched."""
@@ -232,13 +232,13 @@ class Ingests:
                 # The outcome is unknown. Report a commit, so that the data is not flagged as corrupt.
                 self._observer.data_went(ingest, is_committed=True)
         self._ingests.clear()
-        self._of.clear()
+        self._by_digest.clear()
         self._foreign.clear()
         self._committing.clear()
         for digest in dict.fromkeys(changed):
-            self._show(digest)
+            self._publish(digest)
 
-    def _show(self, digest: Digest) -> None:
+    def _publish(self, digest: Digest) -> None:
         committing = self._committing.get(digest)
         ingest = self.find(digest)
         if committing is not None:

@@ -117,7 +117,7 @@ class Inventory:
         self.images: dict[Reference, ImageChanged] = {}
         self._awaited: dict[Digest, trio.Event] = {}
         self.availability = availability
-        self._news: deque[ContentEvent] = deque([AvailabilityChanged(availability)])
+        self._events: deque[ContentEvent] = deque([AvailabilityChanged(availability)])
         self._woken = trio.Event()
 
     def add_blob(self, digest: Digest, size: int) -> bool:
@@ -127,7 +127,7 @@ class Inventory:
         metrics.BLOB_BYTES.inc(size - self.blobs.get(digest, 0))
         self.blobs[digest] = size
         metrics.BLOBS.set(len(self.blobs))
-        self._tell(BlobAdded(digest, size))
+        self._emit(BlobAdded(digest, size))
         return True
 
     def remove_blob(self, digest: Digest) -> bool:
@@ -137,7 +137,7 @@ class Inventory:
             return False
         metrics.BLOB_BYTES.dec(size)
         metrics.BLOBS.set(len(self.blobs))
-        self._tell(BlobRemoved(digest))
+        self._emit(BlobRemoved(digest))
         return True
 
     def set_tag(self, tag: TagChanged) -> None:
@@ -145,21 +145,21 @@ class Inventory:
         if self.tags.get(tag.name) != tag:
             self.tags[tag.name] = tag
             metrics.TAGS.set(len(self.tags))
-            self._tell(tag)
+            self._emit(tag)
 
     def remove_tag(self, name: TagName) -> None:
         if self.tags.pop(name, None) is not None:
             metrics.TAGS.set(len(self.tags))
-            self._tell(TagRemoved(name))
+            self._emit(TagRemoved(name))
 
     def set_image(self, image: ImageChanged) -> None:
         if self.images.get(image.name) != image:
             self.images[image.name] = image
-            self._tell(image)
+            self._emit(image)
 
     def remove_image(self, name: Reference) -> None:
         if self.images.pop(name, None) is not None:
-            self._tell(ImageRemoved(name))
+            self._emit(ImageRemoved(name))
 
     def set_partial(self, digest: Digest, status: PartialStatus | None) -> None:
         """Record a blob's download progress. None means that its ingest has ended."""
@@ -169,9 +169,9 @@ class Inventory:
             self._awaited.pop(digest).set()
         if status is not None:
             self.partials[digest] = status
-            self._tell(PartialChanged(digest, status))
+            self._emit(PartialChanged(digest, status))
         elif self.partials.pop(digest, None) is not None:
-            self._tell(PartialRemoved(digest))
+            self._emit(PartialRemoved(digest))
         metrics.PARTIALS.set(len(self.partials))
 
     async def partial_change(self, digest: Digest) -> None:
@@ -180,28 +180,28 @@ class Inventory:
 
     def leave_partial(self, digest: Digest) -> None:
         """Report that an incomplete ingest no longer has a writer."""
-        self._tell(PartialLeft(digest))
+        self._emit(PartialLeft(digest))
 
     def set_availability(self, availability: Availability) -> None:
         metrics.CONNECTED.set(availability.is_connected)
         if self.availability != availability:
             self.availability = availability
-            self._tell(AvailabilityChanged(availability))
+            self._emit(AvailabilityChanged(availability))
 
     async def run_emitter(self, emit: Emit) -> None:
         """Emit queued events in order, until cancelled."""
         passed = 0
         while True:
-            while self._news:
-                await emit(self._news.popleft())
+            while self._events:
+                await emit(self._events.popleft())
                 passed += 1
                 if passed % EMIT_BURST == 0:
                     await trio.lowlevel.checkpoint()
             self._woken = trio.Event()
             await self._woken.wait()
 
-    def _tell(self, event: ContentEvent) -> None:
-        self._news.append(event)
+    def _emit(self, event: ContentEvent) -> None:
+        self._events.append(event)
         self._woken.set()
 
 

@@ -21,19 +21,19 @@ class SlotYieldedError(SpegelGossipError):
 
 
 class Segment(Protocol):
-    """A run of a blob's bytes that one source has begun to send. It is a `transfer.stream.PeerSegment`."""
+    """A byte range of a blob that one source has started to send. Implemented by `PeerSegment`."""
 
     @property
     def source(self) -> str:
-        """The member who sends it."""
+        """The name of the sending member."""
 
     @property
     def head(self) -> bytes:
-        """Bytes that came along with the response head; they precede those of the socket."""
+        """The first body bytes, which were read together with the response headers."""
 
     @property
     def length(self) -> int:
-        """Bytes promised, `head` included."""
+        """The segment's expected length, including `head`."""
 
     @property
     def stall_timeout(self) -> float:
@@ -46,25 +46,18 @@ class Segment(Protocol):
         """Set the socket's low-water mark."""
 
     def keeps_pace(self, *, waited: float, moved: int) -> bool:
-        """Say whether to go on reading from this source; False means to ask for the next segment.
+        """Report progress periodically. False means that the caller should switch to the next segment.
 
-        Whoever reads calls it from time to time.
-
-        Args:
-            waited: seconds for which the source, and not the client, was waited for since the last call
-            moved: bytes that were read since the last call
+        Since the last call, `moved` bytes were read and `waited` seconds were spent waiting for the source.
         """
 
 
 class BlobStream(Protocol):
-    """The bytes `[start, stop)` of one blob, from one source after another.
-
-    It is a `transfer.stream.PeerBlobStream`.
-    """
+    """The bytes `[start, stop)` of a blob, with failover between sources. See `PeerBlobStream`."""
 
     @property
     def digest(self) -> Digest:
-        """The blob."""
+        """The blob's digest."""
 
     @property
     def size(self) -> int:
@@ -80,11 +73,11 @@ class BlobStream(Protocol):
 
     @property
     def source(self) -> str:
-        """The member who serves now (or served last)."""
+        """The name of the current or last source."""
 
     @property
     def head(self) -> bytes:
-        """Bytes that came along with the first source's answer; the first segment has them too."""
+        """The first segment's `head`."""
 
     async def next_segment(self, offset: int) -> Segment:
         """Return the segment that starts at `offset`.
@@ -97,33 +90,23 @@ class BlobStream(Protocol):
         """
 
     async def aclose(self, *, delivered: int) -> None:
-        """Close the stream. A fully read connection returns to the pool.
+        """Close the stream. A fully read connection returns to the pool. Idempotent.
 
-        Safe to call twice; the first call counts.
-
-        Args:
-            delivered: bytes handed on in all, so that a clean end is told from a cut
+        `delivered` is the total number of bytes passed to the client, which shows whether the stream
+        completed.
         """
 
 
 class BlobFetcher(Protocol):
-    """Gets blobs from other nodes.
-
-    It is `transfer.fetcher.PeerBlobFetcher`, or `registry.standalone.NoPeers` without a cluster.
-    """
+    """Fetches blobs from peers. Implemented by `PeerBlobFetcher`, and by `NoPeers` without a cluster."""
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> BlobStream:
-        """Return a stream once its first byte has arrived.
-
-        Args:
-            digest: the blob
-            start: offset of the first byte wanted
-            stop: offset after the last byte wanted; None for the end
+        """Open the bytes `[start, stop)` of a blob, and return once the first has arrived.
 
         Raises:
-            RoutingError: nobody has it, nobody could be asked, or every holder failed.
+            RoutingError: there is no holder, no owner responded, or every holder failed.
             InvalidRangeError: the blob is shorter than `start`.
-            SlotYieldedError: the client is to ask again.
+            SlotYieldedError: the client must retry.
         """
 
     async def size(self, digest: Digest) -> int:
@@ -136,11 +119,9 @@ class BlobFetcher(Protocol):
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
         """Return a manifest from another node, verified against its digest.
 
-        Args:
-            digest: of the manifest
-            may_lease: whether the client itself fetches it from upstream if this fails (a GET by digest);
-                a HEAD or a tag never makes this node the one that fetches
+        Set `may_lease` only if the client falls back to fetching it from the registry, as after a GET by
+        digest. A HEAD or a tag must not take the lease.
 
         Raises:
-            RoutingError: as for `open`; a holder that sends other bytes has failed.
+            RoutingError: as for `open`. A digest mismatch counts as a failed holder.
         """

@@ -24,7 +24,7 @@ from spegel_gossip.diagnostics.admin.shapes import LogShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
-from spegel_gossip.net.http.places import Limits
+from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.http.server import HttpServer
 
 REQUESTS = Counter(

@@ -15,7 +15,7 @@ from spegel_gossip.membership.gossip.event_log import EventLog
 from spegel_gossip.membership.gossip.joining import SeedFailure, seed_failure
 from spegel_gossip.membership.gossip.tcp_watch import PADDING, PING_PATH
 from spegel_gossip.net.wire.client import PeerClient
-from spegel_gossip.net.wire.metrics import QuietLog
+from spegel_gossip.net.wire.metrics import RateLimitedLog
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.routing.interface import Peer
@@ -51,7 +51,7 @@ class Streams:
         self._event_log = event_log
         self._settle = settle
         self._answering = trio.CapacityLimiter(MAX_ANSWERS)
-        self._log_failed = QuietLog("unhandled exception in a push-pull")
+        self._log_failed = RateLimitedLog("unhandled exception in a push-pull")
         self.seed_failures: BoundedTable[Address, SeedFailure] = BoundedTable(MAX_SEED_FAILURES)
         self.open_count = 0
         """Outgoing streams in progress."""

@@ -27,7 +27,7 @@ from spegel_gossip.net.http.head import (
     render_head,
     render_refusal,
 )
-from spegel_gossip.net.http.places import Place, Presence
+from spegel_gossip.net.http.limits import DisconnectWatcher, Permit
 
 GONE: Final = frozenset(
     {
@@ -49,10 +49,10 @@ BODY_TIMEOUT: Final = 30.0
 SEND_TIMEOUT: Final = 20.0
 """Seconds that a send may stay blocked because the client is not reading."""
 
-FAREWELL_TIMEOUT: Final = 1.0
+LINGER_TIMEOUT: Final = 1.0
 """Seconds to wait for the client's FIN after sending ours."""
 
-FAREWELL_BYTES: Final = 32 << 20
+LINGER_BYTES: Final = 32 << 20
 """Maximum input discarded while closing: twice the largest request body."""
 
 _LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
@@ -67,15 +67,15 @@ class Connection:
         self,
         sock: trio.socket.SocketType,
         peer: object,
-        place: Place,
-        presence: Presence,
+        permit: Permit,
+        disconnects: DisconnectWatcher,
         is_stopping: Callable[[], bool],
     ) -> None:
         """`is_stopping` returns whether the server is draining."""
         self.socket = sock
         self.peer = peer
-        self.place = place
-        self.presence = presence
+        self.permit = permit
+        self.disconnects = disconnects
         self.is_stopping = is_stopping
         self.fd = sock.fileno()
         self._unread = b""
@@ -88,17 +88,17 @@ class Connection:
             OSError, BrokenResourceError: the client disconnected.
         """
         while True:
-            self.place.begin_silence()
+            self.permit.mark_idle()
             try:
                 head = await self._read_head()
                 if head is None:
                     return
                 request = parse_head_untrusted(head)
             except BadRequestError as exc:
-                self.place.end_silence()
+                self.permit.mark_active()
                 await self.send(render_refusal(exc.status, str(exc)))
                 raise
-            self.place.end_silence()
+            self.permit.mark_active()
             exchange = Exchange(self, request)
             await handler(exchange)
             if exchange.is_chunked and exchange.is_complete:
@@ -120,7 +120,7 @@ class Connection:
             if not rest:
                 return
             try:
-                with self.place.stalling(), trio.fail_after(SEND_TIMEOUT):
+                with self.permit.stalling(), trio.fail_after(SEND_TIMEOUT):
                     await trio.lowlevel.wait_writable(self.fd)
             except trio.TooSlowError as exc:
                 raise trio.BrokenResourceError(f"the client read nothing for {SEND_TIMEOUT:g} s") from exc
@@ -135,7 +135,7 @@ class Connection:
         self._unread = self._unread[length:]
         with trio.move_on_after(BODY_TIMEOUT):
             while missing > 0:
-                with self.place.stalling():
+                with self.permit.stalling():
                     data = await self._receive(min(missing, _BODY_READ_BYTES))
                 if not data:
                     raise BadRequestError(400, "truncated request body")
@@ -198,15 +198,15 @@ def without_delay(sock: trio.socket.SocketType) -> None:
 
 
 async def close_gently(sock: trio.socket.SocketType) -> None:
-    """Close with FIN rather than RST. Takes at most `FAREWELL_TIMEOUT`, even if cancelled.
+    """Close with FIN rather than RST. Takes at most `LINGER_TIMEOUT`, even if cancelled.
 
     Linux sends RST when a socket is closed with unread input, and the receiver then loses its own unread
     data. containerd fails a pull on RST, but resumes it on FIN.
     """
-    left = FAREWELL_BYTES
+    left = LINGER_BYTES
     try:
         sock.shutdown(socket.SHUT_WR)
-        with trio.move_on_after(FAREWELL_TIMEOUT, shield=True):
+        with trio.move_on_after(LINGER_TIMEOUT, shield=True):
             while left > 0 and (data := await sock.recv(_BODY_READ_BYTES)):
                 left -= len(data)
     except OSError:
@@ -253,13 +253,13 @@ class Exchange:
         return self._connection.peer
 
     @property
-    def place(self) -> Place:
+    def permit(self) -> Permit:
         """The connection's permit. Code that streams a body marks stalls on it."""
-        return self._connection.place
+        return self._connection.permit
 
     def while_client_waits(self) -> AbstractContextManager[trio.CancelScope]:
         """Return a scope that is cancelled if the client disconnects."""
-        return self._connection.presence.needed(self._connection.fd)
+        return self._connection.disconnects.watching(self._connection.fd)
 
     async def read_body(self, limit: int) -> bytes:
         """Return the request body.

@@ -20,7 +20,7 @@ from spegel_gossip.net.http.connection import (
     without_delay,
 )
 from spegel_gossip.net.http.head import BadRequestError, render_error, render_refusal
-from spegel_gossip.net.http.places import Limits, Place, Places, Presence
+from spegel_gossip.net.http.limits import ConnectionLimiter, DisconnectWatcher, Limits, Permit
 
 log = structlog.get_logger(__name__)
 
@@ -76,8 +76,8 @@ class HttpServer:
         """
         self._listener = trio.socket.from_stdlib_socket(listener)
         self._handler = handler
-        self._places = Places(limits or Limits())
-        self._presence = Presence()
+        self._limiter = ConnectionLimiter(limits or Limits())
+        self._disconnects = DisconnectWatcher()
         self._observer = observer or Observer()
         self._secure = secure
         self._answer_failure = answer_failure or _answer_failure
@@ -89,8 +89,8 @@ class HttpServer:
         """Serve until cancelled, or until drained."""
         try:
             async with trio.open_nursery() as looking:
-                looking.start_soon(self._places.run)
-                looking.start_soon(self._presence.run)
+                looking.start_soon(self._limiter.run)
+                looking.start_soon(self._disconnects.run)
                 async with trio.open_nursery() as connections:
                     task_status.started()
                     with self._accepting:
@@ -107,7 +107,7 @@ class HttpServer:
         The caller applies a timeout. Connections that are cut off end with a FIN.
         """
         self._accepting.cancel()
-        self._places.displace_silent()
+        self._limiter.close_idle()
         await self._ended.wait()
 
     async def _accept(self, connections: trio.Nursery) -> None:
@@ -118,19 +118,19 @@ class HttpServer:
                 # Out of file descriptors, or the client has already gone. Keep listening.
                 self._observer.refused("accept", str(exc))
                 if exc.errno in {errno.EMFILE, errno.ENFILE}:
-                    self._places.displace()
+                    self._limiter.evict()
                     await trio.sleep(ACCEPT_BACKOFF)
                 continue
-            if self._has_place():
-                connections.start_soon(self._serve, sock, peer, self._places.take())
+            if self._make_room():
+                connections.start_soon(self._serve, sock, peer, self._limiter.acquire())
             else:
                 self._observer.refused("connections_full", str(peer))
                 connections.start_soon(self._refuse, sock)
 
-    def _has_place(self) -> bool:
-        if not self._places.is_full:
+    def _make_room(self) -> bool:
+        if not self._limiter.is_full:
             return True
-        if not self._places.displace():
+        if not self._limiter.evict():
             return False  # all are being served
         self._observer.displaced()
         return True
@@ -147,25 +147,25 @@ class HttpServer:
         finally:
             self._refusing -= 1
 
-    async def _serve(self, sock: trio.socket.SocketType, peer: object, place: Place) -> None:
+    async def _serve(self, sock: trio.socket.SocketType, peer: object, permit: Permit) -> None:
         self._observer.opened()
         try:
-            with place.scope:
+            with permit.scope:
                 if sock.family != socket.AF_UNIX:
                     without_delay(sock)
                 if self._secure is not None:
-                    place.begin_silence()
+                    permit.mark_idle()
                     sock = await self._secure(sock)
-                await Connection(sock, peer, place, self._presence, self._is_stopping).serve(self._answer)
+                await Connection(sock, peer, permit, self._disconnects, self._is_stopping).serve(self._answer)
         except BadRequestError as exc:
             self._observer.refused("garbage", f"{peer}: {exc}")
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as exc:
-            if not _says_that_client_left(exc):
+            if not _is_disconnect(exc):
                 self._observer.refused("socket", f"{peer}: {exc}")
         finally:
-            self._places.give_back(place)
+            self._limiter.release(permit)
             self._observer.closed()
-            if place.is_silent:
+            if permit.is_idle:
                 sock.close()  # no response is in flight, so an RST is harmless
             else:
                 await close_gently(sock)
@@ -179,7 +179,7 @@ class HttpServer:
             self._observer.refused("garbage", str(exc))
             failure = exc.status, str(exc)
         except Exception as exc:
-            if _says_that_client_left(exc):
+            if _is_disconnect(exc):
                 raise
             request = exchange.request
             log.exception(
@@ -192,7 +192,7 @@ class HttpServer:
         return self._accepting.cancel_called
 
 
-def _says_that_client_left(exc: Exception) -> bool:
+def _is_disconnect(exc: Exception) -> bool:
     if isinstance(exc, OSError):
         return exc.errno in GONE
     return isinstance(exc, trio.BrokenResourceError | trio.ClosedResourceError)

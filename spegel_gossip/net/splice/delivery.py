@@ -20,7 +20,7 @@ from enum import Enum
 import trio
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.net.http.places import Place
+from spegel_gossip.net.http.limits import Permit
 
 
 class TransferError(SpegelGossipError):
@@ -126,7 +126,7 @@ class Outlet:
         *,
         progress_timeout: float,
         throttle: Throttle | None = None,
-        place: Place | None = None,
+        permit: Permit | None = None,
         count_transfers: Callable[[], int] = lambda: 1,
     ) -> None:
         """Start tracking progress.
@@ -134,7 +134,7 @@ class Outlet:
         The transfer times out after `progress_timeout` seconds without progress. A stalled client may also
         lose its connection slot. `count_transfers` returns the number of transfers that share `QUEUE_BUDGET`.
         """
-        self._place = place
+        self._permit = permit
         self.moved = 0
         self._permitted = 0
         self._throttle = throttle
@@ -214,7 +214,7 @@ class Outlet:
             ClientGoneError: the socket was closed.
             ClientStalledError: the client read nothing within the progress timeout.
         """
-        stalling = nullcontext() if self._place is None else self._place.stalling()
+        stalling = nullcontext() if self._permit is None else self._permit.stalling()
         # The timeout restarts here, so that a slow source does not count against the client.
         with stalling, trio.move_on_after(self._progress_timeout):
             try:

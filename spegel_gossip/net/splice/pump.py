@@ -14,7 +14,7 @@ from typing import Protocol
 import trio
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.net.http.places import Place
+from spegel_gossip.net.http.limits import Permit
 from spegel_gossip.net.splice.delivery import (
     ClientGoneError,
     ClientStalledError,
@@ -123,7 +123,7 @@ class Pump:
         part: ByteRange,
         *,
         throttle: Throttle | None = None,
-        place: Place | None = None,
+        permit: Permit | None = None,
         observer: Observer = nullcontext,
     ) -> Delivery:
         """Respond with a range of a blob, and close the source. See `send` for the options.
@@ -153,7 +153,7 @@ class Pump:
                 part.length - begun,
                 observer=observer,
                 throttle=throttle,
-                place=place,
+                permit=permit,
             )
         else:
             await close_source(source, delivered=begun)
@@ -168,7 +168,7 @@ class Pump:
         count: int,
         *,
         throttle: Throttle | None = None,
-        place: Place | None = None,
+        permit: Permit | None = None,
         observer: Observer = nullcontext,
     ) -> Delivery:
         """Send `count` bytes of a blob from `offset`, and close the source.
@@ -176,7 +176,7 @@ class Pump:
         A peer that fails or stalls is replaced within the same body. The socket must stay open until this
         returns, because a worker thread may be using it. `throttle` applies only to local content.
         """
-        outlet = self._outlet(sock, throttle, place)
+        outlet = self._outlet(sock, throttle, permit)
         if not is_committed(source):
             work = partial(self._push_stream, outlet, source, offset, count)
         elif (fd := source.fileno()) is not None:
@@ -226,13 +226,13 @@ class Pump:
         self._pipes.close()
 
     def _outlet(
-        self, sock: trio.socket.SocketType, throttle: Throttle | None, place: Place | None = None
+        self, sock: trio.socket.SocketType, throttle: Throttle | None, permit: Permit | None = None
     ) -> Outlet:
         return Outlet(
             sock,
             progress_timeout=self._config.progress_timeout,
             throttle=throttle,
-            place=place,
+            permit=permit,
             count_transfers=lambda: self.active,
         )
 

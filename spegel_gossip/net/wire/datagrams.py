@@ -26,7 +26,7 @@ from prometheus_client import Counter
 from spegel_gossip.errors import ConfigError, DecodeError
 from spegel_gossip.net.wire import metrics
 from spegel_gossip.net.wire.credentials import Credentials, Mismatch, first_counter
-from spegel_gossip.net.wire.metrics import QuietLog
+from spegel_gossip.net.wire.metrics import RateLimitedLog
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.names import MAX_NAME_BYTES, name_hash
 from spegel_gossip.util.bounded import BoundedTable
@@ -317,9 +317,9 @@ class Datagrams:
         self._is_v6 = sock.family == socket.AF_INET6
         self._envelope = Envelope(credentials)
         self._handlers: dict[int, DatagramHandler] = {}
-        self._log_dropped = QuietLog("datagram dropped")
-        self._log_unsent = QuietLog("datagram not sent")
-        self._log_failed = QuietLog("unhandled exception in datagram handler")
+        self._log_dropped = RateLimitedLog("datagram dropped")
+        self._log_unsent = RateLimitedLog("datagram not sent")
+        self._log_failed = RateLimitedLog("unhandled exception in datagram handler")
         self.max_body = self._envelope.max_body
         """Maximum body size in bytes."""
 

@@ -55,7 +55,7 @@ QUIET_INTERVAL = 60.0
 """Minimum seconds between log lines for the same event."""
 
 
-class QuietLog:
+class RateLimitedLog:
     """Logs an event at most once a minute, with the number of suppressed occurrences."""
 
     def __init__(self, event: str) -> None:

@@ -16,12 +16,12 @@ import trio
 from spegel_gossip.errors import ConfigError, DecodeError
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, BadRequestError
-from spegel_gossip.net.http.places import Limits
+from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.http.server import HttpServer, Observer
 from spegel_gossip.net.wire import metrics, signing
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import checked_address
-from spegel_gossip.net.wire.metrics import QuietLog
+from spegel_gossip.net.wire.metrics import RateLimitedLog
 from spegel_gossip.net.wire.response import MAX_BODY_BYTES
 from spegel_gossip.net.wire.signing import (
     BodySealer,
@@ -226,7 +226,7 @@ class _ConnectionMetrics(Observer):
     """Records metrics for peer connections."""
 
     def __init__(self) -> None:
-        self._log_refused = QuietLog("peer request refused")
+        self._log_refused = RateLimitedLog("peer request refused")
 
     def opened(self) -> None:
         metrics.CONNECTIONS.inc()

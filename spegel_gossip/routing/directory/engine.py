@@ -126,7 +126,7 @@ class Directory:
         return self._ring_change_at
 
     def change_to(self, ring: Ring) -> RingChange:
-        """Prepare a ring change. Precompute it with `look_at_some`, then pass it to `apply`."""
+        """Prepare a ring change. Precompute it with `compare_batch`, then pass it to `apply`."""
         keys = [*self._advertisement.records, *self._shard.keys]
         return RingChange(self._ring, ring, keys)
 
@@ -223,7 +223,7 @@ class Directory:
         asked = QuestionKey(key, view_of(self.owners(key)))
         return self._answer_key(asked, purpose, self.name, now, unix_ms)
 
-    def look_after_spreads_by(self, describe: DescribeSpread, note_holder: NoteHolder) -> None:
+    def attach_swarm(self, describe: DescribeSpread, note_holder: NoteHolder) -> None:
         """Register the swarm's callbacks for describing a blob's transfers and learning of new holders."""
         self._answering.describe_spread, self._answering.note_holder = describe, note_holder
 

@@ -98,7 +98,7 @@ class RingChange:
         self._seen: dict[PackedKey, None] = {}
         self._waiting = list(dict.fromkeys(keys))
 
-    def look_at_some(self) -> bool:
+    def compare_batch(self) -> bool:
         """Compare the next batch of keys, and return whether any remain."""
         burst = self._waiting[-COMPARE_BATCH:]
         del self._waiting[-COMPARE_BATCH:]

@@ -78,7 +78,7 @@ class FetchDriver:
         self._pending = PendingRequests(self.wake_if_due)
         self.asker = DirectoryClient(directory, transport, self._pending)
         self.node = SwarmNode(directory, first_id=first_id, can_yield=can_yield, can_reach=self.can_reach)
-        directory.look_after_spreads_by(self.node.describe, self.node.holder_added)
+        directory.attach_swarm(self.node.describe, self.node.holder_added)
         self._rechecks: deque[PackedKey] = deque()
         self._streaming = 0
         self._is_changing_ring = False
@@ -281,7 +281,7 @@ class FetchDriver:
         else:
             ring = self._directory.ring.changed_to(members)
         change = self._directory.change_to(ring)
-        while change.look_at_some():
+        while change.compare_batch():
             await trio.lowlevel.checkpoint()
         self._directory.apply(change, trio.current_time())
         self._is_changing_ring = False

@@ -70,16 +70,16 @@ from spegel_gossip.swim.member import Member, MemberRecord
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LookupConfig:
-    """How this node takes part in the directory."""
+    """Settings of the routing component."""
 
     spread_interval: float = SPREAD_INTERVAL
     """Seconds over which advertisements to a new owner are spread."""
 
     state_dir: Path | None = None
-    """Where observations of tags and purges survive a restart; None: they do not."""
+    """The directory that persists tag observations and purges, or None to keep them in memory."""
 
     advertises_reached_only: bool = False
-    """Whether a blob is advertised only once an image or a request that the filters allow reached it."""
+    """Whether to advertise only blobs referenced by an image or request that the filters allow."""
 
     can_yield: bool = True
     """Whether the client retries an empty response, as containerd does."""
@@ -89,7 +89,7 @@ _DEFAULT_CONFIG: Final = LookupConfig()
 
 
 class Lookup:
-    """This node as asker, owner and holder. Implements `Router`."""
+    """Runs this node's directory and swarm engines. Implements `Router`."""
 
     def __init__(
         self,
@@ -108,22 +108,22 @@ class Lookup:
         reacher: Reacher | None = None,
         config: LookupConfig = _DEFAULT_CONFIG,
     ) -> None:
-        """Register on both sockets; nothing is sent before `run`.
+        """Register the UDP and HTTP handlers. Nothing is sent before `run`.
 
         Args:
-            record: this node as a member
-            datagrams: the UDP socket, for questions and small news
-            client: for what does not fit into a datagram
-            server: where others send such things
-            has: looks into the content store itself, past every inventory
-            set_note: has gossip's pings to a member carry a note
-            is_udp_blocked: whether gossip reaches a member over TCP only
+            record: this node's member record
+            datagrams: carries lookups and small updates
+            client: sends messages that need TCP
+            server: receives such messages
+            has: checks whether the content store has a blob
+            set_note: attaches a note to the pings for a member
+            is_udp_blocked: whether a member is reachable over TCP only
             on_unreachable: called when a transfer from a member fails to connect or stalls
-            fails_over_tcp: whether gossip knows that a member answers over UDP only
-            may_advertise: whether the operator's filters let a tag be known
-            rng: chance; seed it to repeat a run
-            reacher: has images looked through, where it matters what reaches a blob
-            config: what the operator decides
+            fails_over_tcp: whether a member is reachable over UDP only
+            may_advertise: whether the filters allow a tag
+            rng: the random generator; seed it for reproducible runs
+            reacher: tracks which repositories reference a blob, for filters and scopes
+            config: the settings
         """
         self._config = config
         self._reacher = reacher
@@ -162,15 +162,15 @@ class Lookup:
         datagrams.handle(DatagramKind.DIRECTORY, self._driver.receive_datagram)
         server.route(BATCH_PATH, self._driver.serve_batch)
 
-    # -- the router port ----------------------------------------------------------------------
+    # The Router interface.
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
         """Return the live holders of a blob, best first.
 
         Raises:
-            NoHolderError: the owners said nobody.
-            HoldersSkippedError: they said nobody that this node can reach.
-            OwnersUnreachableError: nobody could be asked.
+            NoHolderError: the owners know of no holder.
+            HoldersSkippedError: every holder is unreachable from this node.
+            OwnersUnreachableError: no owner gave a usable response.
         """
         if purpose is Purpose.SEARCH:
             return await self._search(digest)
@@ -183,13 +183,13 @@ class Lookup:
         return Holders(digest, tuple(peers), answer.size)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        """Return what a tag names in the cluster, by the newest observation.
+        """Resolve a tag in the cluster, by its newest observation.
 
-        `holders` is empty when this node is the only one to have that manifest.
+        `holders` is empty if only this node has the manifest.
 
         Raises:
-            NoHolderError: nobody has a whole image of that tag.
-            OwnersUnreachableError: nobody could be asked.
+            NoHolderError: no node has a complete image with this tag.
+            OwnersUnreachableError: no owner gave a usable response.
         """
         answer = await self._finder.find_answer(name, Purpose.READ, "tag")
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
@@ -197,7 +197,7 @@ class Lookup:
         if digest is None or (not peers and not self._directory.has_advertised(pack_key(digest))):
             raise NoHolderError(name)
         if peers:
-            # Who has a tag has the manifest that it names, which is what the mirror asks for next.
+            # A tag's holders also have its manifest, which is looked up next. Cache that.
             self._finder.know(pack_key(digest), replace(answer, digest=None, observed_at_ms=0))
         return TagHolders(name, digest, answer.observed_at_ms / 1000, tuple(peers))
 
@@ -206,15 +206,15 @@ class Lookup:
         self._driver.node.lacks(parts)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Remember what this node's mirror just told its containerd about a tag."""
+        """Record the mirror's response to a resolve request."""
         self._tagging.answered(name, observed_at)
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
-        """Return when upstream said that a tag names a digest; 0: nobody knows, None: it was purged."""
+        """Return when the registry confirmed this digest for the tag: 0 if unknown, None if purged."""
         return self._tagging.observed_at(name, digest)
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Tell the owners that a holder answered 404 for what its record promised."""
+        """Tell the owners that a holder returned 404 for a blob that it advertises."""
         metrics.MISSES.labels("reported").inc()
         key = pack_key(digest)
         self._finder.forget(key)
@@ -236,7 +236,7 @@ class Lookup:
         """The swarm's driver."""
         return self._driver
 
-    # -- news from the other parts ------------------------------------------------------------
+    # Events from other components.
 
     def on_membership(self, event: MembershipEvent) -> None:
         """Handle a membership event without blocking."""
@@ -253,7 +253,7 @@ class Lookup:
                 self._driver.node.member_gone(member.name, now, unix_ms())
             case NoteReceived(name, note):
                 if not self._directory.receive_note(name, note):
-                    return  # as nearly always, twice a second: an idle node need not wake for it
+                    return  # the summaries match, so an idle node need not wake its driver
             case UdpBlocked(member):
                 self._transport.only_streams_reach(member.name, now)
             case BootRaised(boot):
@@ -261,7 +261,7 @@ class Lookup:
             case ClockDiffers(member, seconds):
                 self._tagging.clock_differs(member.name, seconds)
             case NameConflicted():
-                pass  # gossip shows it; the ring has one place for a name
+                pass  # reported by gossip; the ring has one entry per name
         self._driver.wake()
 
     async def on_content(self, event: ContentEvent) -> None:
@@ -270,8 +270,7 @@ class Lookup:
         self._driver.on_content(event)
         match event:
             case PartialChanged() | PartialRemoved() | PartialLeft() | AvailabilityChanged() | ImageRemoved():
-                # Only what is whole is a record, and availability is the store's own affair: the driver
-                # need not wake for it, up to fifty times a second for each ingest.
+                # These change no record. Do not wake the driver up to 50 times a second per ingest.
                 return
             case BlobAdded(digest, size):
                 self._blob_added(digest, size, now)
@@ -288,7 +287,7 @@ class Lookup:
         self._driver.wake()
         await trio.lowlevel.checkpoint()
 
-    # -- what can be seen ---------------------------------------------------------------------
+    # Inspection.
 
     def peer(self, name: str) -> Peer | None:
         """Return a live member other than this node."""
@@ -296,19 +295,19 @@ class Lookup:
 
     @property
     def ring(self) -> Ring:
-        """The ring as this node sees it; not to be changed."""
+        """The ring in use. Callers must not modify it."""
         return self._directory.ring
 
     def owners(self, key: Key) -> tuple[str, ...]:
-        """Return who owns a key, the first owner in front."""
+        """Return a key's owners in order of preference."""
         return self._directory.owners(pack_key(key))
 
     async def survey(self, key: Key) -> KeyView:
-        """Ask every owner of a key what it knows; a second at most."""
+        """Query all owners of a key, within one second."""
         return await survey(key, self._directory, self._asker, zone_of=self._zone_of)
 
     async def purge(self, name: TagName) -> PurgeView:
-        """Have the whole cluster forget what it knows of a tag; return how many were told within 2 s."""
+        """Purge a tag on all members, and report how many acknowledge within 2 s."""
         return await self._tagging.purge(name)
 
     def counts(self) -> EngineCounts:
@@ -328,7 +327,7 @@ class Lookup:
                 nursery.start_soon(self._reacher.run)
             await self._driver.run(task_status=task_status)
 
-    # -- helpers ------------------------------------------------------------------------------
+    # Helpers.
 
     async def _search(self, digest: Digest) -> Holders:
         view = await self.survey(digest)

@@ -29,7 +29,7 @@ from spegel_gossip.stores.containerd.survey import ContentReader, Survey, survey
 from spegel_gossip.stores.containerd.wrong_blobs import IngestVerifier
 from spegel_gossip.stores.content import Availability, ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot
-from spegel_gossip.stores.disk_watch import DiskNews, DiskWatch
+from spegel_gossip.stores.disk_watch import DiskCallbacks, DiskWatch
 from spegel_gossip.stores.images import Images, ManifestCache
 from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.stores.inventory import ImageRecord, Inventory, reference_of
@@ -83,7 +83,7 @@ class ContainerdFollower:
         )
         self.disk = DiskWatch(
             self.ingests,
-            DiskNews(
+            DiskCallbacks(
                 on_watching=lambda: self.queue.reconcile(after=0),
                 on_arrival=self._on_arrival,
                 on_removal=self.remove_blobs,

@@ -20,7 +20,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.stores.content import Availability, ContentStoreError, ContentStoreUnavailableError
-from spegel_gossip.stores.disk_watch import DiskNews, DiskWatch
+from spegel_gossip.stores.disk_watch import DiskCallbacks, DiskWatch
 from spegel_gossip.stores.images import Images, ManifestCache
 from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.stores.inventory import ImageRecord, Inventory
@@ -61,7 +61,7 @@ class LayoutFollower:
         self.ingests = Ingests("", inventory, on_commit=self._on_arrival)
         self._disk = DiskWatch(
             self.ingests,
-            DiskNews(
+            DiskCallbacks(
                 on_watching=self.reconcile,
                 on_arrival=self._on_arrival,
                 on_removal=self.remove_blobs,

@@ -7,9 +7,9 @@ import pytest
 import trio
 import trio.testing
 
-from spegel_gossip.net.http import places
+from spegel_gossip.net.http import limits
 from spegel_gossip.net.http.connection import Exchange
-from spegel_gossip.net.http.places import Limits
+from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.http.server import HttpServer
 
 LARGE = bytes(16 << 20)
@@ -213,7 +213,7 @@ async def test_one_who_is_served_keeps_the_place_and_one_too_many_hears_so(serve
 async def test_who_does_not_send_the_body_gives_the_place_to_another(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(places, "STALL_GRACE", 0.0)
+    monkeypatch.setattr(limits, "STALL_GRACE", 0.0)
     async with AsyncExitStack() as stack:
         await fill(served, stack, 20, get("/", "Content-Length: 9", method="POST"))
         await trio.testing.wait_all_tasks_blocked(0.01)
@@ -224,7 +224,7 @@ async def test_who_does_not_send_the_body_gives_the_place_to_another(
 async def test_who_does_not_read_gives_the_place_to_another(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(places, "STALL_GRACE", 0.0)
+    monkeypatch.setattr(limits, "STALL_GRACE", 0.0)
     async with AsyncExitStack() as stack:
         for stream in await fill(served, stack, 4, get("/endless")):
             await stream.receive_some(1)  # it is being sent to

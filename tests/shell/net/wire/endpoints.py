@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from spegel_gossip.net.http.places import Limits
+from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import Datagrams

@@ -42,7 +42,7 @@ async def test_a_drained_server_answers_what_was_asked_and_takes_no_more(
 async def test_a_server_with_idle_connections_only_is_drained_at_once(
     endpoints: Endpoints, keyring: Keyring | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "FAREWELL_TIMEOUT", 10.0)  # no farewell is waited for either
+    monkeypatch.setattr(connection, "LINGER_TIMEOUT", 10.0)  # a lingering close must not delay it either
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     await a.client.call(b.peer, "GET", "/nothing")
 

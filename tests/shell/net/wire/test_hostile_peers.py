@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from shell.net.wire.endpoints import Endpoint, Endpoints, make_keyring
-from spegel_gossip.net.http.places import Limits
+from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.response import (
     MAX_BODY_BYTES,

@@ -13,7 +13,7 @@ from fakes.blob_sources import FileReader
 from shell.net.wire.certificates import Authority
 from shell.net.wire.endpoints import make_keyring
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.net.http.places import Limits
+from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire import tls
 from spegel_gossip.net.wire.client import PeerClient

@@ -18,7 +18,7 @@ def gained(change: RingChange, keys: list[PackedKey]) -> dict[PackedKey, tuple[s
 def test_what_changes_hands_is_found_whether_looked_at_before_or_not() -> None:
     ahead = RingChange(BEFORE, AFTER, keys=KEYS)
     slices = 1
-    while ahead.look_at_some():
+    while ahead.compare_batch():
         slices += 1
     expected = {key: ("joiner",) for key in KEYS if "joiner" in AFTER.preference_list(token_of(key))}
     assert slices == 3
@@ -28,7 +28,7 @@ def test_what_changes_hands_is_found_whether_looked_at_before_or_not() -> None:
 
 def test_what_came_while_it_was_looked_through_is_found_too() -> None:
     change = RingChange(BEFORE, AFTER, keys=KEYS[:10])
-    change.look_at_some()
+    change.compare_batch()
     assert gained(change, KEYS) == gained(RingChange(BEFORE, AFTER), KEYS)
 
 

@@ -36,7 +36,7 @@ class Cluster:
         self.nodes = {name: SwarmNode(one, first_id=1) for name, one in self.directories.items()}
         ring = Ring.of(dict.fromkeys(NAMES, ""))
         for name, one in self.directories.items():
-            one.look_after_spreads_by(self.nodes[name].describe, self.nodes[name].holder_added)
+            one.attach_swarm(self.nodes[name].describe, self.nodes[name].holder_added)
             one.start(0.0)
             for other in NAMES:
                 one.member_alive(other, 1, "", 0.0)

@@ -3,13 +3,13 @@ from __future__ import annotations
 import trio
 from structlog.testing import capture_logs
 
-from spegel_gossip.net.wire.metrics import QUIET_INTERVAL, QuietLog
+from spegel_gossip.net.wire.metrics import QUIET_INTERVAL, RateLimitedLog
 
 
 async def test_a_flood_is_one_line_a_minute_that_counts_the_rest(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    quiet = QuietLog("dropped")
+    quiet = RateLimitedLog("dropped")
     with capture_logs() as lines:
         for _ in range(100):
             quiet(reason="garbage")

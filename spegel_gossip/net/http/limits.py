@@ -32,36 +32,36 @@ class Limits:
     """Seconds allowed between a response and the end of the next request's headers."""
 
 
-class Place:
+class Permit:
     """One connection's share of the limit. Evicting the connection cancels `scope`."""
 
-    __slots__ = ("_places", "_waiting", "is_silent", "scope", "was_served")
+    __slots__ = ("_limiter", "_waiting", "is_idle", "scope", "was_served")
 
-    def __init__(self, places: Places) -> None:
+    def __init__(self, limiter: ConnectionLimiter) -> None:
         self.scope = trio.CancelScope()
-        self.is_silent = True
+        self.is_idle = True
         """Whether no request is in progress."""
 
         self.was_served = False
         """Whether the connection has ever sent a request."""
 
-        self._places = places
-        self._waiting = places.strangers
+        self._limiter = limiter
+        self._waiting = limiter.unused
 
-    def begin_silence(self) -> None:
-        self.is_silent = True
-        self._waiting = self._places.known if self.was_served else self._places.strangers
+    def mark_idle(self) -> None:
+        self.is_idle = True
+        self._waiting = self._limiter.idle if self.was_served else self._limiter.unused
         self._waiting[self] = trio.current_time()
 
-    def end_silence(self) -> None:
-        self.is_silent = False
+    def mark_active(self) -> None:
+        self.is_idle = False
         self.was_served = True
         self._waiting.pop(self, None)
 
     @contextmanager
     def stalling(self) -> Iterator[None]:
         """Mark the connection as blocked on its client in the middle of a request."""
-        self._waiting = self._places.stalled
+        self._waiting = self._limiter.stalled
         self._waiting[self] = trio.current_time()
         try:
             yield
@@ -69,50 +69,50 @@ class Place:
             self._waiting.pop(self, None)
 
 
-class Places:
+class ConnectionLimiter:
     """Tracks one server's connections. Each table lists the longest-waiting connection first."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._taken = 0
-        self.strangers: dict[Place, float] = {}
-        self.known: dict[Place, float] = {}
-        self.stalled: dict[Place, float] = {}
+        self.unused: dict[Permit, float] = {}
+        self.idle: dict[Permit, float] = {}
+        self.stalled: dict[Permit, float] = {}
 
-    def take(self) -> Place:
+    def acquire(self) -> Permit:
         self._taken += 1
-        return Place(self)
+        return Permit(self)
 
-    def give_back(self, place: Place) -> None:
+    def release(self, permit: Permit) -> None:
         self._taken -= 1
-        for waiting in (self.strangers, self.known, self.stalled):
-            waiting.pop(place, None)
+        for waiting in (self.unused, self.idle, self.stalled):
+            waiting.pop(permit, None)
 
     @property
     def is_full(self) -> bool:
         """Whether the connection limit is reached."""
         return self._taken >= self._limits.max_connections
 
-    def displace(self) -> bool:
+    def evict(self) -> bool:
         """Evict one connection, or return False if all are active.
 
         Connections that never sent a request go first, then idle keep-alive ones, then stalled ones. Within
         each group the oldest goes first, since a new client may just be about to send.
         """
         now = trio.current_time()
-        for waiting, grace in ((self.strangers, 0.0), (self.known, 0.0), (self.stalled, STALL_GRACE)):
-            for place, since in waiting.items():
+        for waiting, grace in ((self.unused, 0.0), (self.idle, 0.0), (self.stalled, STALL_GRACE)):
+            for permit, since in waiting.items():
                 if since + grace > now:
                     break
-                _hang_up(place, waiting)
+                _hang_up(permit, waiting)
                 return True
         return False
 
-    def displace_silent(self) -> None:
+    def close_idle(self) -> None:
         """Close all connections that have no request in progress."""
-        for waiting in (self.strangers, self.known):
-            for place in list(waiting):
-                _hang_up(place, waiting)
+        for waiting in (self.unused, self.idle):
+            for permit in list(waiting):
+                _hang_up(permit, waiting)
 
     async def run(self) -> None:
         """Close connections that exceed their idle timeout, until cancelled."""
@@ -120,24 +120,24 @@ class Places:
             await trio.sleep(self._limits.first_timeout)
             now = trio.current_time()
             for waiting, timeout in (
-                (self.strangers, self._limits.first_timeout),
-                (self.known, self._limits.idle_timeout),
+                (self.unused, self._limits.first_timeout),
+                (self.idle, self._limits.idle_timeout),
             ):
-                for place in [place for place, since in waiting.items() if since + timeout <= now]:
-                    _hang_up(place, waiting)
+                for permit in [permit for permit, since in waiting.items() if since + timeout <= now]:
+                    _hang_up(permit, waiting)
 
 
-def _hang_up(place: Place, waiting: dict[Place, float]) -> None:
+def _hang_up(permit: Permit, waiting: dict[Permit, float]) -> None:
     # Remove it now, so that the next eviction does not pick it again while it closes.
-    del waiting[place]
-    place.scope.cancel()
+    del waiting[permit]
+    permit.scope.cancel()
 
 
-LOOK_INTERVAL: Final = 0.25
+POLL_INTERVAL: Final = 0.25
 """Seconds between checks for disconnected clients. Little work is wasted in that time."""
 
 
-class Presence:
+class DisconnectWatcher:
     """Cancels work whose client has disconnected."""
 
     def __init__(self) -> None:
@@ -145,7 +145,7 @@ class Presence:
         self._has_any = trio.Event()
 
     @contextmanager
-    def needed(self, fd: int) -> Iterator[trio.CancelScope]:
+    def watching(self, fd: int) -> Iterator[trio.CancelScope]:
         """Return a scope that is cancelled when the client closes socket `fd`."""
         with trio.CancelScope() as scope:
             self._waiting[fd] = scope
@@ -159,7 +159,7 @@ class Presence:
         """Poll the watched sockets until cancelled."""
         while True:
             await self._has_any.wait()
-            await trio.sleep(LOOK_INTERVAL)
+            await trio.sleep(POLL_INTERVAL)
             poller = select.poll()
             for fd in self._waiting:
                 poller.register(fd, select.POLLRDHUP)
