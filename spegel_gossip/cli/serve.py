@@ -138,7 +138,7 @@ class ServedNames:
             yield from images.get(name.tag, ())
 
     def tags_of(self, registry: str, repository: str) -> set[str]:
-        """Return the tags with which `find` finds an image in a repository."""
+        """Return the tags available in a repository."""
         return {tag for images in self._images_of(registry, repository) for tag in images}
 
     def _images_of(self, registry: str, repository: str) -> Iterator[Mapping[str, list[NamedEntry]]]:

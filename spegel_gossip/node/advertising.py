@@ -241,8 +241,7 @@ def check_reachable(host: str, seeds: Sequence[Address], *, why: str) -> None:
         not ipaddress.ip_address(seed.host).is_loopback for seed in seeds
     ):
         raise ConfigError(
-            f"{why} while the seeds are elsewhere; "
-            "give the address under which the other nodes reach this one"
+            f"{why}, but the seeds are on other machines; set an address that the other nodes can reach"
         )
 
 

@@ -335,7 +335,7 @@ class Directory:
         return rechecks
 
     def notes_to_set(self) -> list[tuple[str, bytes]]:
-        """Drain the notes to put on pings, by member."""
+        """Drain the changed record summaries to attach to SWIM pings, as (member, note) pairs."""
         return self._advertisement.notes()
 
     def _answer(self, question: OwnerQuestion, asker: str, now: float, unix_ms: int) -> bytes:

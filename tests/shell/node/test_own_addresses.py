@@ -22,7 +22,7 @@ def test_the_route_to_a_seed_decides() -> None:
 
 
 def test_only_loopback_while_the_seeds_are_elsewhere_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"^--advertise-address: .*give the address"):
+    with pytest.raises(ConfigError, match=r"^--advertise-address: .*set an address"):
         own_addresses(
             bound_host="::",
             port=PORT,
@@ -33,7 +33,7 @@ def test_only_loopback_while_the_seeds_are_elsewhere_is_refused() -> None:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_a_listener_on_loopback_is_refused_while_the_seeds_are_elsewhere(host: str) -> None:
-    with pytest.raises(ConfigError, match=r"^--peer-listen: .*loopback.*give the address"):
+    with pytest.raises(ConfigError, match=r"^--peer-listen: .*loopback.*set an address"):
         own_addresses(bound_host=host, port=PORT, seeds=[Address("10.0.0.1", PORT)])
     seeds = [Address("127.0.0.5", PORT), Address("::1", PORT)]
     assert own_addresses(bound_host=host, port=PORT, seeds=seeds) == (Address(host, PORT),)
