@@ -131,14 +131,19 @@ class Cluster:
 
 
 def supported_nodes(nodes: Sequence[Node]) -> list[Node]:
-    """Return the nodes that can run the mirror."""
-    supported = [
-        node
-        for node in nodes
-        if (info := node["status"]["nodeInfo"])["operatingSystem"] == "linux"
-        and info["architecture"] in ARCHITECTURES
-        and info["containerRuntimeVersion"].startswith("containerd:")
-    ]
+    """Return the nodes that can run the mirror, and warn about Linux nodes that would stall the rollout."""
+    supported = []
+    for node in nodes:
+        name, info = node["metadata"]["name"], node["status"]["nodeInfo"]
+        runtime, architecture = info["containerRuntimeVersion"], info["architecture"]
+        if info["operatingSystem"] != "linux":
+            continue
+        if architecture not in ARCHITECTURES or not runtime.startswith("containerd:"):
+            say(f"warning: {name} runs {runtime} on {architecture}: exclude it with nodeSelector", err=True)
+            continue
+        if any(one["status"] == "Unknown" for one in node["status"]["conditions"] if one["type"] == "Ready"):
+            say(f"warning: {name} is unreachable: the rollout waits until it returns or is deleted", err=True)
+        supported.append(node)
     if not supported:
         raise click.ClickException("no node runs containerd on amd64 or arm64 Linux: check the context")
     return supported

@@ -245,6 +245,15 @@ def test_a_value_reaches_its_setting(render: Render, value: str, setting: str) -
     assert getattr(config, setting) != default_of(setting)
 
 
+def test_the_test_pod_tolerates_no_unreachable_node(render: Render) -> None:
+    tolerations = named(render(), "Pod", "mirror-spegel-gossip-test")["spec"]["tolerations"]
+
+    assert [one["key"] for one in tolerations] == [
+        "node-role.kubernetes.io/control-plane",
+        "CriticalAddonsOnly",
+    ]
+
+
 def test_the_seeds_are_behind_a_name_that_exists(objects: Objects) -> None:
     config = config_of(objects, NODES[0])
     service = named(objects, "Service", "mirror-spegel-gossip-bootstrap")

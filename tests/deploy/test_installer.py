@@ -15,14 +15,17 @@ ROOT = Path(__file__).resolve().parents[2]
 installer = SimpleNamespace(**runpy.run_path(str(ROOT / "scripts" / "install.py")))
 
 
-def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, **info):
+def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, ready="True", **info):
     usual = {
         "operatingSystem": "linux",
         "architecture": "amd64",
         "containerRuntimeVersion": "containerd://2.2.6",
     }
     info = {"kubeletVersion": version, "osImage": image, **usual, **info}
-    return {"metadata": metadata or {}, "status": {"nodeInfo": info}}
+    return {
+        "metadata": {"name": "n1", **(metadata or {})},
+        "status": {"nodeInfo": info, "conditions": [{"type": "Ready", "status": ready}]},
+    }
 
 
 @pytest.mark.parametrize(
@@ -55,7 +58,7 @@ def test_mixed_platforms_are_not_guessed():
         installer.detect_platform([node(), node(image="Talos (v1.12.0)")])
 
 
-def test_nodes_that_cannot_run_the_mirror_do_not_count():
+def test_nodes_that_cannot_run_the_mirror_do_not_count(capsys):
     others = [
         node(operatingSystem="windows"),
         node(architecture="s390x"),
@@ -63,6 +66,7 @@ def test_nodes_that_cannot_run_the_mirror_do_not_count():
     ]
 
     assert installer.supported_nodes([*others, node()]) == [node()]
+    assert capsys.readouterr().err.count("nodeSelector") == 2
     with pytest.raises(click.ClickException, match="no node runs containerd"):
         installer.supported_nodes(others)
 
@@ -82,6 +86,11 @@ def test_an_invalid_repository_is_rejected_before_anything_runs(given):
 
     assert result.exit_code == 2
     assert "REPOSITORY" in result.output
+
+
+def test_an_unreachable_node_is_named(capsys):
+    assert installer.supported_nodes([node(ready="Unknown")])
+    assert "n1 is unreachable" in capsys.readouterr().err
 
 
 def test_missing_tools_are_named():
