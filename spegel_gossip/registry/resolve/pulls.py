@@ -56,6 +56,10 @@ class DeferredPull:
 class _Repository:
     pulls: list[DeferredPull] = field(default_factory=list)
     is_deferred: bool = False
+    """Whether the latest resolve request was left to the registry."""
+
+    fallbacks: BoundedTable[Reference, int] = field(default_factory=lambda: BoundedTable(MAX_PULLS))
+    """When the cluster resolved each name whose pull has not finished."""
 
 
 class PullTracker:
@@ -63,20 +67,25 @@ class PullTracker:
         self._repositories: BoundedTable[str, _Repository] = BoundedTable(MAX_REPOSITORIES)
 
     def deferred(self, pull: DeferredPull) -> None:
-        pulls = [*self._get(pull.name).pulls, pull][-MAX_PULLS:]
-        self._repositories[repository_of(pull.name)] = _Repository(pulls, is_deferred=True)
+        repository = self._repositories[repository_of(pull.name)] = self._get(pull.name)
+        repository.pulls = [*repository.pulls, pull][-MAX_PULLS:]
+        repository.is_deferred = True
 
-    def resolved_by_cluster(self, name: Reference) -> None:
-        repository = self._get(name)
+    def resolved_by_cluster(self, name: Reference, now_ms: int) -> None:
+        repository = self._repositories[repository_of(name)] = self._get(name)
         repository.pulls = [pull for pull in repository.pulls if pull.name != name]
+        repository.fallbacks[name] = now_ms
         repository.is_deferred = False
 
-    def is_deferred(self, name: Reference) -> bool:
-        """Whether the latest resolve request for the repository was left to the registry."""
-        return self._get(name).is_deferred
+    def are_all_confirmed(self, name: Reference, now_ms: int) -> bool:
+        """Whether the registry resolved every running pull of a repository. Blob requests name no pull."""
+        repository = self._get(name)
+        return repository.is_deferred and all(
+            now_ms - at > MAX_PULL_MS for at in repository.fallbacks.values()
+        )
 
     def manifest_requested(self, name: Reference, digest: Digest) -> None:
-        if self.is_deferred(name):
+        if self._get(name).is_deferred:
             for pull in self._get(name).pulls:
                 if len(pull.fetched) < MAX_PULLS:
                     pull.fetched.add(digest)
@@ -84,6 +93,7 @@ class PullTracker:
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
         """Return the deferred pull that stored an image, if any, and forget it and earlier attempts."""
         repository = self._get(name)
+        repository.fallbacks.pop(name, None)
         matching = [
             one for one in repository.pulls if one.name == name and one.may_have_stored(digest, stored_at_ms)
         ]

@@ -188,7 +188,7 @@ class Resolver:
 
     def resolved_by_cluster(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
         """Log and count a response that was given in place of the registry."""
-        self._pulls.resolved_by_cluster(name)
+        self._pulls.resolved_by_cluster(name, self._unix_ms())
         self.catalog.presume(name, digest, 0)
         metrics.FALLBACKS.labels(reason).inc()
         log.info(
@@ -220,7 +220,8 @@ class Resolver:
             raise DeferredToRegistryError(_REGISTRY_DECIDES)
         if not await self.scope.allows_as_blob(name, digest):
             raise ForeignManifestError(name)
-        self._confirmed_blobs[digest] = name.registry if self._pulls.is_deferred(name) else None
+        is_confirmed = self._pulls.are_all_confirmed(name, self._unix_ms())
+        self._confirmed_blobs[digest] = name.registry if is_confirmed else None
 
     def confirming_registry(self, digest: Digest) -> str | None:
         """The registry that resolved the pull that last requested this blob, and so can send it."""

@@ -341,3 +341,14 @@ async def test_an_anonymous_200_keeps_overruling_an_import(start):
 
     for mirror.outcome in (Outcome.FOUND, Outcome.THROTTLED, Outcome.DENIED):
         assert await mirror.resolve() == 404
+
+
+async def test_a_blob_counts_as_confirmed_only_while_no_fallback_of_its_repository_runs(start):
+    mirror, layer = await start(), OLD.blobs[1].digest
+    await mirror.pull(OLD)
+
+    for mirror.outcome, registry in ((Outcome.DENIED, NAME.registry), (Outcome.FAILED, None)):
+        await mirror.resolve("v1")
+        await mirror.resolve("missing")
+        await mirror.request("GET", f"blobs/{layer}")
+        assert mirror.resolver.confirming_registry(Digest.parse(layer)) == registry
