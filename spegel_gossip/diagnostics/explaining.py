@@ -37,6 +37,7 @@ from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse
 from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.registry.manifests import Observation, Tags
+from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import ExcludedError, check_name
@@ -205,7 +206,10 @@ class Explainer:
         if self._has_resolver(reference):
             decision, known = await self._resolve(reference)
             if known is None and not view.digest:
-                return self._not_found(NoHolderError(name), view), None
+                decision = self._not_found(NoHolderError(name), view)
+                registry = self._parts.resolver.upstreams.last_assessment(name.registry)
+                if registry.state is RegistryState.DOWN:
+                    decision["why"] += f", and the registry is down ({registry.detail})"
             return decision, known
         policy, now = self._parts.config.tag_policies.policy_of(name), time.time()
         try:

@@ -106,6 +106,7 @@ class PullLog:
 
     def _reset(self) -> None:
         self._observing_since = self.wall_clock() + SETTLING_TIME
+        self._unrequested.clear()  # the initial listing precedes the event that reports the connection
         self._bypasses.clear()
 
     def on_request(self, request: DistributionRequest, method: str) -> None:

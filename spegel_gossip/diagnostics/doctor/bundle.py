@@ -19,7 +19,7 @@ MAX_FILES: Final = 100
 MAX_FILE_BYTES: Final = 1 << 20
 """Only the end of a longer file is included."""
 
-LEFT_OUT: Final = "(left out)"
+REDACTED: Final = "(redacted)"
 
 _KEY = r"[\w.\-]*(?:auth|pass|secret|token|credential|cookie|api[_-]?key|private|signature)[\w.\-]*"
 _SECRETS = (
@@ -48,7 +48,7 @@ def write_bundle(path: Path, files: Mapping[str, str]) -> None:
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as archive:
         for name, text in files.items():
-            content = without_secrets(text).encode(errors="backslashreplace")
+            content = redact(text).encode(errors="backslashreplace")
             entry = tarfile.TarInfo(f"spegel-gossip/{name}")
             entry.size, entry.mode = len(content), 0o600
             archive.addfile(entry, io.BytesIO(content))
@@ -63,10 +63,10 @@ def write_bundle(path: Path, files: Mapping[str, str]) -> None:
         ) from exc
 
 
-def without_secrets(text: str) -> str:
+def redact(text: str) -> str:
     """Redact passwords, tokens and keys from text in any format."""
     for secret in _SECRETS:
-        text = secret.sub(rf"\1\2{LEFT_OUT}", text)
+        text = secret.sub(rf"\1\2{REDACTED}", text)
     return text
 
 
@@ -84,12 +84,12 @@ def files_of_machine(
         "var/lib/rancher/*/agent/etc/containerd/config.toml",
     )
     # Logs come last, because after many restarts they exceed the file limit.
-    places = [
+    paths = [
         *(path for root in roots for pattern in configuration for path in sorted(root.glob(pattern))),
         *(path for directory in hosts_dirs for path in sorted(directory.glob("*/hosts.toml"))),
         *(path for root in roots for path in sorted(root.glob("var/log/pods/*spegel-gossip*/*/*.log"))),
     ]
-    for path in list(dict.fromkeys(places))[:MAX_FILES]:
+    for path in list(dict.fromkeys(paths))[:MAX_FILES]:
         try:
             with path.open("rb") as file:
                 file.seek(max(0, path.stat().st_size - MAX_FILE_BYTES))

@@ -58,6 +58,8 @@ def summarize(explained: ExplainShape) -> str:
     parts, name = explained["parts"], _resolution(explained)
     if not parts:
         return "a pull goes to the registry" + (f": {name['why']}" if name else "")
+    if parts[0]["role"] == "blob" and parts[0]["decision"]["source"] == "upstream":
+        return f"a pull goes to the registry: {parts[0]['decision']['why']}"
     counts = Counter(part["decision"]["source"] for part in parts)
     peers = dict.fromkeys(member for part in parts for member in part["decision"]["members"][:1])
     if counts["local"] == len(parts):
@@ -187,7 +189,7 @@ def _slow_peers(explained: ExplainShape, senders: list[str], summary: str) -> Fi
 
 def _describe(image: str, pull: PullShape) -> str:
     sources = {"the registry": pull["upstream"], some_of(pull["senders"]) or "peers": pull["peers"]}
-    received = " and ".join(f"{size / MB:.1f} MB from {name}" for name, size in sources.items() if size)
+    received = " and ".join(f"{_format_size(size)} from {name}" for name, size in sources.items() if size)
     seconds, unpacking = pull["seconds"], pull["unpacking"]
     if pull["state"] == "unpacking":
         state = f"was downloaded in {seconds:.1f} s and has been unpacking for {unpacking:.0f} s"
@@ -198,6 +200,10 @@ def _describe(image: str, pull: PullShape) -> str:
         if unpacking >= 1:
             state += f" and unpacked {unpacking:.1f} s later"
     return f"{image} {state}: {received or 'no data received'}"
+
+
+def _format_size(size: int) -> str:
+    return f"{size / MB:.1f} MB" if size >= MB else f"{size / 1000:.1f} kB"
 
 
 def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Finding:

@@ -90,7 +90,9 @@ class InboundCheck:
             source = ""
         names = some_of(sorted({one.member for one in self._failures}))
         failure = TcpFailure("this node", advertised[0], fault, "", source)
-        yield Check.PEER_TCP.fail(
+        # An unconfirmed failure may be the fault of that one peer.
+        report = Check.PEER_TCP.fail if len(self._failures) > 1 else Check.PEER_TCP.warn
+        yield report(
             f"{names} cannot reach this node at {failure.address}: {failure.symptom}",
             failure.remedy(source="the other nodes"),
             cause="peers cannot connect to the node's advertised address",

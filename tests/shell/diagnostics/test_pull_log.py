@@ -8,7 +8,14 @@ from spegel_gossip.diagnostics.pull_log import PullLog
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.request import parse_request_untrusted
-from spegel_gossip.stores.content import BlobAdded, ImageChanged, ImageRemoved, PartialChanged, PartialStatus
+from spegel_gossip.stores.content import (
+    AvailabilityChanged,
+    BlobAdded,
+    ImageChanged,
+    ImageRemoved,
+    PartialChanged,
+    PartialStatus,
+)
 
 LAYER = Digest.of(b"layer")
 
@@ -126,3 +133,13 @@ async def test_a_long_download_samples_the_directory_a_few_times(
 
     assert runtime.log.was_registry_bound([LAYER]) is not is_complete_elsewhere
     assert 1 <= runtime.surveys <= pull_log.MAX_SAMPLES
+
+
+async def test_a_pull_that_began_before_a_slow_first_listing_is_not_a_bypass(autojump_clock, runtime):
+    await runtime.log.on_content(BlobAdded(manifest("v1"), 1))
+    await runtime.log.on_content(AvailabilityChanged(None))
+    await trio.sleep(30)
+
+    await runtime.log.on_content(ImageChanged(name("v1"), manifest("v1"), trio.current_time()))
+
+    assert runtime.log.bypasses() == []

@@ -13,7 +13,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.content import BlobAdded, TagChanged
-from spegel_gossip.transfer.arrivals import LOOK_INTERVAL, MAX_IMAGES, NAME_PATIENCE, Origin, Reports
+from spegel_gossip.transfer.arrivals import MAX_IMAGES, POLL_INTERVAL, TAG_TIMEOUT, Origin, Reports
 
 TAG = TagName.parse("docker.io/library/app:v1")
 MEGABYTE = 1_000_000
@@ -151,12 +151,12 @@ async def test_the_line_waits_for_the_end_of_an_answer_under_way(
     await store.add(ROOT, len(MANIFEST), MANIFEST)
     await store.add(first, LAYERS[first])
     await store.tag(MANIFEST)
-    await trio.sleep(LOOK_INTERVAL * 2)
+    await trio.sleep(POLL_INTERVAL * 2)
     assert store.said() == []
 
     arrivals.received(first, LAYERS[first], Origin.COMPLETE)
     arrivals.closed(first)
-    await trio.sleep(LOOK_INTERVAL * 2)
+    await trio.sleep(POLL_INTERVAL * 2)
 
     assert store.said() == ["image pulled: 1 layer, 1.0 MB: upstream 0.0, peers 1.0, 0.0 s"]
 
@@ -167,12 +167,12 @@ async def test_an_image_pulled_by_its_digest_is_called_by_it(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(store.reports.run)
         await pull(store)
-        await trio.sleep(NAME_PATIENCE + 2)
+        await trio.sleep(TAG_TIMEOUT + 2)
         assert store.said() == ["image pulled: 2 layers, 3.0 MB: upstream 1.0, peers 2.0, 0.0 s"]
         assert store.lines[0]["image"] == str(ROOT)
 
         await store.tag(MANIFEST)
-        await trio.sleep(NAME_PATIENCE + 2)
+        await trio.sleep(TAG_TIMEOUT + 2)
         assert len(store.lines) == 1
         nursery.cancel_scope.cancel()
 
@@ -197,7 +197,7 @@ async def test_images_that_are_never_whole_are_forgotten(
         await store.reports.on_content(TagChanged(tag, target, 0.0))
 
     await store.add(CONFIG, 500)
-    await trio.sleep(LOOK_INTERVAL * 2)
+    await trio.sleep(POLL_INTERVAL * 2)
 
     # Its bytes came once, however many images they are in; the oldest that is still waited for tells.
     assert [line["image"] for line in store.lines] == ["docker.io/library/app:v5"]

@@ -37,6 +37,8 @@ async def test_a_node_blames_itself_only_if_no_peer_connects(faults, source, ask
 
     assert sorted(requests) == list(asked)
     assert [one.remedy.partition(";")[0] for one in check.findings([OWN])] == ([remedy] if remedy else [])
+    for finding in check.findings([OWN]):
+        assert finding.level == ("warn" if OLD_RELEASE in faults.values() else "fail")
 
 
 async def test_a_peer_connects_back_only_to_members(nodes, monkeypatch):

@@ -7,7 +7,7 @@ from spegel_gossip.diagnostics.doctor.bundle import (
     MAX_FILES,
     BundleError,
     files_of_machine,
-    without_secrets,
+    redact,
     write_bundle,
 )
 
@@ -31,7 +31,7 @@ KEPT = 'server = "https://registry.example.com"\nsize = 3\nlevel = "warn"'
     ],
 )
 def test_secrets_are_left_out_of_any_format(text: str) -> None:
-    shown = without_secrets(f"{KEPT}\n{text}\n{KEPT}")
+    shown = redact(f"{KEPT}\n{text}\n{KEPT}")
 
     assert "hunter2x" not in shown
     assert shown.startswith(KEPT)
