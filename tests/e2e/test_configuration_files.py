@@ -10,7 +10,7 @@ from lab.process import run
 from spegel_gossip.stores.containerd.config_toml import (
     NEW_PLUGIN,
     OLD_PLUGIN,
-    of_files,
+    from_files,
     parse_release,
     read_files,
 )
@@ -56,7 +56,7 @@ def test_the_directory_that_is_read_is_the_one_that_containerd_makes_of_its_file
         dumped = tomllib.loads(run(str(build.daemon), "--config", str(main), "config", "dump"))
         plugin = OLD_PLUGIN if release < (2, 0) else NEW_PLUGIN
         theirs = dumped["plugins"].get(plugin, {}).get("registry", {}).get("config_path", "")
-        ours = of_files(release, read_files(main, Path("/"))).config_path
+        ours = from_files(release, read_files(main, Path("/"))).config_path
         if "/etc/containerd" not in ours and ours != theirs:
             wrong[version, tables, import_] = (ours, theirs)
     assert wrong == {}
