@@ -1,16 +1,25 @@
-"""Nodes as the status page may meet them. `python -m browser.scenes NAME PORT` serves one on loopback."""
+"""Cluster states for the status page. `python -m browser.scenes NAME PORT` serves one on loopback."""
 
 from __future__ import annotations
 
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 import trio
 
-from spegel_gossip.diagnostics.admin.shapes import MovingShape
+from fakes.reporting_members import ReportingMembers, held_image
+from spegel_gossip.diagnostics.cluster.reports import (
+    REGISTRY,
+    Link,
+    PullProgress,
+    ReportedFinding,
+    StatusReport,
+    encode,
+)
 from spegel_gossip.diagnostics.status.app import create_status_app
 from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
@@ -19,26 +28,28 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.health import Health
 
 MB = 1_000_000
-SLY_NAME = "<img src=x onerror=alert(1)>"
-"""What another node may call itself."""
+LONG_NAME = "registry.example.com/a/rather/long/path/of/an/image:2026-12-18"
+HOSTILE_NAME = "<img src=x onerror=alert(1)>"
+"""A name that another node might choose."""
 
-WRONG = [
+PROBLEMS = [
     {
         "check": "hosts-read",
         "level": "fail",
-        "summary": "containerd does not read /etc/containerd/certs.d: 3 images came past the mirror",
+        "summary": "containerd does not read /etc/containerd/certs.d: 3 images bypassed the mirror",
         "remedy": 'set config_path = "/etc/containerd/certs.d" and restart containerd',
         "age_s": 4000.0,
     },
     {
         "check": "peer-tcp",
         "level": "warn",
-        "summary": f"{SLY_NAME} answers UDP but not TCP at 10.0.3.7:29501",
+        "summary": f"{HOSTILE_NAME} answers UDP but not TCP at 10.0.3.7:29501",
         "remedy": "open TCP 29501 from this node to it",
         "age_s": None,
     },
 ]
-WELL = [{"check": "clock", "level": "ok", "summary": "the clocks agree", "remedy": "", "age_s": None}]
+PASSED = [{"check": "clock", "level": "ok", "summary": "the clocks agree", "remedy": "", "age_s": None}]
+FINISHED = PullProgress("registry.example/old:v1", "done", MB, (Link(REGISTRY, MB, MB, is_active=False),))
 
 
 def member(number: int, state: str = "alive", **other: object) -> dict[str, Any]:
@@ -65,19 +76,39 @@ def member(number: int, state: str = "alive", **other: object) -> dict[str, Any]
     }
 
 
-def on_its_way(*values: object) -> dict[str, Any]:
-    return dict(zip(MovingShape.__annotations__, values, strict=True))
+def pull(number: int, seconds: float, *, fan_out: int) -> PullProgress:
+    """Node 1 reads from the registry, and the others form a tree below it. The link to node 3 is slow."""
+    source = REGISTRY if number == 1 else f"node-{(number - 2) // fan_out + 1}"
+    rate = MB if number == 3 else 8 * MB
+    link = Link(source, int(min(199 * MB, 20 * MB + seconds * rate)), rate, is_active=True)
+    return PullProgress(LONG_NAME, "pulling", 200 * MB, (link,))
 
 
-def moving(began_at: float) -> list[dict[str, Any]]:
-    here = int(min(199 * MB, (time.monotonic() - began_at) * 8 * MB))
-    blob, other = "sha256:" + "1f" * 32, "sha256:" + "a7" * 32
-    return [
-        on_its_way(blob, "registry", "", "node-3", here, 200 * MB),
-        on_its_way(blob, "node", "node-3", "node-1", here // 2, 200 * MB),
-        on_its_way(other, "node", "node-1", "node-2", None, 31 * MB),
-        on_its_way(other, "waiting", "", "node-4", 0, 0),
-    ]
+async def start_members(scene: str, cluster: ReportingMembers) -> None:
+    for number in range(1, {"empty": 1, "thousand": 60}.get(scene, 5) + 1):
+        await cluster.add(f"node-{number}", zone=f"eu-central-1{'abc'[number % 3]}")
+    if scene == "broken":
+        cause = "containerd bypasses the mirror"
+        report = StatusReport(
+            (ReportedFinding("hosts-read", "fail", cause, HOSTILE_NAME, PROBLEMS[0]["remedy"]),),
+            registries_down=("registry.example",),
+            pulls=(
+                PullProgress(HOSTILE_NAME, "stalled", 9 * MB, (Link(HOSTILE_NAME, MB, 0, is_active=True),)),
+            ),
+        )
+        cluster.members[1].status = cluster.members[4].status = encode(report)
+    elif scene != "empty":
+        images = [held_image(number) for number in range(10_000 if scene == "thousand" else 3)]
+        cluster.members[1].images, cluster.members[2].images = encode(images), encode(images[:-1])
+
+
+async def roll_out(cluster: ReportingMembers, *, fan_out: int) -> None:
+    began_at = time.monotonic()
+    while True:
+        for number, node in enumerate(cluster.members, start=1):
+            pulls = (pull(number, time.monotonic() - began_at, fan_out=fan_out), FINISHED)
+            node.status = encode(StatusReport(registry_bytes=60 * MB, peer_bytes=420 * MB, pulls=pulls))
+        await trio.sleep(0.5)
 
 
 def snapshots(scene: str, began_at: float) -> dict[str, Any]:
@@ -85,12 +116,8 @@ def snapshots(scene: str, began_at: float) -> dict[str, Any]:
     members = [member(number) for number in range(1, {"thousand": 1001, "empty": 2}.get(scene, 6))]
     if is_broken:
         members[2] = member(3, "dead", zone="")
-        members[3] = member(4, tcp_blocked="it takes no connection", name=SLY_NAME)
+        members[3] = member(4, tcp_blocked="it takes no connection", name=HOSTILE_NAME)
         members[4] = member(5, "suspect", suspected_by=["node-2"], version="0.0.9")
-    names = [
-        "docker.io/library/nginx:1.27",
-        "registry.example.com/a/rather/long/path/of/an/image:2026-12-18",
-    ]
     return {
         "status": {
             "node": "node-1",
@@ -99,22 +126,11 @@ def snapshots(scene: str, began_at: float) -> dict[str, Any]:
             "ready": not is_broken,
             "reasons": [],
             "uptime_s": round(time.monotonic() - began_at + 90_000, 1),
-            "findings": [*WRONG, *WELL] if is_broken else WELL,
+            "findings": [*PROBLEMS, *PASSED] if is_broken else PASSED,
         },
         "activity": {
-            "moving": moving(began_at) if is_busy else [],
-            "more": 7 if scene == "thousand" else 0,
             "saved": {"seconds": 18_000.0, "upstream": 300 * MB, "peers": 2100 * MB if is_busy else 0},
             "answers": {"local": 800, "peer": 140, "miss": 60} if is_busy else {},
-        },
-        "images": {
-            "images": [
-                {"name": name, "digest": "sha256:" + "0" * 64, "size": 200 * MB, "nodes": len(members) - 2}
-                for name in names
-            ]
-            if is_busy
-            else [],
-            "more": 0,
         },
         "members": {
             "cluster": "prod",
@@ -132,12 +148,17 @@ async def run(scene: str, port: int) -> None:
     async def take(name: str, _query: Mapping[str, str]) -> object:
         return snapshots(scene, began_at)[name]
 
-    names = snapshots(scene, began_at)
-    app = create_status_app(
-        health=lambda: Health(is_ready=True), snapshots={one: partial(take, one) for one in names}
-    )
-    quart = QuartHandler(app)
-    await quart.serve_through(HttpServer(listen("PORT", Address("127.0.0.1", port)), quart))
+    with ExitStack() as stack:
+        async with trio.open_nursery() as nursery:
+            cluster = ReportingMembers(nursery, stack)
+            await start_members(scene, cluster)
+            if scene in {"busy", "thousand"}:
+                nursery.start_soon(partial(roll_out, cluster, fan_out=2 if scene == "busy" else 1))
+            view = cluster.view(min_copies=2 if scene == "thousand" else 1)
+            routes = {name: partial(take, name) for name in snapshots(scene, began_at)}
+            routes |= {"cluster": view.page_overview, "cluster-images": view.page_images}
+            quart = QuartHandler(create_status_app(health=lambda: Health(is_ready=True), snapshots=routes))
+            await quart.serve_through(HttpServer(listen("PORT", Address("127.0.0.1", port)), quart))
 
 
 if __name__ == "__main__":

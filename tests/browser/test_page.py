@@ -1,4 +1,4 @@
-"""The status page in a real Chromium, with nodes in every state. `PICTURES=DIR` keeps how it looked."""
+"""The status page in a real Chromium, with nodes in every state. `PICTURES=DIR` saves screenshots."""
 
 import os
 import shutil
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from browser.scenes import SLY_NAME
+from browser.scenes import HOSTILE_NAME, LONG_NAME
 from browser.webdriver import Browser
 from lab.absent import not_run
 from lab.ports import free_port
@@ -54,7 +54,14 @@ return [...document.querySelectorAll(".row > *")]
   .filter((cell) => cell.checkVisibility() && cell.scrollWidth > cell.clientWidth)
   .map((cell) => cell.innerText);
 """
-"""Cells that are too narrow for what stands in them."""
+"""Cells that are too narrow for their content."""
+
+TREE = """
+return [...document.querySelectorAll(".branch")]
+  .filter((branch) => branch.checkVisibility())
+  .map((branch) => [branch.querySelectorAll(".guide").length, branch.innerText.trim()]);
+"""
+"""The indentation and label of each row."""
 
 
 class Stage:
@@ -75,6 +82,14 @@ class Stage:
         self.play(scene)
         self.browser.open(f"http://127.0.0.1:{self.port}/")
         self.wait_for("members", "alive")
+        self.wait_for("healthy", " of ")
+        self.wait_for("image-note", "at risk")
+
+    def type(self, id_: str, text: str) -> None:
+        self.browser.run(
+            f"const box = document.getElementById({id_!r}); box.value = {text!r};"
+            "box.dispatchEvent(new Event('input'))"
+        )
 
     def answers(self) -> bool:
         try:
@@ -127,59 +142,73 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def stage(browser: Browser) -> Iterator[Stage]:
-    browser.look(width=1200)
+    browser.emulate(width=1200)
     stage = Stage(browser)
     yield stage
     stage.end()
 
 
-def test_a_busy_node_shows_what_moves_and_what_it_has(stage: Stage) -> None:
+def test_a_roll_out_is_drawn_live_as_a_tree(stage: Stage) -> None:
     stage.show("busy")
-    stage.wait_for("images", "200 MB")
-    before = stage.text("moving")
+    before = stage.text("rollouts")
 
-    assert "registry → node-3" in before
-    assert "node-3 → node-1" in before
-    assert "% of 200 MB" in before
-    assert "3 of 5 nodes" in stage.text("images")
-    assert stage.text("saved") == "2.10 GB"
-    wait_until(lambda: stage.text("moving") != before, what="progress without a reload", timeout=PATIENCE)
-    assert stage.browser.complaints() == []
+    assert before.startswith(LONG_NAME)
+    assert stage.browser.run(TREE) == [
+        [0, "registry"],
+        [1, "node-1 8.0 MB/s"],
+        [2, "node-2 8.0 MB/s"],
+        [3, "node-4 8.0 MB/s"],
+        [3, "node-5 8.0 MB/s"],
+        [2, "node-3 1.0 MB/s slowest link"],
+    ]
+    assert "% of 200.0 MB" in before
+    assert "single copy, on node-2" in stage.text("images")
+    assert [stage.text(id_) for id_ in ("verdict", "healthy", "saved")] == ["healthy", "5 of 5", "2.1 GB"]
+    stage.browser.run("document.querySelector('#rollouts summary').click()")
+    before = stage.text("rollouts")
+    wait_until(lambda: stage.text("rollouts") != before, what="progress without a reload", timeout=PATIENCE)
+    assert "done, 1.0 MB" in stage.text("rollouts"), "a finished roll-out stays expanded"
+    assert stage.browser.console_messages() == []
 
 
-def test_what_is_wrong_comes_first_and_names_stay_text(stage: Stage) -> None:
+def test_problems_of_other_nodes_come_first_and_names_stay_text(stage: Stage) -> None:
     stage.show("broken")
 
+    assert [stage.text(id_) for id_ in ("verdict", "healthy")] == ["unhealthy", "3 of 5"]
+    assert "containerd bypasses the mirror on 2 of 5 nodes: node-2 and node-5" in stage.text("problems")
+    assert stage.text("down-note") == "registry.example (from 2 nodes)"
+    assert "stalled at 11 %" in stage.text("rollouts")
     summary, remedy, *_ = [line for line in stage.text("findings").splitlines() if line]
     assert summary.startswith("containerd does not read /etc/containerd/certs.d")
     assert remedy.startswith("set config_path")
     assert stage.text("ready") == "not ready"
-    assert SLY_NAME in stage.text("rows")
+    assert all(HOSTILE_NAME in stage.text(id_) for id_ in ("rows", "problems", "rollouts"))
     assert stage.text("rows").count("runs 0.0.9") == 1
     assert stage.browser.run("return document.images.length") == 0
     headings = stage.browser.run("return [...document.querySelectorAll('h2')].map(one => one.innerText)")
-    assert [heading.split()[-1] for heading in headings] == ["wrong", "now", "node", "send", "alive"]
+    assert headings[4:7] == ["Problems", "Roll-outs", "Images in the cluster"]
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_node_that_is_gone_or_stands_still_is_not_shown_as_ready(stage: Stage, end: signal.Signals) -> None:
+def test_a_node_that_is_killed_or_frozen_is_not_shown_as_ready(stage: Stage, end: signal.Signals) -> None:
     stage.show("empty")
     assert stage.text("ready") == "ready"
     assert stage.process is not None
 
     stage.process.send_signal(end)
 
-    stage.wait_for("ready", "no answer")
-    assert "has not answered since" in stage.text("away")
+    stage.wait_for("ready", "no response")
+    assert stage.text("verdict") == "no response"
+    assert "has not responded since" in stage.text("away")
     stage.picture(f"gone-{end.name.lower()}")
     if end is signal.SIGSTOP:
         stage.process.send_signal(signal.SIGCONT)
     else:
         stage.play("empty")
-    wait_until(lambda: stage.text("ready") == "ready", what="the page to go on by itself", timeout=PATIENCE)
+    wait_until(lambda: stage.text("ready") == "ready", what="the page to resume", timeout=PATIENCE)
 
 
-def test_one_page_too_many_says_so_and_goes_on_when_another_is_closed(stage: Stage) -> None:
+def test_a_page_over_the_viewer_limit_resumes_when_another_closes(stage: Stage) -> None:
     stage.play("empty")
     with ExitStack() as others:
         for _ in range(MAX_VIEWERS):
@@ -187,7 +216,7 @@ def test_one_page_too_many_says_so_and_goes_on_when_another_is_closed(stage: Sta
                 urllib.request.urlopen(f"http://127.0.0.1:{stage.port}/api/live", timeout=PATIENCE)
             ).read(1)
         stage.browser.open(f"http://127.0.0.1:{stage.port}/")
-        stage.wait_for("away", "too many other pages")
+        stage.wait_for("away", "too many viewers")
 
     stage.wait_for("ready", "ready")
 
@@ -197,20 +226,22 @@ def test_it_can_be_read_on_every_screen(stage: Stage, scene: str) -> None:
     stage.show(scene)
     for width in (1200, 360):
         for is_dark in (False, True):
-            stage.browser.look(width=width, is_dark=is_dark)
+            stage.browser.emulate(width=width, is_dark=is_dark)
             stage.picture(f"{scene}-{'wide' if width > 600 else 'phone'}-{'dark' if is_dark else 'light'}")
             assert stage.browser.run("return document.documentElement.scrollWidth") <= width
             assert stage.browser.run(POOR_CONTRAST) == []
             assert stage.browser.run(CUT_OFF) == []
 
 
-def test_one_of_a_thousand_members_is_found_by_its_name(stage: Stage) -> None:
+def test_filters_find_one_of_a_thousand_members_and_ten_thousand_images(stage: Stage) -> None:
     stage.show("thousand")
     assert "950 more" in stage.text("rows-more")
 
-    stage.browser.run(
-        "const box = document.getElementById('filter'); box.value = 'NODE-999';"
-        "box.dispatchEvent(new Event('input'))"
-    )
+    assert "1 of 2 copies" in stage.text("images")
+    assert "9,975 more" in stage.text("images")
+
+    stage.type("filter", "NODE-999")
+    stage.type("pattern", "APP-7777")
 
     assert stage.text("rows").startswith("node-999")
+    stage.wait_for("images", "app-7777:v1")

@@ -1,4 +1,4 @@
-"""A browser, by as much of the WebDriver protocol as the tests need."""
+"""A minimal WebDriver client."""
 
 import base64
 import http.client
@@ -25,40 +25,40 @@ class Browser:
             "goog:chromeOptions": options,
             "goog:loggingPrefs": {"browser": "ALL"},
         }
-        self._session = f"/session/{self._ask('/session', capabilities={'alwaysMatch': wanted})['sessionId']}"
+        self._session = (
+            f"/session/{self._request('/session', capabilities={'alwaysMatch': wanted})['sessionId']}"
+        )
 
     def open(self, url: str) -> None:
-        """Go to a page."""
-        self._ask(f"{self._session}/url", url=url)
+        self._request(f"{self._session}/url", url=url)
 
     def run(self, script: str) -> Any:
-        """Return what the body of a function in JavaScript returns."""
-        return self._ask(f"{self._session}/execute/sync", script=script, args=[])
+        """Run a JavaScript function body and return its result."""
+        return self._request(f"{self._session}/execute/sync", script=script, args=[])
 
-    def look(self, *, width: int, height: int = 900, is_dark: bool = False) -> None:
-        """Take another screen."""
+    def emulate(self, *, width: int, height: int = 900, is_dark: bool = False) -> None:
+        """Emulate a screen size and colour scheme."""
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         self._command("Emulation.setDeviceMetricsOverride", screen)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if is_dark else "light"}
         self._command("Emulation.setEmulatedMedia", {"features": [scheme]})
 
-    def complaints(self) -> list[str]:
-        """Return what the console has said since it was last asked."""
-        return [entry["message"] for entry in self._ask(f"{self._session}/se/log", type="browser")]
+    def console_messages(self) -> list[str]:
+        """Return the console messages since the last call."""
+        return [entry["message"] for entry in self._request(f"{self._session}/se/log", type="browser")]
 
     def save(self, path: Path) -> None:
-        """Save a picture of the whole page."""
+        """Save a screenshot of the whole page."""
         wanted = {"captureBeyondViewport": True}
         path.write_bytes(base64.b64decode(self._command("Page.captureScreenshot", wanted)["data"]))
 
     def quit(self) -> None:
-        """End it."""
-        self._ask(self._session, method="DELETE")
+        self._request(self._session, method="DELETE")
 
     def _command(self, name: str, params: dict[str, Any]) -> Any:
-        return self._ask(f"{self._session}/goog/cdp/execute", cmd=name, params=params)
+        return self._request(f"{self._session}/goog/cdp/execute", cmd=name, params=params)
 
-    def _ask(self, path: str, *, method: str = "POST", **body: Any) -> Any:
+    def _request(self, path: str, *, method: str = "POST", **body: Any) -> Any:
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=TIMEOUT)
         try:
             connection.request(method, path, json.dumps(body), {"Content-Type": "application/json"})

@@ -16,31 +16,33 @@ def test_a_roll_out_is_named_while_it_runs_and_its_copies_are_listed(running_lab
     image = images.image(3501, [8 * images.MIB] * 2)
     size = sum(blob.size for blob in image.blobs)
     reference = running_lab.registry.push(image, "view/app", "v1")
-    herds.limit(running_lab, Links(registry=25.0))
+    herds.limit(running_lab, Links(registry=16.0))
 
     def rollouts():
         return [one for one in observer.admin("/cluster")["rollouts"] if one["image"] == reference]
 
-    def has_active_link():
+    def has_active_peer_link():
         links = [link for one in rollouts() for row in one["tree"] for link in row["links"]]
-        return any(link["active"] and link["rate"] for link in links)
+        return any(link["active"] and link["rate"] and link["source"] for link in links)
 
     with Herd(running_lab, image, reference) as herd:
         herd.begin(a, b)
-        wait_until(has_active_link, what="the roll-out to appear")
+        wait_until(has_active_peer_link, what="the roll-out to appear")
         herd.wait_ended()
     herds.lift(running_lab)
     wait_until(lambda: rollouts()[0]["done"] == 2, what="the roll-out to finish")
 
     (rollout,) = rollouts()
     assert {row["name"]: row["received"] for row in rollout["tree"]} == {"": 0, "a": size, "b": size}
-    assert min(rollout["upstream"], rollout["peers"]) > 0
+    assert abs(rollout["peers"] - observer.admin("/cluster")["peers"]) < size / 4
     wait_until(
         lambda: [one["holders"] for one in observer.cli_json("images", "view/app")["images"]] == [["a", "b"]],
         what="both copies to be listed",
     )
     (listed,) = observer.admin("/cluster/images", pattern="view/app")["images"]
     assert (listed["name"], listed["size"], listed["platforms"]) == (reference, size, {"linux/amd64": 2})
+    observer.wait_holders(reference, "a", "b")
+    assert observer.cli("holders", reference).count("16.8 MB") == 2
 
 
 def test_a_healthy_node_reports_the_faults_of_the_others(running_lab: Lab) -> None:

@@ -15,7 +15,7 @@ from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import Reference, without_transport
 
-MAX_IMAGES: Final = 50_000
+MAX_IMAGES: Final = 30_000
 """Distinct images in one list, which must fit the chart's memory limit."""
 
 MAX_HOLDERS: Final = 3

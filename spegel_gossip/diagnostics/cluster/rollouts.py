@@ -1,7 +1,7 @@
 """Merges the members' pulls of one image into a tree from the registry to the nodes.
 
 Each layer takes its own route, so the links of a whole image form a graph with cycles. The tree spans that
-graph along the links that carried the most bytes. A node's other links are listed with it.
+graph, preferring active links and then those with the most bytes. A node's other links are listed with it.
 """
 
 from __future__ import annotations
@@ -81,9 +81,9 @@ def _spanning_tree(links: _Links) -> dict[str, str | None]:
     outbound = defaultdict(list)
     for node, inbound in links.items():
         for link in inbound:
-            outbound[link.source].append((-link.received, node, link.source))
+            outbound[link.source].append((not link.is_active, -link.received, node, link.source))
     parents: dict[str, str | None] = {}
-    frontier: list[tuple[int, str, str]] = []
+    frontier: list[tuple[bool, int, str, str]] = []
 
     def attach(node: str, parent: str | None) -> None:
         if node not in parents:
@@ -95,7 +95,7 @@ def _spanning_tree(links: _Links) -> dict[str, str | None]:
         attach(root, None)
     for node in sorted(links, key=natural_order):
         while frontier:
-            attach(*heapq.heappop(frontier)[1:])
+            attach(*heapq.heappop(frontier)[2:])
         attach(node, None)  # No root leads here: it is waiting for a source, or part of a closed cycle.
     return parents
 

@@ -30,6 +30,12 @@ def test_nodes_that_exchange_layers_still_descend_from_the_registry():
     assert (shape["upstream"], shape["peers"]) == (500, 1300)
 
 
+def test_a_node_that_switched_sources_moves_to_its_current_one():
+    shape = build(a=[link("former", 900, is_active=False), link("current", 10)])
+
+    assert outline(shape) == ["current", "-a", "former"]
+
+
 def test_a_holder_and_a_waiting_node_are_roots():
     assert outline(build(a=[link("holder")], waiting=[])) == ["holder", "-a", "waiting"]
 
