@@ -1,5 +1,6 @@
 """Executes a plan on real containerds. Each node has one thread for its faults and one for its pulls."""
 
+import hashlib
 import random
 import signal
 import threading
@@ -225,11 +226,10 @@ class ChaosRun:
         for name, node in self._mirrored.items():
             if "Traceback" in node.log.read_text(errors="replace"):
                 yield f"{name} logged an unhandled exception"
-            for holding in self._held[name].values():
-                digests = self._images[holding.image_id].digests
-                # A discarded layer is missing, not corrupt.
-                if wrong := node.containerd.wrong_digests(digests):
-                    yield from (f"{name} has a corrupt {one}" for one in node.containerd.digests() & {*wrong})
+            for path in node.containerd.content.glob("blobs/sha256/*"):
+                with suppress(FileNotFoundError):  # garbage collection may be running
+                    if hashlib.sha256(path.read_bytes()).hexdigest() != path.name:
+                        yield f"{name} has a corrupt blob, sha256:{path.name}"
 
     def _check_agreement(self):
         try:

@@ -77,6 +77,7 @@ def test_docker_hosts_share_one_download_follow_tags_and_survive_an_outage(farm)
         outputs = list(threads.map(lambda node: docker(node, "pull", name), farm.nodes))
     assert all(old.root.digest in output for output in outputs)
     assert farm.registry.blob_bytes(old) == pytest.approx(20 * images.MIB, rel=0.1)
+    assert [one for one in a.admin("/findings")["findings"] if one["level"] == "fail"] == []
 
     farm.registry.push(new, "farm/base", "v1")
     assert new.root.digest in docker(a, "pull", name)
