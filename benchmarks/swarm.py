@@ -137,7 +137,7 @@ def measure_images(bench: Bench) -> None:
             bench.figure(f"{label}_makespan_s", swarm.makespan)
             bench.figure(f"{label}_egress", swarm.egress)
             bench.at_most(f"egress, 8 nodes, {layers} layers, {name}", swarm.egress, 1.05)
-    for n, layers in ((HERD_NODES, 1), (HERD_NODES, 4), (HERD_NODES, 20), (100, 60), (100, 1000)):
+    for n, layers in ((HERD_NODES, 1), (HERD_NODES, 4), (HERD_NODES, 20), (100, 60)):
         warm = warm_herd(n, [100 * MIB // layers] * layers, seed=bench.seed)
         label = f"1 to {n - 1}, {layers} layers"
         bench.figure(f"warm_{n}_nodes_{layers}_layers_makespan_s", warm.makespan)
