@@ -45,6 +45,8 @@ class TransferHistory:
         self.empty_answers = EmptyAnswers()
         self.active_at: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
         """When each peer last sent bytes."""
+        self.bytes_from: BoundedTable[str, int] = BoundedTable(MAX_REMEMBERED)
+        """A running total per peer, over all requests."""
         self.arrivals = arrivals
         self._zones = ZoneCounter(zone)
 

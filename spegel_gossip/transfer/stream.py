@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import select
 import socket
+from collections.abc import MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -149,7 +150,9 @@ class PeerBlobStream:
             self._leave(self._segment, offset, self._segment.failure())
         self._source = holder.peer.name
         if holder.partial is None:
-            pace = Pace(self._config, rates=self._history.rates)
+            pace = Pace(
+                self._config, rates=self._history.rates, totals=self._history.bytes_from, source=self._source
+            )
         else:  # it is as fast as what it receives from
             pace = Pace(self._config, drip=holder.drip, patience=holder.stall_timeout)
         now = trio.current_time()
@@ -317,8 +320,16 @@ class Pace:
         rates: Rates | None = None,
         drip: Drip | None = None,
         patience: float = 0.0,
+        totals: MutableMapping[str, int] | None = None,
+        source: str = "",
     ) -> None:
-        """Pass `rates` for a complete copy, or `drip` and its stall timeout for a partial copy."""
+        """Pass `rates` for a complete copy, or `drip` and its stall timeout for a partial copy.
+
+        Requests that share `totals` judge a source by what it sends to all of them: a busy one is not slow.
+        """
+        self._totals = {} if totals is None else totals
+        self._source = source
+        self._seen = self._totals.get(source, 0)
         self._config = config
         self._rates = rates
         self._drip = drip
@@ -341,6 +352,8 @@ class Pace:
         """
         if self._drip is not None and self._drip.came(moved, waited=waited, patience=self._patience):
             return Judgement.FALLEN_BEHIND
+        total = self._totals[self._source] = self._totals.get(self._source, self._seen) + moved
+        moved, self._seen = max(moved, total - self._seen), total
         self._waited += waited
         self._moved += moved
         worth = moved / self._config.min_rate if self._config.min_rate else math.inf

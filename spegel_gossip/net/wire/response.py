@@ -97,7 +97,9 @@ def _is_quiet(sock: trio.socket.SocketType) -> bool:
     return not poll.poll(0)
 
 
-HEAD_READ_BYTES = 16 * 1024
+HEAD_READ_BYTES = 80 * 1024
+"""Covers the 64 KiB of body that a holder sends with the head, so a small blob is relayed in one write."""
+
 MAX_HEAD_BYTES = 16 * 1024
 MAX_BODY_BYTES = 16 * 1024 * 1024
 """Maximum size of a buffered request or response body. A push-pull of 5,000 members is under 1 MiB."""
@@ -178,7 +180,7 @@ async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: 
     if not data:
         return None
     while status < 200:  # skip interim 1xx responses
-        while (end := data.find(b"\r\n\r\n") + 4) < 4:
+        while (end := data.find(b"\r\n\r\n", 0, MAX_HEAD_BYTES) + 4) < 4:
             if len(data) > MAX_HEAD_BYTES or not data.startswith(b"HTTP/"[: len(data)]):
                 raise PeerProtocolError(peer, "not an HTTP response")
             more = await sock.recv(HEAD_READ_BYTES)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 from spegel_gossip.routing.swarm.messages import Role
@@ -83,6 +85,15 @@ class Placement:
             return None
         far = (self._first(offers, me) for offers in self._offers.values())
         return min(filter(None, far), key=self._cost_of_crossing, default=None) or self._shared(me, None)
+
+    def has_room_for(self, me: ReceivingNode) -> bool:
+        """Return whether some source can take a node, now or once it has caught up."""
+        zone = self._zones.get(me.name) if self.feeds_zone_of(me) else None
+        names = chain(self._holders, (one.name for offers in self._offers.values() for one in offers))
+        return any(
+            name != me.name and name not in me.failed and zone in {None, self._zones.get(name)}
+            for name in names
+        )
 
     def feeds_zone_of(self, me: ReceivingNode) -> bool:
         """Return whether the blob already reaches a node's zone, so that it need not cross again."""
@@ -182,15 +193,16 @@ class Placements:
 
     def fast(self, me: ReceivingNode) -> Placement | None:
         """Return the sources without the slow ones; None if only those remain that the registry beats."""
-        for avoided in dict.fromkeys((self._slow | me.slow, me.slow, me.slower_than_registry)):
+        useful = partial(self._without, me.slower_than_registry, me)
+        if me.slower_than_registry and not any(useful().usable_by(me)):
+            return None
+        for avoided in filter(None, (self._slow | me.slow, me.slow, me.slower_than_registry)):
             placement = self._without(avoided, me)
-            if not avoided:
-                return placement
             # A slow node gains nothing from a faster source in another zone.
-            stays = me.is_slow and self._without(me.slower_than_registry, me).feeds_zone_of(me)
-            if placement.feeds_zone_of(me) if stays else any(placement.usable_by(me)):
+            crosses = me.is_slow and useful().feeds_zone_of(me) and not placement.feeds_zone_of(me)
+            if placement.has_room_for(me) and not crosses:
                 return placement
-        return None
+        return self.all(me)
 
     def all(self, me: ReceivingNode) -> Placement:
         """Return all sources."""

@@ -123,3 +123,10 @@ def test_a_source_that_has_it_all_is_not_judged_by_what_growing_ones_did() -> No
 
     assert pace.judge(waited=1, moved=25_000_000) is Judgement.FINE
     assert [pace.judge(waited=1, moved=50_000) for _ in range(5)] == [Judgement.FINE] * 5
+
+
+def test_a_holder_is_judged_by_what_it_sends_to_all_requests():
+    totals = {}
+    paces = [Pace(CONFIG, totals=totals, source="busy") for _ in range(10)]
+
+    assert {pace.judge(waited=1, moved=500) for _ in range(20) for pace in paces} == {Judgement.FINE}

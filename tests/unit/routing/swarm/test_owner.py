@@ -1,12 +1,13 @@
 import pytest
 
 from spegel_gossip.routing.directory.messages import Advice
-from spegel_gossip.routing.swarm.messages import ProgressState, Verdict
+from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, ProgressState, Verdict
 from spegel_gossip.routing.swarm.owner import (
     FAILED_PAUSE,
     MAX_RECEIVERS,
 )
 from spegel_gossip.routing.swarm.rollout import SILENCE_TIMEOUT, BlobRecord
+from spegel_gossip.swim.names import name_hash
 from unit.routing.swarm.owners import KEY, MIB, NODES, TOTAL, ScriptedOwner, source
 
 
@@ -281,3 +282,11 @@ def test_nodes_beyond_the_bound_fetch_for_themselves(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("spegel_gossip.routing.swarm.owner.MAX_RECEIVERS", 2)
     owner = ScriptedOwner()
     assert [owner.ask(name).verdict for name in NODES[:3]] == [Verdict.LEASE, Verdict.ATTACH, Verdict.REFUSED]
+
+
+def test_a_slow_node_does_not_wait_for_a_place_that_only_its_suspects_have():
+    owner = ScriptedOwner()
+    for name in NODES[:3]:
+        owner.ask(name)
+    need = FetchNeed(0, TOTAL, slow=(name_hash("n1"),), is_slow=True)
+    assert source(owner.owner.ask("n3", FetchRequest(99, KEY, 0, need), (), (), owner.now, 1_000)) == "n2"
