@@ -107,7 +107,7 @@ def test_each_blob_crosses_a_thin_link_between_sites_about_once():
     swarm.zones.update(n1="far", n3="far", n5="far")
     swarm.site_link.rate = 100 * MBIT
     finish(swarm, list(swarm.nodes))
-    assert swarm.site_link.sent < 1.2 * SIZE
+    assert swarm.site_link.sent < 1.05 * SIZE
     assert swarm.egress == 1
 
 

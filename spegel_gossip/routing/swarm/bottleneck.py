@@ -14,6 +14,9 @@ from spegel_gossip.util.bounded import BoundedTable
 SLOW_RATIO: Final = 3.0
 """A rate is slow if another is this many times higher. Two readers of one source each get half."""
 
+SIMILAR_RATIO: Final = 1.5
+"""Upload and download rates within this ratio suggest that the node's own link limits both."""
+
 MIN_GAIN: Final = 3.0
 """Seconds that a change of source must promise to save. Short pulls are too noisy to judge."""
 
@@ -24,7 +27,7 @@ RECHECK_INTERVAL: Final = 30.0
 """Seconds for which evidence of a slow download link explains every slow transfer."""
 
 MAX_SUSPECTS: Final = 2
-"""Sources that a node finds slow before it suspects its own link."""
+"""Sources that a node finds slow before it suspects its own link; one more if that link used to be fast."""
 
 
 class Bottleneck(Enum):
@@ -51,6 +54,8 @@ class ReaderState:
     is_relaying: bool
     upload_capacity: float
     """The reader's own best upload rate; 0 if unknown."""
+    is_remote: bool = False
+    """Whether the source is in another zone."""
 
 
 class Bottlenecks:
@@ -90,6 +95,9 @@ class Bottlenecks:
             ASSUMED_RATE if reader.is_from_holder or link.registry_rate else 0.0,
             0.0 if reader.is_blocked else self._best_download.rate(now),
         )
+        if reader.is_remote and not 0 < reader.upload_capacity < SIMILAR_RATIO * total:
+            # Rates within a zone say nothing about the path between zones, which all sources there share.
+            rate, expected = total, min(expected, ASSUMED_RATE)
         enough = expected / SLOW_RATIO
         if link.rate >= enough:
             self._slow_sources.pop(source, None)
@@ -112,7 +120,9 @@ class Bottlenecks:
         suspects = sum(
             self.measured_rate(name, now) < enough for name in self._slow_sources if name != source
         )
-        if is_outrun or (suspects >= MAX_SUSPECTS and self._best_download.rate(now) < enough):
+        was_fast = self._best_download.rate(now) >= enough
+        if is_outrun or suspects >= MAX_SUSPECTS + was_fast:
+            self._slow_sources.clear()
             self._proven_slow_until = now + RECHECK_INTERVAL
         if reader.is_blocked or now < self._proven_slow_until:
             return Bottleneck.READER if total < enough else None
@@ -122,7 +132,7 @@ class Bottlenecks:
         if (
             can_do_better
             and link.peak_upload_rate < enough
-            and (link.saturated_readers > 1 or is_reader_fast)
+            and (link.saturated_readers > 1 or (is_reader_fast and not suspects))
         ):
             return Bottleneck.SOURCE
         # Without evidence a relay steps aside once. Its reader then tests the same source, which settles it.

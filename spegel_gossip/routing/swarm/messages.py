@@ -179,7 +179,7 @@ class LinkReport:
     fair_rate: int = 0
     """This reader's part of that peak, if all uploads got equal shares."""
     saturated_readers: int = 1
-    """Different readers whose links were saturated recently."""
+    """Different readers whose links were saturated recently, at a similar rate."""
     download_rate: int = 0
     """The source's best recent download rate."""
     registry_rate: int = 0

@@ -71,7 +71,9 @@ class SwarmNode:
         self._outbox: list[tuple[str, FetchMessage]] = []
         self.downloads = Downloads()
         self.slots = Slots(self.downloads, can_yield=can_yield)
-        self.steering = Steering(directory.name, self.downloads, ids=self._ids, send=self._send)
+        self.steering = Steering(
+            directory.name, self.downloads, zones=directory.members, ids=self._ids, send=self._send
+        )
         self.owner = Owner(self._known, directory.members, first_id, directory.name_of)
         self.verdicts: Counter[str] = Counter()
         """Responses received, by verdict. `wait` counts once per request, besides its final verdict."""

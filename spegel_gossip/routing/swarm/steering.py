@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -28,6 +28,9 @@ RETRY_INTERVAL: Final = 2.0
 
 MAX_RETRY_INTERVAL: Final = 30.0
 
+REMOTE_WARMUP: Final = 1.5
+"""Seconds that TCP gets to reach its rate between zones, where round trips may be long."""
+
 BLOCKED_AFTER: Final = 0.8
 """Seconds without waiting for the source after which containerd counts as the bottleneck."""
 
@@ -40,11 +43,13 @@ class Steering:
         name: str,
         downloads: Downloads,
         *,
+        zones: Mapping[str, str],
         ids: Iterator[int],
         send: Callable[[str, FetchMessage], None],
     ) -> None:
         self._name = name
         self._downloads = downloads
+        self._zones = zones
         self._ids = ids
         self._send = send
         self._reading: dict[SwarmRequest, Source] = {}
@@ -135,7 +140,7 @@ class Steering:
                 upload_rate=round(upload_rate),
                 peak_upload_rate=round(self.uplink.peak.rate(now)),
                 fair_rate=round(self.uplink.peak.rate(now) * self.uplink.share_of(reader)),
-                saturated_readers=self.uplink.saturated_readers(now),
+                saturated_readers=self.uplink.saturated_readers(now, below=SLOW_RATIO * upload_rate),
                 download_rate=round(self.bottlenecks.recent_download.rate(now)),
                 registry_rate=round(min(rates, default=0.0)),
             )
@@ -164,7 +169,11 @@ class Steering:
         requests = self._requests_from(source)
         if not requests:
             return
-        found = self.bottlenecks.judge(source, link, self._reader_state(requests, now), now)
+        is_remote = self._zones.get(source) != self._zones.get(self._name)
+        if is_remote and all(now < one.attached_at + REMOTE_WARMUP for one in requests):
+            return
+        reader = replace(self._reader_state(requests, now), is_remote=is_remote)
+        found = self.bottlenecks.judge(source, link, reader, now)
         if found is Bottleneck.READER:
             self._step_aside(now)
         elif found is not None:
@@ -178,7 +187,7 @@ class Steering:
                 is_evidence = (
                     self._reading[request].patience and link.registry_rate > SLOW_RATIO * link.upload_rate
                 )
-                if is_evidence and not upstream.known_rate(now):
+                if is_evidence and not is_remote and not upstream.known_rate(now):
                     upstream.measured(link.registry_rate, now)
                 self._leave(request, source, now)
 

@@ -56,7 +56,8 @@ class Uplink:
         self._uploads: dict[Upload, None] = {}
         self._links: dict[str, deque[_Sample]] = {}
         self._unsampled: Counter[str] = Counter()
-        self._saturated_at: dict[str, float] = {}
+        self._saturated: dict[str, tuple[float, float]] = {}
+        """When each reader's link was last saturated, and at which rate."""
         self._sampled_at = -math.inf
         self._rounds = 0
         self._all: deque[_Sample] = deque(maxlen=SAMPLES)
@@ -86,9 +87,9 @@ class Uplink:
         """Return the fraction of the uploads that go to one reader."""
         return sum(upload.reader == reader for upload in self._uploads) / max(1, len(self._uploads))
 
-    def saturated_readers(self, now: float) -> int:
-        """Return how many different readers had a saturated link recently."""
-        return sum(now < at + RECENT for at in self._saturated_at.values())
+    def saturated_readers(self, now: float, *, below: float = math.inf) -> int:
+        """Return how many different readers had a saturated link recently, below a rate."""
+        return sum(now < at + RECENT and rate < below for at, rate in self._saturated.values())
 
     def next_sample_at(self) -> float:
         """Return when `sample` is due; infinity while nothing is sent."""
@@ -114,8 +115,8 @@ class Uplink:
             for name, link in self._links.items()
             if is_busy and rates[name] and _is_busy(link, MIN_BUSY_LINK)
         }
-        recent = {name: at for name, at in self._saturated_at.items() if now < at + RECENT}
-        self._saturated_at = recent | dict.fromkeys(saturated, now)
+        recent = {name: seen for name, seen in self._saturated.items() if now < seen[0] + RECENT}
+        self._saturated = recent | {name: (now, rate) for name, rate in saturated.items()}
         return saturated
 
     def _poll(self, now: float) -> None:

@@ -74,3 +74,11 @@ def test_conclusions_expire_and_faster_transfers_refute_them():
     known.received(30 * MB, 1.0)
     known.judge("s", replace(LINK, rate=50 * MB), READER, 1.0)
     assert (known.is_slow(1.0), known.slow_sources(1.0)) == (False, [])
+
+
+def test_a_reader_that_became_slow_accuses_one_source_and_then_finds_itself():
+    known = Bottlenecks()
+    known.received(30 * MB, 0.0)
+    found = [known.judge(source, LINK, READER, 1.0) for source in "abcd"]
+    assert found == [Bottleneck.SOURCE, Bottleneck.UNKNOWN, Bottleneck.UNKNOWN, Bottleneck.READER]
+    assert known.slow_sources(1.0) == []
