@@ -6,10 +6,12 @@ import re
 from enum import Enum, auto
 from typing import Final
 
-from spegel_gossip.oci.range import RequestedRange
 from spegel_gossip.registry.resolve.decision import is_runtime
 
 _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
+
+_SCRIPTS: Final = re.compile(r"curl|wget|python|spegel-gossip", re.IGNORECASE)
+"""Clients that are certainly no snapshotter. A snapshotter need not name itself."""
 
 # A repository name cannot contain a colon, so an underscore may separate the port.
 _LOCATION: Final = re.compile(
@@ -59,6 +61,6 @@ def split_location(path: str) -> tuple[str, str | None]:
     return f"/v2{match['rest']}", ":".join(filter(None, match.group("host", "port")))
 
 
-def is_lazy_probe(requested: RequestedRange | None) -> bool:
-    """Whether this is the range with which stargz and SOCI choose a host for the lifetime of a mount."""
-    return requested is not None and (requested.start, requested.last) == (0, 1)
+def is_lazy_probe(range_header: str | None, user_agent: str) -> bool:
+    """Whether this is the request with which stargz and SOCI choose a host for the lifetime of a mount."""
+    return range_header == "bytes=0-1" and not _SCRIPTS.match(user_agent)

@@ -19,7 +19,7 @@ from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionReque
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.blobs import Blobs
-from spegel_gossip.registry.clients import Client, is_lazy_probe
+from spegel_gossip.registry.clients import Client
 from spegel_gossip.registry.manifests import Manifests, Tags, VerifiedManifest
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.responses import (
@@ -195,8 +195,6 @@ class Mirror:
     ) -> RegistryResponse:
         name, digest = _name_of(request, request.digest), request.digest
         resolver, requested = self._resolver, parse_range_header(range_header)
-        if resolver is not None and is_lazy_probe(requested):
-            raise DeferredToRegistryError("a lazily loaded container must not depend on the mirror")
         if resolver is not None and client is Client.RUNTIME and resolver.handles(name):
             await resolver.admit_blob(name, digest, is_head=is_head)
         if is_head:

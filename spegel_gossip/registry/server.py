@@ -19,6 +19,7 @@ from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reach import Reach
+from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.oci.request import (
     ApiRequest,
     BlobRequest,
@@ -27,11 +28,12 @@ from spegel_gossip.oci.request import (
     parse_request_untrusted,
 )
 from spegel_gossip.registry import metrics
-from spegel_gossip.registry.clients import Client, identify, split_location
+from spegel_gossip.registry.clients import Client, identify, is_lazy_probe, split_location
 from spegel_gossip.registry.mirror import Mirror
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.responses import (
     BlobBody,
+    DeferredToRegistryError,
     Kind,
     MethodNotAllowedError,
     RegistryResponse,
@@ -170,12 +172,10 @@ class RegistryServer:
                 )
                 if tag_list is not None:
                     return tag_list
-            path, registry = request.path, request.query().get("ns")
-            if not registry and self._is_mirror:
-                path, registry = split_location(path)
-                client = client.without_ns(has_location=registry is not None)
-            parsed = parse_request_untrusted(path, registry, default_registry=self._default_registry)
+            parsed, client = self._parse(request, client)
             kind = _KINDS[type(parsed)]
+            if self._is_mirror and kind is Kind.BLOB:
+                _refuse_lazy_probe(request)
             if client is Client.RUNTIME:
                 self.on_runtime_request(parsed, request.method)
             if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
@@ -194,3 +194,17 @@ class RegistryServer:
             if client is Client.OTHER:
                 self._mirror.cache_response(request.target, parsed, response)
         return response
+
+    def _parse(self, request: Request, client: Client) -> tuple[DistributionRequest, Client]:
+        path, registry = request.path, request.query().get("ns")
+        # Outside Docker Hub a repository may begin with a dotted name, which scripts can still request.
+        is_ambiguous = client is Client.OTHER and self._default_registry != DOCKER_HUB
+        if not registry and self._is_mirror and not is_ambiguous:
+            path, registry = split_location(path)
+            client = client.without_ns(has_location=registry is not None)
+        return parse_request_untrusted(path, registry, default_registry=self._default_registry), client
+
+
+def _refuse_lazy_probe(request: Request) -> None:
+    if is_lazy_probe(request.headers.get("range"), request.headers.get("user-agent", "")):
+        raise DeferredToRegistryError("a lazily loaded container must not depend on the mirror")

@@ -352,3 +352,21 @@ async def test_a_blob_counts_as_confirmed_only_while_no_fallback_of_its_reposito
         await mirror.resolve("missing")
         await mirror.request("GET", f"blobs/{layer}")
         assert mirror.resolver.confirming_registry(Digest.parse(layer)) == registry
+
+
+@pytest.mark.parametrize(("agent", "status"), [("curl/8", 206), ("Go-http-client/1.1", 404)])
+async def test_scripts_still_get_the_range_that_lazy_snapshotters_probe_with(start, agent, status):
+    mirror = await start()
+    await mirror.add(OLD)
+    headers = [("User-Agent", agent), ("Range", "bytes=0-1")]
+
+    assert (await mirror.client.ask(f"/v2/app/blobs/{OLD.blobs[1].digest}", headers=headers)).status == status
+
+
+async def test_a_dotted_repository_of_the_default_registry_is_not_taken_for_a_location(start):
+    mirror = await start(default_registry="registry.test")
+    await mirror.add(OLD)
+
+    reply = await mirror.client.ask(f"/v2/my.team/app/manifests/{OLD.root.digest}")
+
+    assert (reply.status, mirror.probes) == (200, 0)
