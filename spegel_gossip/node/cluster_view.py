@@ -23,12 +23,12 @@ class Reporter:
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
-        self._inventory = ImageInventory(parts.store, parts.config.content_filter)
+        self.inventory = ImageInventory(parts.store, parts.config.content_filter)
         self._pulls = PullTracker(parts.store, self._source_of)
         parts.registry.observers.append(self._pulls.on_request)
 
     async def on_content(self, event: ContentEvent) -> None:
-        await self._inventory.on_content(event)
+        await self.inventory.on_content(event)
         await self._pulls.on_content(event)
 
     async def status(self) -> bytes:
@@ -49,7 +49,7 @@ class Reporter:
         return await self.status()
 
     async def images(self) -> bytes | None:
-        images = await self._inventory.images()
+        images = await self.inventory.images()
         return None if images is None else encode(images)
 
     def _source_of(self, digest: Digest, offset: int) -> str:

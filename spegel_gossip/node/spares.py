@@ -8,6 +8,7 @@ from contextlib import suppress
 import structlog
 import trio
 
+from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.reference import Reference
@@ -30,7 +31,9 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 
-def start_spares(parts: Parts, store: ContainerdStore, nursery: trio.Nursery) -> list[Emit]:
+def start_spares(
+    parts: Parts, store: ContainerdStore, inventory: ImageInventory, nursery: trio.Nursery
+) -> list[Emit]:
     """Start replication, and return its listeners for content events."""
     config = parts.config
     if config.min_copies == 1:
@@ -38,6 +41,9 @@ def start_spares(parts: Parts, store: ContainerdStore, nursery: trio.Nursery) ->
         return []
     cluster = _Cluster(parts)
     spares = ContainerdSpares(store, SpaceLimits(config.min_free_space, config.spare_budget))
+    inventory.other_versions = lambda: [
+        (one.image.name, one.image.root.digest) for one in spares.images.values()
+    ]
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
     fetcher = PeerBlobFetcher(
         HolderSessions(parts.lookup), parts.peer_client, TransferConfig(), zone=config.zone

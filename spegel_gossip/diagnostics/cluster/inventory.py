@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -63,6 +64,8 @@ class ImageInventory:
         self._filters = filters
         self._targets: dict[Reference, Digest] = {}
         self._contents: dict[Digest, _Contents] = {}
+        self.other_versions: Callable[[], Iterable[tuple[Reference, Digest]]] = tuple
+        """Further images. The store's events give one digest per name, but a spare may be another version."""
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged | ImageRemoved) and event.name in self._targets:
@@ -81,6 +84,7 @@ class ImageInventory:
                 known[digest] = self._contents[digest]
             else:
                 unread.append(digest)
+        self._contents = dict(known)
         deadline = trio.current_time() + READ_TIMEOUT
 
         async def read() -> None:
@@ -94,13 +98,12 @@ class ImageInventory:
         return None if unread else [known[digest].as_image(name, digest) for name, digest in listed]
 
     def _listed(self) -> list[tuple[Reference, Digest]]:
+        images = dict.fromkeys([*self._targets.items(), *self.other_versions()])
         # CRI records each tag under its digest too. That alias would also reveal a filtered tag's image.
-        tagged = {
-            (name.registry, name.repository, digest) for name, digest in self._targets.items() if name.tag
-        }
+        tagged = {(name.registry, name.repository, digest) for name, digest in images if name.tag}
         return [
             (name, digest)
-            for name, digest in self._targets.items()
+            for name, digest in images
             if (name.tag or (name.registry, name.repository, digest) not in tagged)
             and self._filters.allows(name.registry, name.repository, name.tag)
         ]

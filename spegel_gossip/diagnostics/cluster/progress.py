@@ -97,10 +97,6 @@ class _Pull:
         names = sorted(f":{one.tag}" if isinstance(one, TagName) else f"@{one}" for one in self.names)
         return self.repository + ", ".join(names)
 
-    @property
-    def is_downloading(self) -> bool:
-        return not all(blob.is_complete for blob in self.blobs.values())
-
 
 class PullTracker:
     def __init__(self, store: ContentStore, source_of: Callable[[Digest, int], str]) -> None:
@@ -142,14 +138,14 @@ class PullTracker:
         """Return the current and recent pulls, the latest one of each image."""
         now = trio.current_time()
         self._reported = [pull for pull in self._reported if now - pull.updated_at < RETENTION]
-        latest = {pull.image: pull for pull in self._reported}
+        latest = {pull.image: pull for pull in self._reported if pull.meters or self._unfinished(pull)}
         for pull in latest.values():
             await self._read_manifests(pull)
         return tuple(self._progress(pull, now) for pull in latest.values())
 
     def _add_name(self, pull: _Pull, name: TagName | Digest, now: float) -> None:
         idle = now - pull.updated_at
-        if pull.is_downloading and idle < STALL_TIMEOUT:
+        if self._unfinished(pull) and idle < STALL_TIMEOUT:
             if self._is_held(name):
                 return  # A pod with imagePullPolicy: Always only revalidates its image.
         elif pull.blobs or idle > RESOLVE_WINDOW or all(map(self._is_held, pull.names)):
@@ -157,6 +153,14 @@ class PullTracker:
             self._latest[pull.repository] = pull
         if name not in pull.names and len(pull.names) < MAX_NAMES:
             pull.names.append(name)
+
+    def _unfinished(self, pull: _Pull) -> dict[Digest, _Blob]:
+        """Return the downloads that the store has begun. Those of podman or curl never reach it."""
+        return {
+            digest: blob
+            for digest, blob in pull.blobs.items()
+            if not blob.is_complete and (blob.offset or digest in self._store.partials())
+        }
 
     def _is_held(self, name: TagName | Digest) -> bool:
         return name in (self._store.tags() if isinstance(name, TagName) else self._store.blobs())
@@ -196,10 +200,11 @@ class PullTracker:
                 pull.unread_manifests.add(digest)
 
     def _progress(self, pull: _Pull, now: float) -> PullProgress:
-        unfinished = {digest: blob for digest, blob in pull.blobs.items() if not blob.is_complete}
+        unfinished = self._unfinished(pull)
         remaining = [max(0, pull.expected.get(key, one.size) - one.offset) for key, one in unfinished.items()]
         if not pull.is_registered:
-            queued = pull.expected.keys() - pull.blobs.keys()
+            queued = pull.expected.keys() - unfinished.keys()
+            queued -= {digest for digest, blob in pull.blobs.items() if blob.is_complete}
             remaining += [pull.expected[digest] for digest in queued if digest not in self._store.blobs()]
         active = {blob.source for blob in unfinished.values()}
         links = []

@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, Generic, TypeVar
 
+import structlog
 import trio
 
 from spegel_gossip.config import NodeConfig
@@ -26,10 +27,13 @@ from spegel_gossip.diagnostics.cluster.reports import (
 )
 from spegel_gossip.diagnostics.cluster.rollouts import rollout
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
+from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import MemberState
+
+log = structlog.get_logger(__name__)
 
 MIN_POLL_INTERVAL: Final = 1.0
 
@@ -58,11 +62,10 @@ class SharedPoll(Generic[_Value]):
     The poll runs in its own task, so a viewer that disconnects neither aborts nor repeats it.
     """
 
-    _value: _Value
-
     def __init__(self, poll: Callable[[], Awaitable[_Value]], interval: Callable[[], float]) -> None:
         self._poll = poll
         self._interval = interval
+        self._value: _Value | None = None
         self._expires_at = -math.inf
         self._wanted = trio.Event()
         self._refreshed = trio.Event()
@@ -71,12 +74,18 @@ class SharedPoll(Generic[_Value]):
         if trio.current_time() >= self._expires_at:
             self._wanted.set()
             await self._refreshed.wait()
+        if self._value is None:
+            raise SpegelGossipError("polling the cluster failed; see the node's log")
         return self._value
 
     async def run(self) -> None:
         while True:
             await self._wanted.wait()
-            self._value = await self._poll()
+            try:
+                self._value = await self._poll()
+            except Exception:  # A bug in diagnostics must not stop the mirror.
+                log.exception("unhandled exception while polling the cluster")
+                self._value = None
             self._expires_at = trio.current_time() + self._interval()
             self._refreshed.set()
             self._wanted, self._refreshed = trio.Event(), trio.Event()

@@ -11,6 +11,7 @@ from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.server import AdminServer
 from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, encode
 from spegel_gossip.diagnostics.cluster.view import SharedPoll
+from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.swim.member import MemberState
 
@@ -162,6 +163,7 @@ async def test_polling_is_rate_limited_and_stops_without_viewers(nursery, autoju
     async def poll():
         polls.append(trio.current_time())
         await trio.sleep(1)
+        return len(polls)
 
     shared = SharedPoll(poll, lambda: 9)
     nursery.start_soon(shared.run)
@@ -173,3 +175,18 @@ async def test_polling_is_rate_limited_and_stops_without_viewers(nursery, autoju
     await trio.sleep(1000)
 
     assert len(polls) == 3
+
+
+async def test_a_failed_poll_fails_only_its_viewers(nursery):
+    results = []
+
+    async def poll():
+        return results.pop()
+
+    shared = SharedPoll(poll, lambda: 0)
+    nursery.start_soon(shared.run)
+    with pytest.raises(SpegelGossipError):
+        await shared.get()
+    results.append("recovered")
+
+    assert await shared.get() == "recovered"

@@ -57,6 +57,16 @@ async def test_a_filtered_tag_is_not_reported_under_its_digest_either():
     assert [(one.digest, one.is_complete) for one in await inventory.images()] == [(chart.root.digest, True)]
 
 
+async def test_a_spare_of_another_version_of_a_tag_is_reported_too():
+    older = images.image(5)
+    versions = [named(":latest"), named(":latest", older)]
+    inventory = ImageInventory(store_of(IMAGE, older), ContentFilter())
+    inventory.other_versions = lambda: [(one.name, one.digest) for one in versions]
+    await inventory.on_content(versions[0])
+
+    assert [one.digest for one in await inventory.images()] == [IMAGE.root.digest, older.root.digest]
+
+
 async def test_a_slow_store_is_read_over_several_calls(autojump_clock):
     class SlowStore(MemoryStore):
         async def open(self, digest):
@@ -118,6 +128,13 @@ async def test_a_pull_has_a_name_and_a_rate_per_source(autojump_clock, reference
     await runtime.tracker.on_content(BlobAdded(runtime.layer, runtime.size))
     await runtime.tracker.on_content(named(suffix))
     assert [(pull.state, pull.total) for pull in await runtime.tracker.pulls()] == [("done", runtime.size)]
+
+
+async def test_a_download_that_never_reaches_the_store_is_not_reported():
+    runtime = Runtime()
+    runtime.fetch()
+
+    assert await runtime.tracker.pulls() == ()
 
 
 async def test_an_abandoned_pull_stalls_and_is_forgotten(autojump_clock):
