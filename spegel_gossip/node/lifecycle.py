@@ -140,7 +140,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
         listeners.append(retention.on_content)
         nursery.start_soon(retention.run)
         parts.diagnosis.add(retention.findings)
-        listeners += start_spares(parts, parts.store, reporter.inventory, nursery)
+        listeners += start_spares(parts, retention, reporter.inventory, nursery)
     nursery.start_soon(parts.store.run, partial(_on_content, listeners))
     nursery.start_soon(parts.reports.run)
     nursery.start_soon(parts.resolver.run)

@@ -19,6 +19,7 @@ from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.replicator import Replicator
 from spegel_gossip.ring.ring import MAX_MEMBERS
 from spegel_gossip.routing.lookup.sessions import HolderSessions
+from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.spares import ContainerdSpares, remove_all
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -32,15 +33,20 @@ log = structlog.get_logger(__name__)
 
 
 def start_spares(
-    parts: Parts, store: ContainerdStore, inventory: ImageInventory, nursery: trio.Nursery
+    parts: Parts, retention: LayerRetention, inventory: ImageInventory, nursery: trio.Nursery
 ) -> list[Emit]:
     """Start replication, and return its listeners for content events."""
-    config = parts.config
+    config, store = parts.config, retention.store
     if config.min_copies == 1:
         nursery.start_soon(_remove_leftovers, store)
         return []
     cluster = _Cluster(parts)
-    spares = ContainerdSpares(store, SpaceLimits(config.min_free_space, config.spare_budget))
+    spares = ContainerdSpares(
+        store,
+        SpaceLimits(config.min_free_space, config.spare_budget),
+        kept_layers=retention.kept,
+        on_evicted=lambda image: receiver.refuse(image),
+    )
     inventory.other_versions = lambda: [
         (one.image.name, one.image.root.digest) for one in spares.images.values()
     ]
@@ -48,7 +54,7 @@ def start_spares(
     fetcher = PeerBlobFetcher(
         HolderSessions(parts.lookup), parts.peer_client, TransferConfig(), zone=config.zone
     )
-    receiver = Receiver(
+    receiver: Receiver = Receiver(
         store=spares,
         fetcher=fetcher,
         copies_wanted=config.copies_wanted,

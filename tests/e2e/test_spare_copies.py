@@ -158,3 +158,31 @@ def test_a_node_that_does_not_replicate_counts_as_a_holder_and_gets_no_spare(lab
     assert wait_spares(nodes, 1) == [b]
     wait_until(lambda: not a.metrics()["spegel_gossip_under_replicated_images"], what="enough copies")
     assert b.metrics()["spegel_gossip_spare_copies_total"] == 1
+
+
+@pytest.mark.matrix
+def test_spares_preserve_a_moved_tag_its_old_digest_and_an_import(lab, nodes, tmp_path):
+    a, b, c = nodes
+    old, new, local = (images.image(seed) for seed in (3616, 3617, 3618))
+    source, imported = lab.registry.push(local, "team/source"), "registry.lab/team/imported:v1"
+    archive, flags = str(tmp_path / "image.tar"), lab.build.locally
+    c.containerd.fetch(source)
+    c.containerd.ctr("images", "tag", source, imported)
+    c.containerd.ctr("images", "export", *flags, archive, imported)
+    remove(c, source)
+    lab.start_nodes(*FLAGS, nodes=[a, b])
+    a.containerd.ctr("images", "import", *flags, archive)
+    for image, count in ((old, 2), (new, 4)):
+        name = lab.registry.push(image, "team/moving")
+        assert kubelet.pull(a, name).image_id
+        wait_spares([b], count)
+
+    a.stop()
+    c.start(seeds=[b.address])
+    c.wait_members("b", "c")
+    c.wait_holders(name, "b")
+
+    assert kubelet.pull(c, imported).image_id == local.blobs[0].digest
+    lab.registry.stop()
+    assert kubelet.pull(c, name).image_id == new.blobs[0].digest
+    assert kubelet.pull(c, name.replace(":latest", f"@{old.root.digest}")).image_id == old.blobs[0].digest

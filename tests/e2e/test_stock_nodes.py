@@ -7,10 +7,10 @@ from contextlib import closing
 
 import pytest
 
-from lab import images
+from lab import images, kubelet
 from lab.images import MIB
 from lab.node import MIRROR_PORT
-from lab.process import Process, wait_until
+from lab.process import Process, run, wait_until
 from lab.registry import REGISTRY_PORT, parse_access_log
 from spegel_gossip.stores.containerd.api import cri_pb2
 from spegel_gossip.stores.containerd.config import ContainerdConfig
@@ -48,9 +48,9 @@ class StockNode:
         containerd.delete()
         is_old = containerd.build.version.startswith("1.")
         table = '"io.containerd.grpc.v1.cri".containerd' if is_old else '"io.containerd.cri.v1.images"'
-        containerd.has_cri, containerd.config_path = True, config_path
+        containerd.config_path = config_path
         containerd.more_config = f"[plugins.{table}]\n  discard_unpacked_layers = true\n" if discards else ""
-        containerd.start()
+        kubelet.enable_cri([self.node])
 
     def cli(self, *arguments):
         return self.node.cli(*arguments, f"--containerd-address={self.containerd.socket}")
@@ -153,6 +153,7 @@ def content_and_labels(node):
     return {row[0]: set(row[-1].split(",")) for row in rows}
 
 
+@pytest.mark.matrix
 def test_layers_are_kept_within_the_filters_the_budget_and_the_floor(lab, nodes):
     a, b = nodes
     for one in nodes:
@@ -219,3 +220,56 @@ def test_a_node_whose_port_is_taken_removes_itself_from_hosts_toml(lab, nodes):
         assert a.node.process.wait() == 2
 
     assert not list(a.etc.rglob("hosts.toml"))
+
+
+@pytest.mark.matrix
+def test_kept_layers_are_released_when_other_data_or_a_spare_needs_the_space(lab, nodes):
+    a, b = nodes
+    a.boot()
+    b.boot()
+    content = a.containerd.content
+    content.mkdir(exist_ok=True)
+    a.containerd.stop()
+    run("mount", "-t", "tmpfs", "-o", "size=40m", "none", str(content))
+    try:
+        kubelet.enable_cri([a.node])
+        spares = ["--min-copies=2", "--min-copies-match=:prod$", "--spare-delay=1s"]
+        start(lab, [a], "--min-free-space=25%", *spares)
+        b.node.start(
+            "--write-hosts", f"--hosts-dir={CERTS}", "--min-free-space=1MiB", *spares, seeds=[a.node.address]
+        )
+        (older_name, older), (newer_name, newer) = (push(lab, layers=[8 * MIB]) for _ in range(2))
+        a.pull(older_name)
+        a.pull(newer_name)
+        assert (a.layers_of(older), a.layers_of(newer)) == (1, 1)
+
+        (content / "other-data").write_bytes(bytes(18 * MIB))
+
+        wait_until(lambda: shutil.disk_usage(content).free > 10 * MIB, what="space to be freed")
+        assert (a.layers_of(older), a.layers_of(newer)) == (0, 1)
+
+        name, spare = push(lab, "prod", layers=[8 * MIB])
+        b.node.wait_ready()
+        b.pull(name)
+        b.node.wait_holders(name, "a")
+        wait_until(lambda: not a.layers_of(newer), what="the kept layer to give way", logs=[a.node.log])
+        assert a.layers_of(spare) == 1
+    finally:
+        run("umount", "--lazy", str(content))
+
+
+@pytest.mark.matrix
+def test_a_spare_keeps_its_layers_when_a_discarding_node_pulls_the_image(lab, nodes):
+    a, b = nodes
+    for one in nodes:
+        one.boot()
+    start(lab, nodes, "--min-copies=2", "--spare-delay=1s")
+    name, image = push(lab)
+    a.pull(name)
+    a.node.wait_holders(name, "b")
+
+    b.pull(name)
+
+    assert (b.layers_of(image), b.registry_blobs()) == (2, [])
+    b.remove(name)
+    assert not b.containerd.digests()

@@ -35,13 +35,13 @@ class Cluster:
         self.run(2 * DELAY, step=DELAY)
         self.moved = 0
 
-    def run(self, seconds, *sides, step=5.0):
+    def run(self, seconds, *sides, step=5.0, images=None):
         """Let time pass. Members see only their own side of a partition; those on no side are down."""
         visible = [{name: self.zones[name] for name in side} for side in sides or [self.zones]]
         for _ in range(int(seconds / step)):
             self.now += step
             for zones in visible:
-                for image in self.images:
+                for image in images or self.images:
                     self._review(image, zones)
 
     def _review(self, image, zones):
@@ -96,12 +96,14 @@ def test_losing_a_node_moves_little_more_than_what_was_lost(nodes, images):
     too_few = []
     for n in range(10):
         before, node = cluster.moved, f"n{n}"
+        affected = [image for image in cluster.images if node in image.holders]
         below_nodes, below_nodes_or_zones = cluster.lose(node)
-        cluster.run(2 * DELAY, step=DELAY)
+        cluster.run(2 * DELAY, step=DELAY, images=affected)
         assert cluster.moved - before == below_nodes_or_zones
         too_few.append(below_nodes)
         print(f"{node}: {below_nodes_or_zones / below_nodes:.2f}")  # noqa: T201 - for -rP
 
+    cluster.run(2 * DELAY, step=DELAY)
     print(f"all: {cluster.moved / sum(too_few):.2f}")  # noqa: T201
     assert cluster.moved <= 1.2 * sum(too_few)
     cluster.assert_exactly_enough()

@@ -41,6 +41,10 @@ MAX_PAUSE: Final = 10.0
 OFFER_LIFETIME: Final = 30.0
 """Seconds after which a queued offer is dropped, unless its sender repeats it."""
 
+REMOVAL_BACKOFF: Final = 1_800.0
+"""Seconds for which a node declines an image that was removed from it to free space."""
+
+READ_BYTES: Final = 512 * 1024
 MAX_QUEUED: Final = 256
 MAX_REFUSALS: Final = 4_096
 
@@ -77,9 +81,10 @@ class Receiver:
         self._has_offers.set()
         return Reply.ACCEPTED
 
-    def refuse(self, image: Image, seconds: float) -> None:
+    def refuse(self, image: Image, seconds: float = REMOVAL_BACKOFF) -> None:
         """Decline an image, under any name, for some time."""
-        self._refused_until[image.manifest.digest] = trio.current_time() + seconds
+        digest, until = image.manifest.digest, trio.current_time() + seconds
+        self._refused_until[digest] = max(until, self._refused_until.get(digest, until))
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, PartialChanged):
@@ -113,7 +118,7 @@ class Receiver:
             await self.store.add(image, self._read)
             if not self._is_stored(image):
                 await self.store.remove(image)
-                raise ContentStoreError("the offer does not match the image's manifest")
+                raise ContentStoreError("it was removed at once, or the offer does not match its manifest")
         except SpegelGossipError as exc:
             if isinstance(exc, ContentMismatchError):
                 self.on_wrong_blob(exc.digest)
@@ -150,7 +155,7 @@ async def _read_segment(segment: Segment) -> bytearray:
         while len(data) < segment.length:
             with trio.fail_after(segment.stall_timeout):
                 await trio.lowlevel.wait_readable(segment.fileno())
-            if not (received := os.read(segment.fileno(), segment.length - len(data))):
+            if not (received := os.read(segment.fileno(), min(READ_BYTES, segment.length - len(data)))):
                 break
             data += received
     return data

@@ -37,9 +37,6 @@ MAX_REVIEWS: Final = 16
 MAX_TARGETS: Final = 4
 """Peers that copy at this node's request at the same time. This leaves bandwidth for real pulls."""
 
-REMOVAL_BACKOFF: Final = 1_800.0
-"""Seconds for which a node declines an image that was removed from it to free space."""
-
 PROBE_INTERVAL: Final = 600.0
 """Seconds between checks of a registry that is down while its spares have expired."""
 
@@ -120,9 +117,7 @@ class Replicator:
             await self.store.refresh()
         images = self.store.images
         for key in self._tracked.keys() - images.keys():
-            removed = self._tracked.pop(key).local.image
-            if all(one.image.manifest != removed.manifest for one in images.values()):
-                self.receiver.refuse(removed, REMOVAL_BACKOFF)
+            del self._tracked[key]
         for key, local in images.items():
             if key in self._tracked:
                 self._tracked[key].local = local
@@ -143,7 +138,7 @@ class Replicator:
         for one in sorted(spares, key=lambda one: -len(one.placement.copies.complete)):
             if self.store.headroom() >= 0:
                 return
-            self.receiver.refuse(one.local.image, REMOVAL_BACKOFF)
+            self.receiver.refuse(one.local.image)
             await self._drop(one.local.image, "disk_space")
 
     async def _review_due(self) -> None:

@@ -178,6 +178,10 @@ class LayerRetention:
         finally:
             self._is_running = False
 
+    def kept(self) -> dict[Digest, int]:
+        """Return the sizes of the layers that would be released if space ran short."""
+        return {layer.digest: layer.size for layer in self._kept}
+
     def findings(self) -> Iterator[Finding]:
         """Report why new layers are not kept, if containerd discards them."""
         if not (self.is_enabled and self._manifests and self.may_discard()):

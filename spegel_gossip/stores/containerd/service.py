@@ -61,6 +61,9 @@ MAX_IMAGES = 50_000
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 """Limit on a gRPC response, enough for 50,000 images. containerd's own default is 16 MiB."""
 
+MAX_WRITE_BYTES = 512 * 1024
+"""Data per write request. Each request is copied several times, so larger ones cost memory."""
+
 MAX_CALLS = 8
 """Concurrent calls. They are short, so more threads would only cost memory and GIL time."""
 
@@ -330,28 +333,35 @@ class BlobWriter:
 
     def open(self) -> None:
         # containerd's own ref, `layer-DIGEST`, would block a pull of the same blob.
-        self._send(action=content_pb2.STAT, ref=f"spegel-gossip-{uuid.uuid4()}")
+        self._send(content_pb2.STAT, {"ref": f"spegel-gossip-{uuid.uuid4()}"})
 
     def write(self, data: bytes) -> None:
-        self._send(action=content_pb2.WRITE, offset=self.offset, data=data)
+        starts = range(0, len(data), MAX_WRITE_BYTES)
+        pieces = ({"offset": self.offset + at, "data": data[at : at + MAX_WRITE_BYTES]} for at in starts)
+        self._send(content_pb2.WRITE, *pieces)
 
     def commit(self) -> None:
         """Finish the write; raises `ContentMismatchError` if containerd computes another digest."""
-        self._send(action=content_pb2.COMMIT, offset=self.offset)
+        self._send(content_pb2.COMMIT, {"offset": self.offset})
 
     def close(self) -> None:
         self._requests.put(None)
         self._stream.cancel()
 
-    def _send(self, **fields: object) -> None:
+    def _send(self, action: int, *requests: Mapping[str, object]) -> None:
+        """Send all requests, then wait for their responses."""
         if self._exists:
             return
         blob = self._blob
-        self._requests.put(
-            content_pb2.WriteContentRequest(total=blob.size, expected=str(blob.digest), **fields)
-        )
+        for fields in requests:
+            self._requests.put(
+                content_pb2.WriteContentRequest(
+                    action=action, total=blob.size, expected=str(blob.digest), **fields
+                )
+            )
         try:
-            self.offset = int(next(self._stream).offset)
+            for _ in requests:
+                self.offset = int(next(self._stream).offset)
         except (grpc.RpcError, ValueError, StopIteration) as exc:
             if _code(exc) is grpc.StatusCode.FAILED_PRECONDITION:
                 raise ContentMismatchError(blob.digest, "containerd computed another digest") from exc

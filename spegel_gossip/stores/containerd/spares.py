@@ -8,7 +8,7 @@ name and protect the blobs, so deleting the record undoes everything.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final
@@ -52,7 +52,17 @@ def remove_all(service: ContainerdService) -> int:
 class ContainerdSpares:
     """Implements `SpareStore`."""
 
-    def __init__(self, store: ContainerdStore, limits: SpaceLimits) -> None:
+    def __init__(
+        self,
+        store: ContainerdStore,
+        limits: SpaceLimits,
+        *,
+        kept_layers: Callable[[], Mapping[Digest, int]],
+        on_evicted: Callable[[Image], None],
+    ) -> None:
+        """`on_evicted` is called for each image that another program, usually the kubelet, has removed."""
+        self._kept_layers = kept_layers
+        self._on_evicted = on_evicted
         self._store = store
         self._limits = limits
         self._manifests: dict[Digest, Manifest] = {}
@@ -62,7 +72,12 @@ class ContainerdSpares:
     def headroom(self, *added: Image) -> int:
         spares = self._spares()
         used = _size(spares)
-        return self._limits.headroom(self._store.disk_space(), used=used) - (_size([*spares, *added]) - used)
+        if (disk := self._store.disk_space()) is not None:
+            # Kept layers fill the disk up to the floor. They give way to spares, which may be last copies.
+            needed = {blob.digest for image in (*spares, *added) for blob in image.blobs}
+            releasable = sum(size for digest, size in self._kept_layers().items() if digest not in needed)
+            disk = replace(disk, free=disk.free + releasable)
+        return self._limits.headroom(disk, used=used) - (_size([*spares, *added]) - used)
 
     async def refresh(self) -> None:
         async with self._refreshing:
@@ -81,6 +96,10 @@ class ContainerdSpares:
                     await self._delete(spare)
                 else:
                     images[spare.key] = self._local(spare, is_spare=True, is_used=spare.key in images)
+            remaining = {one.image.manifest.digest for one in images.values()}
+            for one in self.images.values():
+                if one.image.manifest.digest not in remaining:
+                    self._on_evicted(one.image)
             self.images = images
             self._manifests = {key: one for key, one in self._manifests.items() if key in self._store.blobs()}
             SPARE_BYTES.set(_size(self._spares()))
@@ -99,10 +118,15 @@ class ContainerdSpares:
         finally:
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
                 await link.ask(lambda service: service.delete_lease(LEASE))
+        async with self._refreshing:
+            # Listed before the refresh, so that even an immediate eviction is noticed.
+            self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
         await self.refresh()
 
     async def remove(self, image: Image) -> None:
-        await self._delete(image)
+        async with self._refreshing:
+            await self._delete(image)
+            self.images = {key: one for key, one in self.images.items() if key != image.key}
         await self.refresh()
 
     async def _delete(self, image: Image) -> None:
