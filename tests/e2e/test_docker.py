@@ -87,3 +87,25 @@ def test_docker_hosts_share_one_download_follow_tags_and_survive_an_outage(farm)
     )
     farm.registry.stop()
     assert new.root.digest in docker(b, "pull", name)
+
+
+def test_doctor_ignores_imports_and_sees_a_bypass(farm):
+    a, b, _ = farm.nodes
+    name, archive = farm.registry.push(images.image(7902), "farm/checked", "v1"), farm.directory / "image.tar"
+    docker(a, "pull", name)
+    docker(a, "save", "-o", str(archive), name)
+    docker(b, "load", "-i", str(archive))
+    docker(b, "import", str(archive), f"{name}-local")
+    wait_until(lambda: b.admin("/explain", image=f"{name}-local").get("stored"), what="the import")
+
+    output = a.cli("doctor", name)
+    assert "Docker pulls through the mirror" in output
+    assert "is here, pulled in" in output
+    assert "bypassing" not in b.cli("doctor")
+
+    file = a.hosts / "registry.lab" / "hosts.toml"
+    original = file.read_text()
+    file.write_text(original.replace("127.0.0.1", "127.0.0.2"))
+    docker(a, "pull", farm.registry.push(images.image(7903), "farm/checked", "v2"))
+    file.write_text(original)
+    wait_until(lambda: "Docker is bypassing" in json.dumps(a.admin("/findings")), what="the bypass")

@@ -80,11 +80,14 @@ def test_a_hosts_file_that_containerd_rejects_after_a_good_pull(cluster):
 def test_a_bypass_without_a_known_cause_is_seen_in_the_pull(cluster):
     a = cluster.nodes[0]
     assert pull(a, push(cluster)).image_id
-    name = push(cluster)
 
-    with edited(a.hosts / HOST / "hosts.toml", lambda text: text.replace('"pull", "resolve"', '"push"', 1)):
-        assert pull(a, name).image_id
-        wait_for(a, "hosts-read", "without any request")
+    def is_reported():
+        # Pulls in the first seconds after the node's start do not count.
+        assert pull(a, push(cluster)).image_id
+        return "without any request" in problems(a, "hosts-read")
+
+    with edited(a.hosts / HOST / "hosts.toml", lambda text: text.replace("127.0.0.1", "127.0.0.2")):
+        wait_until(is_reported, what="the bypass", logs=[a.log])
         assert doctor(a)[0] == 1
 
     assert pull(a, push(cluster)).image_id
@@ -223,6 +226,21 @@ def test_a_slow_peer_is_still_blamed(cluster):
     cluster.registry.start()
 
     assert f"a is slow: {name}" in doctor(b, name)[1]
+
+
+@pytest.mark.matrix
+def test_a_stalled_transfer_triggers_a_probe_of_the_path(cluster):
+    a, b, _ = cluster.nodes
+    name = push(cluster, images.image(next(SEEDS), [images.MIB]))
+    assert pull(a, name).image_id
+    b.wait_holders(name, "a")
+    b.namespace.close_port_from(PEER_PORT, "tcp", above=1400)
+
+    assert pull(b, name).image_id
+
+    wait_until(lambda: "large ones are lost" in str(b.admin("/members")), what="the probe", logs=[b.log])
+    b.namespace.heal()
+    assert problems(b, "peer-tcp") == ""
 
 
 def test_a_deleted_key_file(cluster):
