@@ -14,6 +14,13 @@ def pod(name: str, image: str, *, node: str) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": _named(name), "spec": spec}
 
 
+def scheduled_pod(name: str, image: str, *, labels: Mapping[str, str]) -> dict[str, Any]:
+    """A pod that the scheduler places on a node with these labels, honouring taints and ports."""
+    unplaced = pod(name, image, node="")
+    unplaced["spec"]["nodeSelector"] = labels
+    return unplaced
+
+
 def daemon_set(name: str, image: str) -> dict[str, Any]:
     """The same on every node."""
     labels = {"app": name}

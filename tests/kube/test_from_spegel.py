@@ -1,7 +1,6 @@
 """The way from Spegel, as docs/installation.md has it, on nodes whose certs.d Spegel has taken over."""
 
-from pathlib import Path
-
+from kube.documents import code_block
 from kube.release import IMAGE, Release
 from kube.spegel import BACKUP, Spegel
 from kubelab.archives import program_image
@@ -14,7 +13,6 @@ from lab.process import wait_until
 from lab.registry import HOST
 
 CONTAINERD = "debian"
-DOCS = Path(__file__).resolve().parents[2] / "docs" / "installation.md"
 OURS = f"http://127.0.0.1:{MIRROR_PORT}"
 
 
@@ -31,12 +29,6 @@ def wait_ours(nodes: list[KubeNode]) -> None:
         lambda: all(OURS in registry_file(node) for node in nodes),
         what="our mirror to be in the hosts files again",
     )
-
-
-def without_its_hook() -> str:
-    """What the documentation says to do on a node whose Spegel went without its hook."""
-    commands = DOCS.read_text().partition("removed without its hook")[2]
-    return commands.partition("```sh\n")[2].partition("```")[0]
 
 
 def test_pulls_work_at_every_step_from_spegel_to_us_and_nothing_of_either_is_left_in_the_end(
@@ -82,7 +74,7 @@ def test_pulls_work_at_every_step_from_spegel_to_us_and_nothing_of_either_is_lef
     pull_everywhere(references[1])
 
     # 3: on the one node it has gone without its hook.
-    first.machine.run("sh", "-ec", without_its_hook())
+    first.machine.run("sh", "-ec", code_block("docs/installation.md", "mv _backup"))
     wait_ours([first])
     for node in cluster.nodes:
         assert not has_spegel(node)

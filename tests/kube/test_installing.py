@@ -95,3 +95,18 @@ def test_the_account_may_read_what_its_settings_need_and_nothing_else(
         ("pods", "-n", namespace),
     ):
         assert not may(*refused)
+
+
+def test_a_changed_peer_port_is_applied_as_rendered(cluster: KubeCluster, namespace: str) -> None:
+    def declared_ports(one: dict) -> list:
+        spec = one["spec"]["template"]["spec"]["containers"][0] if one["kind"] == "DaemonSet" else one["spec"]
+        return [(port["name"], port.get("port") or port["containerPort"]) for port in spec["ports"]]
+
+    where = ("mirror", CHART, "--namespace", namespace, *NOWHERE)
+    cluster.helm("install", *where)
+    cluster.helm("upgrade", *where, "--set=service.router.port=21501")
+
+    for one in yaml.safe_load_all(cluster.helm("get", "manifest", "mirror", "--namespace", namespace)):
+        if one["kind"] in {"DaemonSet", "Service"}:
+            live = cluster.get(one["kind"], one["metadata"]["name"], "-n", namespace)
+            assert declared_ports(live) == declared_ports(one)

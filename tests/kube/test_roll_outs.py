@@ -9,6 +9,8 @@ from kubelab.cluster import KubeCluster
 from kubelab.programs import program
 from lab.images import MIB, Artifact
 from lab.once import assert_sent_once, fetched_again
+from lab.process import wait_until
+from lab.registry import HOST, PASSWORD, USER
 
 HERD_MEGABITS = 50.0
 
@@ -48,7 +50,6 @@ def test_an_image_that_is_new_to_all_nodes_is_fetched_from_the_registry_once(
     assert fetched.keys() >= {image.blobs[-1].digest}
     assert max(fetched.values()) <= 1 + fetched_again(release.leases())
     assert_sent_once(image, cluster.registry.blob_bytes(), release.leases())
-    # A kubelet that comes late has a peer resolve the tag, and never asks the registry.
     assert {one.client for one in requests} <= {node.address for node in cluster.nodes}
     cluster.kubectl("delete", "daemonset/herd", "--wait=false")
 
@@ -71,6 +72,42 @@ def test_an_image_that_one_node_has_is_rolled_out_without_the_registry(
     for node in others:
         assert cluster.registry.requests(client=node.address) == []
     cluster.kubectl("delete", "daemonset/rolled-out", "pod/first", "--wait=false")
+
+
+def test_a_pod_without_a_pull_secret_cannot_run_a_private_image_that_the_cluster_holds(
+    cluster: KubeCluster, release: Release
+) -> None:
+    holder, other, _ = cluster.nodes
+    reference = cluster.push(app(9, MIB), "team/private", "v1")
+    cluster.registry.start(is_private=True)
+    cluster.kubectl("create", "namespace", "tenant")
+    login = (f"--docker-server={HOST}", f"--docker-username={USER}", f"--docker-password={PASSWORD}")
+    cluster.kubectl("create", "secret", "docker-registry", "login", *login)
+    owner = pod("owner", reference, node=holder.name)
+    owner["spec"]["imagePullSecrets"] = [{"name": "login"}]
+    cluster.apply(owner)
+    release.wait_running("owner")
+    release.wait_holder(other, reference, holder.name)
+
+    for node in (holder, other):
+        tenant = pod(node.name, reference, node=node.name)
+        tenant["metadata"]["namespace"] = "tenant"
+        tenant["spec"]["containers"][0]["imagePullPolicy"] = "Always"
+        cluster.apply(tenant)
+
+    def outcomes() -> list[str]:
+        events = cluster.get("events", "-n", "tenant")["items"]
+        by_pod = {
+            one["involvedObject"]["name"]: one["message"]
+            for one in events
+            if one["reason"] == "Pulled" or "ErrImagePull" in one["message"]
+        }
+        return list(by_pod.values())
+
+    wait_until(lambda: len(outcomes()) == 2, what="both pulls to end")
+    assert outcomes() == ["Error: ErrImagePull"] * 2
+    cluster.kubectl("delete", "pods", "--all", "-n", "tenant", "--wait=false")
+    cluster.kubectl("delete", "pod/owner", "--wait=false")
 
 
 def test_pulls_go_on_while_k3s_is_stopped_on_the_server(cluster: KubeCluster, release: Release) -> None:

@@ -21,7 +21,11 @@ from lab.cluster import missing_for_lab
 from lab.images import Artifact
 from lab.network import Namespace, Network
 from lab.process import PATIENCE, CommandError, run, wait_until
-from lab.registry import HOST, Registry
+from lab.registry import HOST, REGISTRY_PORT, Registry
+
+ROOT = Path(__file__).resolve().parents[2]
+LOOPBACK_REGISTRY = f"127.0.0.1:{REGISTRY_PORT}"
+"""A second name for the registry, which works on every machine without a hosts.toml or a certificate."""
 
 READY_TIMEOUT = 120.0
 HELM_TIMEOUT = 180.0
@@ -88,6 +92,7 @@ class KubeCluster:
             self.registry.start()
             self.dns = ClusterDns(self._namespace("dns", _DNS), self.directory)
             stack.callback(self.dns.stop)
+            self._forward_to_registry(self.workstation)
             self._pause = self.directory / "pause.tar"
             write_archive(program_image(program("pause")), self._pause, PAUSE_IMAGE)
             stack.callback(self._delete_nodes)
@@ -108,8 +113,18 @@ class KubeCluster:
         """A server that is switched on."""
         return next(one for one in self._servers if one.machine.is_running)
 
+    @property
+    def workstation(self) -> Namespace:
+        """Where the administrator's commands run. It is not a node."""
+        return self.dns.namespace
+
     def add_nodes(
-        self, count: int = 1, *, role: str = "agent", images: Mapping[str, Path] | None = None
+        self,
+        count: int = 1,
+        *,
+        role: str = "agent",
+        images: Mapping[str, Path] | None = None,
+        config: Mapping[str, object] | None = None,
     ) -> list[KubeNode]:
         """Return new nodes that run and are ready; `images` are archives that they find on their disk."""
         new = []
@@ -120,10 +135,11 @@ class KubeCluster:
             directory.mkdir()
             cgroup = Cgroup(f"{self.network.prefix}/{name}")
             namespace = self._namespace(name, _FIRST_NODE + self._added - 1)
+            self._forward_to_registry(namespace)
             node = KubeNode(name, self._added, namespace, directory, cgroup, self.runtime)
             node.prepare(
                 role=role,
-                config=self._config_of(role),
+                config={**self._config_of(role), **(config or {})},
                 registries={HOST: self.registry.url},
                 images={"pause": self._pause, **(images or {})},
             )
@@ -209,16 +225,26 @@ class KubeCluster:
         wait_until(has_run, what="helm to reach the API server", timeout=READY_TIMEOUT)
         return printed[0]
 
+    def shell(self, script: str) -> str:
+        """Run shell commands in the checkout, as the cluster's administrator."""
+        return run(*self.shell_argv(script), timeout=2 * HELM_TIMEOUT)
+
+    def shell_argv(self, script: str) -> list[str]:
+        return self._as_administrator("sh", "-ec", script)
+
     def _client(self, name: str, *arguments: str, stdin: str | None = None, timeout: float = PATIENCE) -> str:
+        return run(*self._as_administrator(name, *arguments), timeout=timeout, input_text=stdin)
+
+    def _as_administrator(self, *argv: str) -> list[str]:
         kubeconfig = self.directory / "admin.conf"
         try:
             kubeconfig.write_text(self.server.kubeconfig())
         except FileNotFoundError:
-            raise CommandError([name], 1, "no server has written its kubeconfig yet") from None
+            raise CommandError(argv, 1, "no server has written its kubeconfig yet") from None
         # Their caches would stay behind in the home of whoever runs the tests.
-        environment = ("env", f"HOME={self.directory}", f"KUBECONFIG={kubeconfig}")
-        argv = self.dns.namespace.argv(*environment, str(program(name)), *arguments)
-        return run(*argv, timeout=timeout, input_text=stdin)
+        environment = (f"HOME={self.directory}", f"KUBECONFIG={kubeconfig}")
+        path = f"PATH={program('helm').parent}:{program('kubectl').parent}:{os.environ['PATH']}"
+        return self.workstation.argv("env", f"--chdir={ROOT}", *environment, path, *argv)
 
     def get(self, *arguments: str) -> Any:
         """One object, or a list of objects."""
@@ -244,6 +270,13 @@ class KubeCluster:
         namespace.run("iptables", "-P", "INPUT", "ACCEPT")
         namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")
         return namespace
+
+    def _forward_to_registry(self, namespace: Namespace) -> None:
+        registry = self.registry.namespace.address
+        nat, port = ("iptables", "-t", "nat", "-A"), ("-p", "tcp", "--dport", str(REGISTRY_PORT))
+        namespace.run("sysctl", "-qw", "net.ipv4.conf.all.route_localnet=1")
+        namespace.run(*nat, "OUTPUT", "-d", "127.0.0.1", *port, "-j", "DNAT", "--to-destination", registry)
+        namespace.run(*nat, "POSTROUTING", "-s", "127.0.0.1", *port, "-j", "MASQUERADE")
 
     def _route_pods(self) -> None:
         everybody = [self.dns.namespace, self.registry.namespace, *(one.namespace for one in self.nodes)]

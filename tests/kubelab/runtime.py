@@ -12,7 +12,7 @@ EMBEDDED = "k3s"
 PAUSE_IMAGE = "pause.lab/pause:1"
 _SHIM = "containerd-shim-runc-v2"
 _RANCHER = Path("/var/lib/rancher/k3s/agent")
-_EXTERNAL_CONFIG = Path("/etc/containerd/config.toml")
+EXTERNAL_CONFIG = Path("/etc/containerd/config.toml")
 
 # Without CAP_SYS_RESOURCE runc may not lower oom_score_adj, and no pod starts.
 _NO_OOM_SCORE = "restrict_oom_score_adj = true"
@@ -35,7 +35,7 @@ class Runtime:
     @property
     def argv(self) -> list[str]:
         """The command that runs it, where k3s does not."""
-        return ["containerd", f"--config={_EXTERNAL_CONFIG}"]
+        return ["containerd", f"--config={EXTERNAL_CONFIG}"]
 
 
 def runtime(version: str) -> Runtime:
@@ -71,7 +71,7 @@ def runtime(version: str) -> Runtime:
         socket=Path("/run/containerd/containerd.sock"),
         hosts=hosts,
         is_embedded=False,
-        files={_EXTERNAL_CONFIG: _external_config(hosts, is_first=build.version.startswith("1."))},
+        files={EXTERNAL_CONFIG: _external_config(hosts, is_first=build.version.startswith("1."))},
     )
 
 

@@ -1,0 +1,17 @@
+"""Commands taken from the documentation, so that tests run what readers copy."""
+
+import re
+
+from kubelab.cluster import LOOPBACK_REGISTRY, ROOT
+
+
+def code_block(page: str, containing: str) -> str:
+    """The first shell block of a page that contains this text, with the lab's registry filled in."""
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    return next(one for one in blocks if containing in one).replace("registry.example.com", LOOPBACK_REGISTRY)
+
+
+def command(page: str, containing: str) -> str:
+    """The one line of that block that contains the text, without its comment."""
+    lines = (line.partition("#")[0] for line in code_block(page, containing).splitlines())
+    return next(line for line in lines if containing in line)

@@ -1,0 +1,82 @@
+"""The README's commands, run as written from a machine outside the cluster."""
+
+import pytest
+
+from kube.documents import code_block, command
+from kube.release import IMAGE, NAME, NAMESPACE, Release
+from kubelab.archives import program_image
+from kubelab.programs import program
+from lab.images import MIB
+from lab.process import CommandError, Process, wait_until
+
+PEER_PORT, STATUS_PORT = 29501, 29502
+
+
+@pytest.fixture(scope="module")
+def installed(cluster):
+    release = Release(cluster, IMAGE)
+    release.remember_hosts()
+    cluster.registry.start()
+    output = cluster.shell(command("README.md", "scripts/install"))
+    assert "3 of 3 members checked" in output
+    yield release
+    cluster.shell(code_block("docs/installation.md", "helm uninstall"))
+    assert release.changed_nodes() == []
+    release.wait_gone()
+
+
+def test_after_one_command_a_second_pull_costs_the_registry_no_blob(cluster, release):
+    first, second, _ = cluster.nodes
+    image = program_image(program("pause"), layers={80: MIB})
+    reference = cluster.push(image, "team/quick", "v1")
+    first.pull(reference)
+    release.wait_holder(second, reference, first.name)
+
+    second.pull(reference)
+
+    assert {one.client for one in cluster.registry.requests() if one.is_blob} == {first.address}
+
+
+def test_doctor_checks_every_node(cluster, release):
+    assert "3 of 3 members checked" in cluster.shell(command("README.md", "doctor --cluster"))
+
+
+def test_port_forwarding_opens_the_status_page(cluster, release, request):
+    log = cluster.directory / "port-forward.log"
+    forward = Process(cluster.shell_argv(f"exec {command('README.md', 'port-forward')}"), log=log)
+    request.addfinalizer(forward.stop)
+    wait_until(lambda: "Forwarding from" in log.read_text(), what="kubectl to listen", logs=[log])
+
+    status, page = cluster.workstation.get("127.0.0.1", STATUS_PORT, "/")
+
+    assert status == 200
+    assert b"<html" in page
+
+
+@pytest.mark.matrix
+def test_running_the_installer_again_keeps_the_values_and_the_pods(cluster, release):
+    install = command("README.md", "scripts/install")
+    pods = {one["metadata"]["uid"] for one in release.pods().values()}
+
+    cluster.shell(f"{install} --set revisionHistoryLimit=3")
+    cluster.shell(install)
+
+    assert cluster.get("daemonset", NAME, "-n", NAMESPACE)["spec"]["revisionHistoryLimit"] == 3
+    assert {one["metadata"]["uid"] for one in release.pods().values()} == pods
+
+
+@pytest.mark.matrix
+def test_helm_test_fails_for_a_node_that_has_not_joined(cluster, release):
+    first, second, isolated = cluster.nodes
+    for protocol in ("tcp", "udp"):
+        isolated.namespace.close_port(PEER_PORT, protocol)
+    isolated.namespace.black_hole(port=PEER_PORT)
+    release.wait_members(first, 2)
+    release.wait_members(second, 2)
+    release.wait_members(isolated, 1)
+
+    with pytest.raises(CommandError) as failure:
+        cluster.shell(command("docs/installation.md", "helm test"))
+
+    cluster.kubectl("delete", "pod", f"{NAME}-test", "-n", NAMESPACE)
+    assert "#joined" in failure.value.output
