@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import IntEnum, auto
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 from urllib.parse import unquote, urlencode, urljoin, urlsplit
 from urllib.request import parse_http_list
@@ -164,11 +164,15 @@ class _EndpointProbe:
     def __init__(self, endpoint: RegistryEndpoint, name: Reference, proxies: Proxies) -> None:
         self._name = name
         self._proxies = proxies
-        self._tls = _tls_context(tuple(_read_all(endpoint.ca_files)), skip_verify=endpoint.skip_verify)
+        self._tls = partial(
+            _tls_context, tuple(_read_all(endpoint.ca_files)), skip_verify=endpoint.skip_verify
+        )
+        if endpoint.url.startswith("https:"):
+            self._tls()  # fills the cache here, in a worker thread
         self._host = urlsplit(endpoint.url).netloc
         query = "" if self._host == name.registry else f"?{urlencode({'ns': name.registry})}"
         self._url = f"{endpoint.url}/{name.repository}/manifests/{name.digest or name.tag}{query}"
-        self._pools: dict[str | None, httpcore.AsyncConnectionPool] = {}
+        self._pools: dict[tuple[str, str | None], httpcore.AsyncConnectionPool] = {}
         self._requested_at = 0.0
         self._has_connected = False
         self._last_status = 0
@@ -244,11 +248,13 @@ class _EndpointProbe:
 
     def _pool(self, url: str) -> httpcore.AsyncConnectionPool:
         proxy = None if is_loopback(urlsplit(url).hostname or "") else self._proxies.proxy_of(url)
-        if proxy not in self._pools:
-            self._pools[proxy] = httpcore.AsyncConnectionPool(
-                ssl_context=self._tls, proxy=None if proxy is None else _proxy(proxy)
+        scheme = urlsplit(url).scheme
+        if (scheme, proxy) not in self._pools:
+            self._pools[scheme, proxy] = httpcore.AsyncConnectionPool(
+                ssl_context=self._tls() if scheme == "https" else None,
+                proxy=None if proxy is None else _proxy(proxy),
             )
-        return self._pools[proxy]
+        return self._pools[scheme, proxy]
 
 
 async def _detect_stall(stalled: trio.Event) -> None:
