@@ -89,7 +89,7 @@ def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> Findi
     try:
         answer: FindingsShape = ask_node(socket, "/findings", timeout=FINDINGS_TIMEOUT)
         if image is not None:
-            # What is said of other images is no answer.
+            # Findings about other images are irrelevant here.
             answer["findings"] = [one for one in answer["findings"] if one["check"] != Check.IMAGE]
             told = {one["remedy"] for one in answer["findings"]}
             answer["findings"] += [finding_shape(one) for one in _of_image(image, socket, told)]

@@ -149,7 +149,7 @@ COMMANDS: Final = {
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are imported when they are named."""
+    """A group that imports each command on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
         """Return the names in the order of the help text."""
@@ -190,7 +190,7 @@ def main() -> None:
 
 
 def run_cli(arguments: Sequence[str]) -> int:
-    """Run one command and return the exit code; failures end as one sentence on stderr."""
+    """Run one command and return the exit code. A failure prints one sentence to stderr."""
     try:
         code = cli.main(list(arguments), prog_name=PROGRAM, standalone_mode=False)
         # Detect a closed pipe here rather than at interpreter exit.

@@ -39,7 +39,7 @@ class ClientConfig:
     """Seconds allowed to connect, including the TLS handshake."""
 
     stall_timeout: float = 30.0
-    """Seconds without a byte, in either direction, after which a connection is given up."""
+    """Seconds without traffic in either direction before a connection times out."""
 
     stall_bytes: int = 10 * 1024
     """A transfer counts as stalled if fewer bytes than this arrive within `stall_timeout`."""

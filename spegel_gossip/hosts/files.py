@@ -45,7 +45,7 @@ class HostsConfig:
     """containerd's `config_path`."""
 
     mirror: Address
-    """Where containerd on this machine finds our registry."""
+    """The address at which the local containerd reaches the mirror."""
 
     registries: tuple[RegistryUrl, ...] = ()
     """The registries to mirror; empty for all."""

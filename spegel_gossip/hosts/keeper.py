@@ -173,7 +173,7 @@ class Watch:
                 inotify.watch(folder, _FILE_EVENTS)
 
     async def wait(self, seconds: float) -> None:
-        """Return when something has changed, or after this time."""
+        """Wait for a file change, for at most `seconds`."""
         with trio.move_on_after(min(seconds, POLL_INTERVAL) if self.error else seconds):
             if self._inotify is None:
                 await trio.sleep_forever()

@@ -52,7 +52,7 @@ class RegistryUrl:
         """Parse `https://ghcr.io`, `http://registry.lan:5000`, or a plain host, which means https.
 
         Raises:
-            ConfigError: if it is no such URL, or has a path, a query or credentials.
+            ConfigError: the URL is invalid, or has a path, a query or credentials.
         """
         try:
             parts = urlsplit(text if "://" in text else f"https://{text}")

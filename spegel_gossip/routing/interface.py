@@ -25,17 +25,17 @@ _DIGEST_PREFIXES = ("sha256:", "sha512:")
 
 
 def parse_key(text: str) -> Key:
-    """Return the key that `text` means; docker's short names work, and a digest goes before a tag.
+    """Parse a key. Docker's short names are accepted, and a digest takes precedence over a tag.
 
     Raises:
-        InvalidDigestError: if it begins like a digest and is none.
-        InvalidReferenceError: if it is neither a digest nor an image reference.
+        InvalidDigestError: the text has a digest prefix but is malformed.
+        InvalidReferenceError: the text is neither a digest nor an image reference.
     """
-    # By the grammar `sha256:ab` is a tag of docker.io/library/sha256; nobody means that.
+    # The grammar would read `sha256:ab` as a tag of docker.io/library/sha256, which is never intended.
     if text.startswith(_DIGEST_PREFIXES):
         return Digest.parse(text)
     reference = Reference.parse(text)
-    # An image named by both means the digest: the tag may have moved on.
+    # Prefer the digest, because the tag may have moved.
     key = reference.digest or reference.tag_name
     if key is None:
         raise InvalidReferenceError(text, "it names neither a tag nor a digest")
@@ -50,7 +50,7 @@ class RoutingError(SpegelGossipError):
 
 
 class NoHolderError(RoutingError):
-    """The owners answered that nobody has it."""
+    """The owners know of no holder."""
 
     def __init__(self, key: Key) -> None:
         self.key = key
@@ -71,7 +71,7 @@ class FetchLeasedError(NoHolderError):
 
 
 class OwnersUnreachableError(RoutingError):
-    """None of the owners could be asked."""
+    """No owner could be reached."""
 
     remedy = OPEN_PORTS
 
@@ -111,29 +111,29 @@ class Peer:
     name: str
     zone: str
     addresses: tuple[Address, ...]
-    """Its peer addresses, the one to try first in front."""
+    """The member's peer addresses, in order of preference."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holders:
-    """Live members who have a key, in the order in which they should be tried."""
+    """The live holders of a key, in order of preference."""
 
     key: Key
     holders: tuple[Peer, ...]
     """Complete holders; never empty, never this node."""
 
     size: int
-    """Bytes of the blob; 0 if no holder said."""
+    """The blob's size in bytes, or 0 if no holder reported it."""
 
 
 @dataclass(frozen=True, slots=True)
 class TagHolders:
-    """What a tag names, by the newest observation, and who has that manifest."""
+    """A tag's most recently observed digest, and the holders of that manifest."""
 
     name: TagName
     digest: Digest
     observed_at: float
-    """When upstream last said so, unix seconds; 0 if nobody knows."""
+    """When the registry last confirmed the digest, in Unix seconds, or 0 if unknown."""
 
     holders: tuple[Peer, ...]
 
@@ -141,52 +141,50 @@ class TagHolders:
 class Router(Protocol):
     """Finds holders and keeps the owners informed.
 
-    It is `lookup.router.Lookup`, or `registry.standalone.NoPeers` without a cluster.
+    Implemented by `lookup.router.Lookup`, and by `registry.standalone.NoPeers` without a cluster.
     """
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
         """Return the live holders of a blob, best first.
 
         Raises:
-            NoHolderError: the owners said nobody.
-            OwnersUnreachableError: nobody could be asked.
+            NoHolderError: the owners know of no holder.
+            OwnersUnreachableError: no owner could be reached.
         """
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        """Return what a tag names in the cluster.
+        """Resolve a tag from the cluster's records.
 
         Raises:
-            NoHolderError: nobody has a whole image of that tag.
-            OwnersUnreachableError: nobody could be asked.
+            NoHolderError: no node has a complete image with that tag.
+            OwnersUnreachableError: no owner could be reached.
         """
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
         """Record the sizes of the blobs that a starting pull needs."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Remember what this node's mirror just told its containerd about a tag.
+        """Record the mirror's response to containerd's request for a tag.
 
-        Args:
-            name: the tag that was asked for
-            observed_at: the observation that was passed on; None for a 404, after
-                which the image event that follows is upstream's own word
+        `observed_at` is the time of the observation that was served. It is None for a 404, in which case the
+        next image event reflects the registry's own response.
         """
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
-        """Return when upstream said that a tag names a digest, as far as this node knows.
+        """Return when the registry confirmed this digest for the tag, in Unix seconds.
 
-        In unix seconds; 0 if nobody knows; None if all that was said then was purged, so
-        that what is here is not to be answered with.
+        Return 0 if the time is unknown. Return None if the observation was purged, in which case the local
+        image must not be used to resolve the tag.
         """
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Tell the owners that a holder answered 404 for what its record promised."""
+        """Notify the owners that a holder responded with 404 for a blob that it advertises."""
 
     def report_unreachable(self, holder: str) -> None:
-        """Remember that connecting to a holder failed, so that it is skipped for a while here."""
+        """Record a failed connection, so that this node skips the holder temporarily."""
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Remember how fast a holder was; feeds the choice between two holders."""
+        """Record a holder's throughput, which is used to choose between holders."""
 
 
 class Facts(Protocol):
@@ -294,7 +292,7 @@ class SourceSession(Protocol):
 
 
 class SourceRouter(Protocol):
-    """All that `transfer` uses of routing. Implemented by `HolderSessions` and `SwarmSessions`."""
+    """Finds blob sources for `transfer`. Implemented by `HolderSessions` and `SwarmSessions`."""
 
     async def open(self, query: BlobQuery) -> SourceSession:
         """Return a session, which the caller closes."""

@@ -190,7 +190,7 @@ class BlobReader(Protocol):
         """Return up to `length` bytes from `offset`; empty only at the end.
 
         Raises:
-            ContentStoreError: the store failed in the middle.
+            ContentStoreError: the read failed.
         """
 
     async def aclose(self) -> None:
@@ -206,7 +206,7 @@ async def read_whole(reader: BlobReader) -> bytes:
     """Read a small blob into memory. The result is short if the file was truncated.
 
     Raises:
-        ContentStoreError: the store failed in the middle.
+        ContentStoreError: the read failed.
     """
     content = bytearray()
     while len(content) < reader.size:
@@ -291,7 +291,7 @@ class ContentStore(Protocol):
         """Resolve a tag, provided that its image is complete on this node.
 
         Raises:
-            ContentNotFoundError: no such tag, or its image is not whole.
+            ContentNotFoundError: the tag is unknown, or its image is incomplete.
             ContentStoreUnavailableError: the store gave no usable answer.
         """
 
@@ -326,7 +326,7 @@ class Ingest(Protocol):
         """Verify the blob, sync it and add it to the store atomically.
 
         Raises:
-            ContentMismatchError: too few bytes, or not those of the digest; the ingest was aborted.
+            ContentMismatchError: the size or digest is wrong; the ingest was aborted.
             ContentStoreUnavailableError: the disk failed; the ingest was aborted.
         """
 

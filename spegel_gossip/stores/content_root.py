@@ -1,6 +1,6 @@
 """Locates and opens the files of a content store on disk.
 
-containerd has laid its own out like this from 1.0 to 2.2, and `stores/layout` does as it does:
+containerd 1.0 to 2.2 and `stores/layout` use this structure:
 
     blobs/<algorithm>/<hex>                a committed blob, never written again
     ingest/<id>/{data,ref,total,...}       a blob that is still arriving
@@ -99,7 +99,7 @@ class ContentRoot:
         """Read a manifest's bytes, up to one byte past the size limit.
 
         Raises:
-            ContentNotFoundError: it is not there.
+            ContentNotFoundError: the file does not exist.
             ContentStoreUnavailableError: it cannot be read.
         """
         try:
@@ -142,7 +142,7 @@ class ContentRoot:
         """Return the current size of an ingest's data file.
 
         Raises:
-            OSError: it is not there, or the disk failed.
+            OSError: the file does not exist, or the disk failed.
         """
         return _size(f"{self._ingests}/{ingest_id}/{INGEST_DATA}")
 
@@ -201,7 +201,7 @@ class FileReader(OpenFile):
         self.size = size
 
     async def read_at(self, offset: int, length: int) -> bytes:
-        """Return up to `length` bytes from `offset`; from a thread, since the disk may be slow."""
+        """Read up to `length` bytes from `offset` in a worker thread, because the disk may be slow."""
         # A cancelled read leaves its thread running. Give the thread a duplicate descriptor, which cannot be
         # closed or reused under it.
         lent = [os.dup(self._descriptor)]

@@ -201,7 +201,7 @@ class _Watches:
                 metrics.INOTIFY_OVERFLOWS.inc()
                 self._watch_all()
             elif event.watch == self._top and event.mask & (Mask.IGNORED | Mask.MOVE_SELF):
-                # Another directory may be in its place; a watch stays with the one that was moved.
+                # The directory may have been replaced. An inotify watch follows the one that was moved.
                 return False
             elif Mask.IGNORED & event.mask:
                 self._ids.pop(event.watch, None)

@@ -97,7 +97,7 @@ class Ingests:
             try:
                 return self._open_known(root, digest)
             except FileNotFoundError:
-                # Committed or aborted since it was last looked at.
+                # The ingest was committed or aborted after the last scan.
                 self._look_for(root, digest)
                 return self._open_known(root, digest)
         except FileNotFoundError as exc:
@@ -131,7 +131,7 @@ class Ingests:
             if ingest is None:
                 return
         if ingest.total == 0:
-            # Written after the ref, so a first look may come too early for it.
+            # The total is written after the ref, so the first scan may miss it.
             ingest.total = root.ingest_total(ingest_id)
         try:
             ingest.offset = root.ingest_size(ingest_id)

@@ -233,6 +233,6 @@ class InventoriedStore(ABC):
         """Ask the backend for the size of a blob that is not in the inventory yet.
 
         Raises:
-            ContentNotFoundError: it is not held.
-            ContentStoreUnavailableError: the store cannot be asked.
+            ContentNotFoundError: the store lacks the blob.
+            ContentStoreUnavailableError: the store is unreachable.
         """

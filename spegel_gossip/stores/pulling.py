@@ -33,7 +33,7 @@ class PullProblem(IntEnum):
     """The store is down."""
 
     FILTERED = 6
-    """A filter keeps the image out of the mirror: every node would fetch it itself."""
+    """A filter excludes the image, so every node would fetch it from the registry."""
 
     BUSY = 7
     """The node's pull queue is full."""

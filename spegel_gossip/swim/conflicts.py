@@ -26,7 +26,7 @@ class Conflicts:
         return tuple(NameConflict(address, boot) for address, (boot, _) in self._heard.items())
 
     def hear(self, conflict: NameConflict, now: float) -> bool:
-        """Record a conflict if there is room, and return whether it is new.
+        """Record a name conflict unless the table is full, and return whether it is new.
 
         A new boot at a known address does not count, or forged claims could flood the log with warnings.
         """

@@ -185,7 +185,7 @@ class Swim:
     # Timers.
 
     def next_timer_at(self) -> float | None:
-        """Return when `handle_timer` is due next; None if nothing is to be done."""
+        """Return when `handle_timer` is next due, or None if no timer is pending."""
         times = (
             self._view.next_timer_at(),
             self._prober.next_timer_at(),

@@ -65,7 +65,7 @@ class MemberDetail:
     """The members that suspect it, earliest first, or the member that declared it dead."""
 
     suspicion_left: float | None
-    """Seconds until the suspicion becomes a death; None if it is not suspected."""
+    """Seconds until the member is declared dead, or None if it is not suspected."""
 
     is_udp_blocked: bool
     """Whether the member answers over TCP only."""

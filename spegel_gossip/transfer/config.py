@@ -36,7 +36,7 @@ class TransferConfig:
     """Bytes per second below which a source counts as stalled; the only source gets the slow timeout."""
 
     max_sources: int = 5
-    """Holders tried for one request. containerd asks again, and upstream after that."""
+    """Maximum holders tried per request. containerd then retries, and finally falls back to the registry."""
 
     max_uploads: int = 256
     """Concurrent uploads; further requests get a 503."""

@@ -47,9 +47,9 @@ class PeerBlobFetcher:
         """Return a stream once its first byte has arrived.
 
         Raises:
-            RoutingError: nobody has it, nobody could be asked, or every holder failed.
+            RoutingError: there is no holder, no owner could be reached, or every holder failed.
             InvalidRangeError: the blob is shorter than `start`.
-            SlotYieldedError: containerd is to ask again, because a slot is wanted.
+            SlotYieldedError: the download slot is needed for another blob, so containerd must retry.
         """
         history, begun_at = self._history, trio.current_time()
         history.arrivals.asked(digest, begun_at)
@@ -99,7 +99,7 @@ class PeerBlobFetcher:
             )
 
     def senders(self, digest: Digest) -> Iterable[str]:
-        """Return which nodes sent bytes of a blob that came here lately."""
+        """Return the nodes that sent part of a recently received blob."""
         return self._history.wrong_bytes.senders(digest)
 
     def findings(self) -> Iterator[Finding]:
@@ -140,7 +140,7 @@ class PeerBlobFetcher:
         """Return a manifest from another node, verified against its digest.
 
         Raises:
-            RoutingError: as for `open`; a holder that sends other bytes has failed.
+            RoutingError: as for `open`. A digest mismatch counts as a failed holder.
         """
         self._history.arrivals.asked(digest, trio.current_time(), is_manifest=True)
         content = await self._manifests.get(digest, may_lease=may_lease)

@@ -21,7 +21,7 @@ BAN_TIMEOUT: Final = 600.0
 """Seconds for which a holder is banned for a digest that failed verification."""
 
 MAX_REMEMBERED: Final = 4_096
-"""Digests whose sources are remembered, and digests with bans; the oldest are forgotten first."""
+"""Maximum number of digests with recorded sources, and of digests with bans. The oldest are evicted."""
 
 MAX_ZONES: Final = 64
 """Zones with their own metric label. Members choose their zone, so this bounds the cardinality."""
@@ -69,7 +69,7 @@ class WrongBytes:
         self._bans: BoundedTable[Digest, dict[str, float]] = BoundedTable(MAX_REMEMBERED)
 
     def gave(self, digest: Digest, holder: str) -> None:
-        """Remember that bytes of a blob came from a holder."""
+        """Record a holder as one of a blob's sources."""
         self._sources[digest] = {**self._sources.get(digest, {}), holder: None}
 
     def senders(self, digest: Digest) -> Iterable[str]:
@@ -106,7 +106,7 @@ class Rates:
 
     @property
     def usual(self) -> float:
-        """The median; 0 while too few transfers were seen."""
+        """The median rate, or 0 until there are enough samples."""
         return median(self._recent) if len(self._recent) >= MIN_SAMPLES else 0.0
 
 

@@ -53,7 +53,7 @@ class Reason(Enum):
     """It cannot read its content store."""
 
     UNREACHABLE = "unreachable"
-    """No connection, or no answer in time: it is skipped for a while here."""
+    """The connection failed or the response timed out. This node skips the holder temporarily."""
 
     REFUSED = "refused"
     """It rejected this node's credentials, or another member now has its address."""
@@ -98,7 +98,7 @@ def fault_of(reason: Reason, *, is_growing: bool) -> Fault:
     if reason in {Reason.BUSY, Reason.REROUTED}:
         return Fault.NONE
     if reason is Reason.STALLED or (is_growing and reason in {Reason.SLOW, Reason.MISS, Reason.EMPTY}):
-        return Fault.SILENT  # a growing source may wait for its own turn
+        return Fault.SILENT  # a partial source may itself be waiting
     return {Reason.UNREACHABLE: Fault.UNREACHABLE, Reason.MISS: Fault.MISSING}.get(reason, Fault.USELESS)
 
 
@@ -136,23 +136,19 @@ class Opened:
     start: int
     stop: int
     size: int
-    """Bytes in the whole blob, as this holder says."""
+    """The blob's full size in bytes, as reported by this holder."""
 
 
 async def open_blob(
     client: PeerClient, peer: Peer, wanted: Wanted, *, patience: float, tail: TailRequest | None = None
 ) -> Opened:
-    """Ask a holder for a blob, or a part of it.
+    """Request a blob or a byte range from a holder.
 
-    Args:
-        client: the process's one
-        peer: the holder
-        wanted: what of it
-        patience: seconds for the first byte
-        tail: what to tell a holder that is still receiving the blob itself
+    `patience` is the first-byte timeout in seconds. `tail` is sent to a holder that is still downloading the
+    blob.
 
     Raises:
-        HolderFailedError: as for `ask`, or the answer is not what was asked for.
+        HolderFailedError: `ask` failed, or the response does not match the request.
         InvalidRangeError: the blob is shorter than the range's start.
     """
     range_header = wanted.range_header
@@ -177,18 +173,12 @@ async def open_blob(
 async def ask(
     client: PeerClient, peer: Peer, method: str, path: str, *, headers: Mapping[str, str], patience: float
 ) -> PeerResponse:
-    """Return a 200 or 206 response once its headers have arrived.
+    """Send a GET or HEAD request, and return a 200 or 206 response once its headers have arrived.
 
-    Args:
-        client: the process's one
-        peer: the holder
-        method: GET or HEAD
-        path: with the digest
-        headers: of the request
-        patience: seconds for connecting and the head of the answer
+    `patience` is the timeout in seconds for connecting and receiving the headers.
 
     Raises:
-        HolderFailedError: no answer, or one that is no.
+        HolderFailedError: there is no response, or an error response.
         InvalidRangeError: the blob is shorter than the range's start.
     """
     try:
@@ -225,7 +215,7 @@ async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> Non
 
 
 def _check(response: PeerResponse, wanted: Wanted) -> Opened:
-    """Compare a 200 or 206 with what was asked for."""
+    """Validate a 200 or 206 response against the request."""
     if wanted.range_header is None:
         if response.status != 200:
             raise HolderFailedError(

@@ -37,7 +37,7 @@ class Segment(Protocol):
 
     @property
     def stall_timeout(self) -> float:
-        """Seconds without a byte after which this source is given up."""
+        """Seconds without data before this source times out."""
 
     def fileno(self) -> int:
         """The non-blocking socket to read the rest from."""
@@ -86,7 +86,7 @@ class BlobStream(Protocol):
         A later call means that the previous source stopped short at `offset`.
 
         Raises:
-            AllHoldersFailedError: no source is left; end the answer short.
+            AllHoldersFailedError: no source is left. The caller must truncate the response.
         """
 
     async def aclose(self, *, delivered: int) -> None:

@@ -17,7 +17,7 @@ from spegel_gossip.transfer.sources import Candidate
 
 
 class _Flight:
-    """One fetch that others wait for."""
+    """A fetch in progress, shared by concurrent requests."""
 
     def __init__(self) -> None:
         self.landed = trio.Event()
@@ -41,10 +41,10 @@ class SingleFlight:
         self._flights: dict[tuple[Digest, bool], _Flight] = {}
 
     async def get(self, digest: Digest, *, may_lease: bool) -> bytes:
-        """Return a manifest from a fetch under way, or from a new one.
+        """Return a manifest, joining a fetch in progress if there is one.
 
         Raises:
-            RoutingError: the fetch failed; whoever waited for it fails with it.
+            RoutingError: the fetch failed. Every waiter gets the error.
         """
         while (flight := self._flights.get((digest, may_lease))) is not None:
             await flight.landed.wait()
@@ -53,7 +53,7 @@ class SingleFlight:
             if flight.data is not None:
                 metrics.MANIFEST_CACHE_HITS.inc()
                 return flight.data
-            # The leader was cancelled with its client, so the next in line leads.
+            # The leader was cancelled along with its client, so the next waiter takes over.
         return await self._lead(digest, may_lease)
 
     async def _lead(self, digest: Digest, may_lease: bool) -> bytes:
@@ -71,10 +71,10 @@ class SingleFlight:
 
 
 async def manifest_from(digest: Digest, client: PeerClient, holder: Candidate) -> bytes:
-    """Return a manifest from one holder, verified.
+    """Fetch a manifest from one holder and verify it.
 
     Raises:
-        HolderFailedError: it does not answer, or its bytes are others.
+        HolderFailedError: the holder does not respond, or the digest does not match.
     """
     tail, patience = holder.tail_request(0), holder.first_byte_timeout
     headers = {} if tail is None else {TAIL_HEADER: tail.header()}

@@ -62,7 +62,7 @@ class _RefusedError(SpegelGossipError):
 
 
 class TransferServer:
-    """Answers other members from the content store."""
+    """Serves the local content store to peers."""
 
     def __init__(
         self,
@@ -99,11 +99,11 @@ class TransferServer:
             server.route(path, partial(self._serve, path))
 
     def readers(self) -> dict[str, list[str]]:
-        """Return which nodes read which blob here now, by digest."""
+        """Return the nodes that are downloading from this node, by digest."""
         return self._readers.by_blob()
 
     def is_read(self, digest: Digest) -> bool:
-        """Return whether another node reads a blob here now."""
+        """Return whether a peer is downloading the blob from this node."""
         return str(digest) in self._readers
 
     async def _serve(self, path: str, request: PeerRequest, exchange: PeerExchange) -> None:
@@ -152,10 +152,10 @@ class TransferServer:
             raise _RefusedError(503, "unavailable") from exc
 
     async def _open_growing(self, digest: Digest, request: PeerRequest) -> PartialBlob:
-        """Open a copy that is still arriving, for a child that is behind it.
+        """Open a partial copy for a child that has fewer bytes of it.
 
         Raises:
-            ContentNotFoundError: there is none, or the child did not ask for one.
+            ContentNotFoundError: there is no partial copy, or the child did not request one.
         """
         child = parse_tail_untrusted(request.headers.get(TAIL_HEADER.lower()))
         if child is None or self._place_of is None or request.method != "GET":
@@ -251,7 +251,7 @@ class TransferServer:
 
 
 class Readers:
-    """The uploads under way, by blob."""
+    """The active uploads, by blob."""
 
     def __init__(self, max_partial: int) -> None:
         self._max_partial = max_partial
@@ -266,16 +266,16 @@ class Readers:
         return self._partial >= self._max_partial and digest in self
 
     def __contains__(self, digest: str) -> bool:
-        """Return whether somebody reads a blob here."""
+        """Return whether a blob is being uploaded."""
         return digest in self._readers
 
     def by_blob(self) -> dict[str, list[str]]:
-        """Return who reads which blob here now."""
+        """Return the names of each blob's current readers."""
         return {digest: list(readers) for digest, readers in self._readers.items()}
 
     @contextmanager
     def reading(self, digest: str, name: str, *, is_partial: bool) -> Iterator[None]:
-        """Count one upload while it lasts."""
+        """Register an upload for the duration of the context."""
         readers = self._readers.setdefault(digest, Counter())
         readers[name] += 1
         self._partial += is_partial

@@ -30,10 +30,9 @@ from spegel_gossip.transfer.sources import Candidate, Sources
 
 
 class PeerBlobStream:
-    """The bytes of one blob, from whichever holder works (`BlobStream`).
+    """A `BlobStream` that fails over between holders.
 
-    Belongs to the one task that serves the request; begins with `fetch_first_byte`, and whoever
-    began it closes it.
+    The task that serves the request owns it. That task calls `fetch_first_byte` first, and must close it.
     """
 
     def __init__(
@@ -78,7 +77,7 @@ class PeerBlobStream:
 
     @property
     def source(self) -> str:
-        """The member who serves now, or served last."""
+        """The name of the current or most recent source."""
         return self._source
 
     @property
@@ -87,10 +86,10 @@ class PeerBlobStream:
         return b"" if self._segment is None else self._segment.head
 
     async def fetch_first_byte(self) -> None:
-        """Find the first source; return when its first byte is in.
+        """Find the first source and wait for its first byte.
 
         Raises:
-            RoutingError: nobody has it, nobody could be asked, or every holder failed.
+            RoutingError: there is no holder, no owner could be reached, or every holder failed.
             InvalidRangeError: the blob is shorter than the range's start.
         """
         size = (await self._open(self.start)).opened.size
@@ -103,8 +102,8 @@ class PeerBlobStream:
         """Return the segment that starts at `offset`, switching sources after the first call.
 
         Raises:
-            SlotYieldedError: it ends here, as it was told to.
-            AllHoldersFailedError: no source is left; end the answer short.
+            SlotYieldedError: the stream was asked to release its download slot.
+            AllHoldersFailedError: no source is left. The caller must truncate the response.
         """
         if (segment := self._segment) is not None:
             if not self._is_handed_out:
@@ -153,7 +152,7 @@ class PeerBlobStream:
             pace = Pace(
                 self._config, rates=self._history.rates, totals=self._history.bytes_from, source=self._source
             )
-        else:  # it is as fast as what it receives from
+        else:  # a partial source is limited by its own parent
             pace = Pace(self._config, drip=holder.drip, patience=holder.stall_timeout)
         now = trio.current_time()
         self._segment = PeerSegment(holder, opened, pace, now, opened.start, self._sources, judged_at=now)
@@ -170,11 +169,11 @@ class PeerBlobStream:
         except InvalidRangeError as exc:
             if wanted.start >= max(self._sources.session.size, wanted.size or 0):
                 raise
-            # The directory, or a first holder, knows the blob to be longer than this one's copy.
+            # The directory or an earlier holder reported a larger size than this holder's copy has.
             raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
 
     async def _replace_slow(self, slow: PeerSegment, offset: int) -> PeerSegment:
-        """Return a segment from another holder, or the slow one again where there is no other."""
+        """Return a segment from another holder, or from the slow holder if there is no other."""
         self._sources.session.failed(slow.holder, Fault.USELESS)
         with suppress(AllHoldersFailedError), trio.move_on_after(self._config.stall_timeout):
             return await self._open(offset)
@@ -235,22 +234,22 @@ class PeerSegment:
 
     @property
     def source(self) -> str:
-        """The member who sends it."""
+        """The name of the sending member."""
         return self.holder.peer.name
 
     @property
     def stall_timeout(self) -> float:
-        """Seconds without a byte after which it is given up."""
+        """Seconds without data before the segment times out."""
         return self.holder.stall_timeout
 
     @property
     def head(self) -> bytes:
-        """Bytes that came along with the response head."""
+        """Body bytes that arrived with the response headers."""
         return self.opened.response.head if self.start == self.opened.start else b""
 
     @property
     def length(self) -> int:
-        """Bytes promised, `head` included."""
+        """The expected length in bytes, including `head`."""
         return self.opened.stop - self.start
 
     def fileno(self) -> int:
@@ -262,7 +261,7 @@ class PeerSegment:
         self.opened.response.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
     def keeps_pace(self, *, waited: float, moved: int) -> bool:
-        """Judge the holder's pace; False ends the reading from it."""
+        """Check the holder's throughput. Return False to stop reading from it."""
         if self.is_interrupted:
             return False
         since, self.judged_at = self.judged_at, trio.current_time()
@@ -295,7 +294,7 @@ class PeerSegment:
         if self.is_interrupted:
             return HolderFailedError(Reason.REROUTED, "looking for a faster path")
         if self.verdict is Judgement.FALLEN_BEHIND:
-            # Need not be its own fault: it may have no more to send.
+            # The holder is not necessarily at fault: it may have no more data yet.
             return HolderFailedError(Reason.STALLED, "transfer rate collapsed")
         if self.verdict is not Judgement.FINE:
             return HolderFailedError(Reason.SLOW, "transfer too slow")
@@ -344,11 +343,11 @@ class Pace:
         self._rates = None
 
     def judge(self, *, waited: float, moved: int) -> Judgement:
-        """Count received bytes and judge the rate.
+        """Count received bytes and evaluate the rate.
 
         Args:
-            waited: seconds for which the holder was waited for since the last time
-            moved: bytes that came since the last time
+            waited: seconds spent waiting for the holder since the previous call
+            moved: bytes received since the previous call
         """
         if self._drip is not None and self._drip.came(moved, waited=waited, patience=self._patience):
             return Judgement.FALLEN_BEHIND

@@ -61,7 +61,7 @@ def decode_text(raw: bytes) -> str:
     """Return the text of a file, without its byte-order mark and with Unix line ends.
 
     Raises:
-        TextFileError: it is neither UTF-8 nor marked as something else.
+        TextFileError: the file is not UTF-8, and no byte-order mark identifies its encoding.
     """
     mark, encoding = byte_order_mark(raw)
     if not mark and b"\0" in raw[:2]:

@@ -84,7 +84,7 @@ class NodeAddresses:
 
 @dataclass(slots=True)
 class DemoNode:
-    """One node with its folder, and its process once it was started."""
+    """A node's directory and, once started, its process."""
 
     name: str
     addresses: NodeAddresses
@@ -121,7 +121,7 @@ class DemoNode:
 
 
 class Cluster:
-    """Starts and ends every process."""
+    """Starts and stops the demo's processes."""
 
     def __init__(self, folder: Path, nodes: int) -> None:
         """`nodes` does not include the registry."""

@@ -88,7 +88,7 @@ class NodeState:
 
     blobs: dict[str, BlobState] = field(default_factory=dict)
     advertised: set[str] = field(default_factory=set)
-    """Digests of the layers that the directory says are here."""
+    """Digests of the layers that the directory lists for this node."""
 
     names: Mapping[str, str] = field(default_factory=dict)
     """Maps source addresses to display names."""

@@ -126,7 +126,7 @@ def _state(node: NodeState, living: int) -> Text:
 
 
 def _ring(node: NodeState, width: int) -> Text:
-    # A full bar is half of the ring: with several nodes nobody has more.
+    # A full bar is half of the ring: with several nodes, no share is larger.
     return Text.assemble(
         (_bar(min(1.0, 2 * node.share), width), _colour(node.name)),
         (f" {node.share:3.0%}" if node.share else "    ", "dim"),
@@ -138,7 +138,7 @@ def _layers(node: NodeState, picture: DemoState, width: int) -> Text:
     for layer in _layers_of(picture):
         blob = node.blobs.get(str(layer.digest), BlobState())
         colour = _colour(blob.main_source)
-        # Dim until the directory says that it is here: only then can others find it.
+        # A layer is dim until it is advertised, because only then can other nodes find it.
         is_known = str(layer.digest) in node.advertised
         fraction = 1.0 if blob.is_whole else blob.here / layer.size
         parts.append(

@@ -441,7 +441,7 @@ class ExplainedOwnerShape(OwnerShape):
 
     answered: bool
     agrees: bool
-    """It sees the same owners as this node."""
+    """Whether its ring gives the same owners as this node's."""
 
     hidden: list[str]
     """Holders that it temporarily withholds after a reported miss."""
@@ -463,7 +463,7 @@ class ExplainedHolderShape(TypedDict):
 
 
 class ExplainedArrivalShape(TypedDict):
-    """A node at which a blob is still arriving."""
+    """A node that is still downloading a blob."""
 
     name: str
     zone: str
@@ -494,7 +494,7 @@ class DecisionShape(TypedDict):
 
 
 class ExplainedTagShape(TypedDict):
-    """What the cluster knows of a tag."""
+    """The directory's records for a tag."""
 
     name: str
     policy: str

@@ -133,7 +133,7 @@ class KubernetesSeeds:
             DiscoveryError: the API server has not responded yet.
         """
         if self._thread is None:
-            # A daemon: a read that hangs must not keep the process from ending.
+            # A daemon thread, so that a hung read cannot block process exit.
             self._thread = threading.Thread(target=self._run, name="endpoint-slices", daemon=True)
             self._thread.start()
         if not self._attempted.is_set():
@@ -247,7 +247,7 @@ def _describe(error: Exception) -> str:
 
 
 class EndpointSlices:
-    """The addresses of one Service, kept up to date by lists and changes."""
+    """The addresses of one Service, updated by list and watch."""
 
     def __init__(self, *, port: int) -> None:
         self._port = port

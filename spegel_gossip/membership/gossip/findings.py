@@ -143,7 +143,7 @@ def _clocks(living: Sequence[MemberDetail]) -> Finding:
     # With an interpolated median, the two correct nodes out of three would blame themselves.
     low, high = median_low(offsets.values()), median_high(offsets.values())
     if len(offsets) > 1 and (low >= CLOCK_TOLERANCE or high <= -CLOCK_TOLERANCE):
-        # Most others agree with each other and not with us.
+        # Most other clocks agree with each other, so the local clock is wrong.
         return Check.CLOCK.warn(
             f"the clock of this node is {_offset(-median(offsets.values()))} those of the others",
             "synchronise this node's clock with NTP",

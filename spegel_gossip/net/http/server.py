@@ -95,7 +95,7 @@ class HttpServer:
                     task_status.started()
                     with self._accepting:
                         await self._accept(connections)
-                    self._listener.close()  # or the kernel would go on taking connections for us
+                    self._listener.close()  # otherwise the kernel keeps accepting connections
                 looking.cancel_scope.cancel()
         finally:
             self._listener.close()
@@ -131,7 +131,7 @@ class HttpServer:
         if not self._limiter.is_full:
             return True
         if not self._limiter.evict():
-            return False  # all are being served
+            return False  # every connection is active
         self._observer.displaced()
         return True
 

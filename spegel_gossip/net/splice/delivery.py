@@ -158,7 +158,7 @@ class Outlet:
     def corked(self) -> Iterator[None]:
         """Cork the socket so that only full TCP segments are sent.
 
-        Suits files, whose next bytes are ready.
+        Use this for files, where more data is always available to fill a segment.
         """
         self._cork(1)
         try:

@@ -257,7 +257,7 @@ class PeerClient:
         sender = signing.decode_name(response.headers.get(signing.SENDER, ""))
         if request.to.name and sender != request.to.name:
             raise PeerProtocolError(request.peer, f"the response came from a different node, {sender!r}")
-        # The answer to HEAD has no body that could be sealed.
+        # A HEAD response has no body to seal.
         has_body = request.method != "HEAD" and response.status not in BODYLESS
         if not self._sealer.has_key or not has_body:
             return PeerAnswer(response.status, response.headers, data, sender)

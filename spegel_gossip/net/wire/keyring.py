@@ -31,7 +31,7 @@ MAX_FILE_BYTES = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The cluster keys, the encrypting one first."""
+    """The cluster keys, with the primary key first."""
 
     keys: tuple[bytes, ...]
 
@@ -109,7 +109,7 @@ def _parse_key(word: str, *, where: str) -> bytes:
     try:
         key = base64.b64decode(word, validate=True)
     except (binascii.Error, ValueError) as exc:
-        # The line itself stays out of the message: it may be a key with one letter wrong.
+        # Do not quote the line: it may be a key with a typo.
         raise ConfigError(f"--cluster-key-file: {where} is not base64; {_RESTORE}") from exc
     if len(key) != KEY_BYTES:
         raise ConfigError(
@@ -144,7 +144,7 @@ class KeyringFile:
         """Append a decryption key, unless it is already present.
 
         Raises:
-            KeyringChangeError: the text is not one key, there is no room, or the file cannot be written.
+            KeyringChangeError: the text is not one key, the keyring is full, or the file cannot be written.
             ConfigError: the file cannot be read.
         """
         try:
@@ -178,7 +178,7 @@ class KeyringFile:
         """Remove the key with this fingerprint.
 
         Raises:
-            KeyringChangeError: there is no such key, it encrypts, or the file cannot be written.
+            KeyringChangeError: there is no such key, it is the primary key, or the file cannot be written.
             ConfigError: the file cannot be read.
         """
         if self._find(wanted) == 0:

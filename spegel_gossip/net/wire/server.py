@@ -107,7 +107,7 @@ def _count(status: int) -> None:
 
 
 LIMITS = Limits(max_connections=1024, first_timeout=5.0, idle_timeout=60.0)
-"""Idle connections are kept for longer than the client keeps them."""
+"""The server's idle timeout is longer than the client's."""
 
 PeerHandler = Callable[[PeerRequest, PeerExchange], Awaitable[None]]
 

@@ -193,7 +193,7 @@ class _Channel:
             both.cancel()
 
     async def _decrypt(self, far: trio.socket.SocketType) -> None:
-        # The first request may have come in one piece with the end of the handshake.
+        # The first request may have arrived in the same read as the end of the handshake.
         await self._hand_over(far)
         while data := await self._sock.recv(CHUNK):
             self._incoming.write(data)

@@ -201,17 +201,17 @@ class Directory:
         return self._ring.preference_list(token_of(key))
 
     def live_owners(self, key: PackedKey) -> tuple[str, ...]:
-        """Return the preference list without those who died since the ring was made."""
+        """Return the preference list without members that died after the ring was built."""
         return tuple(name for name in self.owners(key) if name in self.members)
 
     def former_owner(self, key: PackedKey, now: float) -> str | None:
-        """Return the live member that was the first owner of a key by the ring of a minute ago, if any."""
+        """Return the key's first owner on the ring of a minute ago, if that member is still live."""
         return next(
             (name for name in self._rings.owners_a_minute_ago(key, now) if name in self.members), None
         )
 
     def question(self, key: PackedKey, purpose: AskedFor) -> tuple[int, bytes]:
-        """Return a question for an owner of a key, and the id its answer will carry."""
+        """Build a lookup request for a key's owner. Return it with the id that the response will carry."""
         asked = QuestionKey(key, view_of(self.owners(key)))
         self._next_id += 1
         return self._next_id, encode(OwnerQuestion(self._next_id, purpose, (asked,)))
@@ -325,7 +325,7 @@ class Directory:
         return outbox
 
     def answers_received(self) -> list[Answered]:
-        """Drain the answers to this member's questions."""
+        """Drain the responses to this member's lookups."""
         answered, self._answered = self._answered, []
         return answered
 

@@ -292,7 +292,7 @@ class KeyAnswer:
     """An owner's answer for one key. It is a miss if there are no holders and no digest."""
 
     is_young: bool
-    """The owner may not have heard from all holders yet."""
+    """Whether the owner may still be missing some holders' advertisements."""
     has_same_view: bool
     """The responder has the same preference list as the requester, and is on it."""
     holders: tuple[int, ...] = ()

@@ -39,7 +39,7 @@ _MAX_IN_FLIGHT = 256
 
 @dataclass(slots=True)
 class _HolderStats:
-    """What this node has seen of one holder."""
+    """This node's statistics about one holder."""
 
     rate: float | None = None
     """Bytes per second, as an exponential moving average."""
@@ -50,7 +50,7 @@ class _HolderStats:
 
 
 class HolderChoice:
-    """Puts holders in the order in which they should be tried."""
+    """Ranks holders in order of preference."""
 
     def __init__(
         self, *, zone: str, rng: random.Random, fails_over_tcp: Callable[[str], bool] = lambda _name: False
@@ -61,7 +61,7 @@ class HolderChoice:
         self._seen: BoundedTable[str, _HolderStats] = BoundedTable(MAX_REMEMBERED)
 
     def order(self, peers: Sequence[Peer], now: float) -> list[Peer]:
-        """Return the holders worth trying, best first; none where all are skipped."""
+        """Return the holders that are not being skipped, best first."""
         usable = [
             peer
             for peer in peers
@@ -72,11 +72,11 @@ class HolderChoice:
         return self._better_of_two(near, now) + self._better_of_two(far, now)
 
     def started(self, name: str, now: float) -> None:
-        """Count a transfer from a holder as begun."""
+        """Record the start of a transfer from a holder."""
         self._experience(name).started_at.append(now)
 
     def transferred(self, name: str, now: float, *, moved_bytes: int, seconds: float) -> None:
-        """Count a transfer as over, and remember how fast it was."""
+        """Record the end of a transfer, and its throughput."""
         seen = self._ended(name)
         seen.failures, seen.skipped_until, seen.transferred_at = 0, 0.0, now
         if seconds > 0 and moved_bytes > 0:
@@ -104,14 +104,14 @@ class HolderChoice:
         self._rng.shuffle(left)
         ordered = []
         while left:
-            # Shuffled, so the last two are two at random.
+            # The list is shuffled, so the last two are a random pair.
             if len(left) > 1 and self._load(left[-2], now) < self._load(left[-1], now):
                 left[-1], left[-2] = left[-2], left[-1]
             ordered.append(left.pop())
         return ordered
 
     def _load(self, peer: Peer, now: float) -> tuple[int, float]:
-        """Return transfers in flight, then slowness; one not tried yet counts as fast."""
+        """Return a sort key: active transfers, then slowness. An untried holder counts as fast."""
         seen = self._of(peer.name)
         while seen.started_at and seen.started_at[0] + ASSUMED_TRANSFER <= now:
             seen.started_at.popleft()

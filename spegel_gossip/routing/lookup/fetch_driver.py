@@ -57,17 +57,17 @@ class FetchDriver:
         first_id: int,
         can_yield: bool,
     ) -> None:
-        """Take the collaborators. Nothing is sent before `run` or the first request.
+        """Create the driver. Nothing is sent before `run` or the first request.
 
         Args:
-            directory: of this node
-            transport: to members
-            choice: knows who cannot be reached
-            has: looks into the content store itself
-            set_note: has gossip's pings to a member carry a note
-            on_purged: told of each purge
-            first_id: as for `SwarmNode`
-            can_yield: as for `SwarmNode`
+            directory: this node's directory engine
+            transport: sends messages to members
+            choice: tracks unreachable holders
+            has: checks the content store directly
+            set_note: sets the note that gossip's pings to a member carry
+            on_purged: called for each purge
+            first_id: passed to `SwarmNode`
+            can_yield: passed to `SwarmNode`
         """
         self._directory = directory
         self._transport = transport
@@ -276,7 +276,7 @@ class FetchDriver:
         """Switch to the ring of the current members without blocking the engines."""
         members = dict(self._directory.members)
         if self._directory.ring.changes_to(members) > REBUILD_CHANGES:
-            # 0.3 s of computing for a thousand members.
+            # Building a ring of 1,000 members takes 0.3 s of CPU time.
             ring = await trio.to_thread.run_sync(Ring.of, members)
         else:
             ring = self._directory.ring.changed_to(members)

@@ -13,7 +13,7 @@ LOOKUP_SECONDS = Histogram(
     "spegel_gossip_lookup_seconds",
     "Duration of uncached lookups.",
     ["outcome"],
-    # From a quarter of a millisecond: an owner in the same rack answers in half of one.
+    # Buckets start at 0.25 ms, because an owner in the same rack responds in 0.5 ms.
     buckets=(0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0),
 )
 HEDGES = Counter(

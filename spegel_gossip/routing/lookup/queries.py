@@ -34,10 +34,10 @@ _Receive = Callable[[str, KeyAnswer | None], None]
 """Takes a member's response, or None if the request could not be delivered."""
 
 CACHE_INTERVAL: Final = 1.0
-"""Seconds an answer is used for."""
+"""Seconds for which a response is cached."""
 
 MAX_CACHED: Final = 4_096
-"""Answers kept; the oldest goes first."""
+"""Maximum number of cached responses. The oldest is evicted first."""
 
 MAX_STRANGERS_ASKED: Final = 16
 """Members that are asked about their own content when no owner responds."""
@@ -79,7 +79,7 @@ class HolderFinder:
         started_at = trio.current_time()
         cached = self._cache.get(packed, started_at)
         if purpose is Purpose.FETCH:
-            # A kept answer serves one GET: a second within the second means that its holders failed.
+            # A cached response serves one GET. Another GET within a second means that its holders failed.
             self._cache.drop(packed)
         if cached is not None:
             metrics.LOOKUPS.labels(kind, "cached").inc()
@@ -138,7 +138,7 @@ class AnswerCache:
         self._answers: BoundedTable[PackedKey, tuple[float, KeyAnswer]] = BoundedTable(MAX_CACHED)
 
     def get(self, key: PackedKey, now: float) -> KeyAnswer | None:
-        """Return the answer for a key, if it is recent."""
+        """Return the cached response for a key, unless it has expired."""
         until, answer = self._answers.get(key, (now, None))
         return answer if until > now else None
 
@@ -148,7 +148,7 @@ class AnswerCache:
             self._answers.popitem(last=False)
 
     def drop(self, key: PackedKey) -> None:
-        """Forget the answer for a key: it turned out wrong."""
+        """Invalidate the cached response for a key."""
         self._answers.pop(key, None)
 
 
@@ -211,7 +211,7 @@ class DirectoryClient:
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
     async def ask_one(self, key: PackedKey, owner: str) -> KeyAnswer | None:
-        """Return all that one owner says, or None if it does not answer in time."""
+        """Query one owner about a key. Return its full response, or None on timeout."""
         answer, verdict = await self.inquire(key, (owner,), AskedFor.EXPLAIN)
         return None if verdict is LookupOutcome.UNREACHABLE else answer
 

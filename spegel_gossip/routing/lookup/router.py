@@ -223,12 +223,12 @@ class Lookup:
         self._driver.wake()
 
     def report_unreachable(self, holder: str) -> None:
-        """Skip a holder for a while: connecting to it failed."""
+        """Skip a holder temporarily after a failed connection."""
         self._on_unreachable(holder)
         self._choice.failed(holder, trio.current_time())
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Remember how fast a holder was."""
+        """Record a holder's throughput."""
         self._choice.transferred(holder, trio.current_time(), moved_bytes=moved_bytes, seconds=seconds)
 
     @property

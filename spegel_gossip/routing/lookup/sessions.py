@@ -256,12 +256,12 @@ class SwarmSession(HolderSession):
 
 
 async def begins_first(begin: Callable[[], Awaitable[None]], wait: Callable[[], Awaitable[None]]) -> bool:
-    """Return True once `begin` has returned, or False if `wait` did before; the other one is cancelled.
+    """Race `begin` against `wait`, cancel the loser, and return whether `begin` won.
 
-    Where both have, it has begun: what was opened must be handed on, or nobody would close it.
+    `begin` wins a tie, because the caller must receive what it opened in order to close it.
 
     Raises:
-        SpegelGossipError: `begin` raised it.
+        SpegelGossipError: propagated from `begin`.
     """
     has_begun = False
     failure: SpegelGossipError | None = None

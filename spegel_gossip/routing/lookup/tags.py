@@ -35,7 +35,7 @@ ANSWER_INTERVAL: Final = 1_800.0
 """Maximum seconds between a resolve request and the resulting image event. It covers a slow, large pull."""
 
 MAX_CLOCK_LEAD: Final = 300.0
-"""Seconds an observation may lie in the future before its clock is taken to be wrong."""
+"""Maximum seconds by which an observation can be in the future before its clock is considered wrong."""
 
 MAX_ANSWERS: Final = 4_096
 """Maximum number of remembered resolve responses, and of restored purges."""
@@ -282,7 +282,7 @@ def _parse_untrusted(data: bytes) -> tuple[list[tuple[TagName, Digest, float]], 
     """Return observations and purges.
 
     Raises:
-        ValueError: the file is not one of ours, or damaged.
+        ValueError: the file is corrupt or has an unknown format.
     """
     try:
         content: Any = json.loads(data)

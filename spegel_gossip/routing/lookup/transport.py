@@ -45,13 +45,13 @@ class Transport:
         *,
         is_udp_blocked: Callable[[str], bool],
     ) -> None:
-        """Take the sockets.
+        """Create the transport.
 
         Args:
-            own: this node's addresses, by whose families others are reached
+            own: this node's addresses, which determine the usable address families
             datagrams: the UDP socket
-            client: for requests
-            is_udp_blocked: whether membership has found that a member answers over TCP only
+            client: sends HTTP requests
+            is_udp_blocked: whether a member is known to respond over TCP only
         """
         self._is_udp_blocked = is_udp_blocked
         self.moved(own)

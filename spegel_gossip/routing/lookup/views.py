@@ -26,7 +26,7 @@ class OwnerView:
     is_young: bool
     """It became an owner recently and may not know every holder yet."""
     has_same_view: bool
-    """It sees the same owners as this node."""
+    """Whether its ring gives the same owners as this node's."""
     holders: tuple[str, ...]
     hidden: tuple[str, ...] = ()
     """Holders that it temporarily withholds after a reported miss."""

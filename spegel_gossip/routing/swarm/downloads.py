@@ -83,7 +83,7 @@ class Download:
 
     @property
     def is_fetched(self) -> bool:
-        """Whether it comes from the registry under a lease."""
+        """Whether the blob is being fetched from the registry under a lease."""
         return bool(self.token) and self.state is ProgressState.ARRIVING
 
     @property

@@ -223,7 +223,7 @@ class Owner:
             self._done(rollout, one)
         elif item.token:
             if not one.token:
-                # Granted by another owner, which may be gone by the time that this one must decide.
+                # Another owner granted the lease, and may be gone when this owner has to decide.
                 one.leased_at, one.leased_with, one.parent, one.depth = now, one.offset, None, 1
             one.token, one.has_lost = item.token, False
             if one.offset > one.leased_with:
@@ -250,7 +250,7 @@ class Owner:
         """Free the place of a node whose request ended, and the lease if it released one."""
         one = rollout.receivers.get(name)
         if one is None or one.token != token:
-            return  # it has asked again meanwhile
+            return  # the node has sent a newer request
         if token:
             self.counts["lost_stalled"] += 1
             one.token, one.has_lost = 0, True

@@ -165,9 +165,9 @@ class Drip:
         """Count received bytes, and return whether to ask the owner again.
 
         Args:
-            moved: bytes since the last time
-            waited: seconds for which the source was waited for since then
-            patience: seconds of silence that the source may have
+            moved: bytes received since the previous call
+            waited: seconds spent waiting for the source since the previous call
+            patience: the source's stall timeout in seconds
         """
         self._waited += waited
         self._moved += moved

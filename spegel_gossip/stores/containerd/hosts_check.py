@@ -141,7 +141,7 @@ def check_configuration(
 
 
 def _check_directories(configuration: Configuration, known: Registries, ours: Sequence[Path]) -> Finding:
-    """Return whether containerd reads our directories, and else what to change."""
+    """Check that containerd reads the mirror's directories, and suggest a fix if it does not."""
     read, written = known.directories, configuration.written or Registries()
     joined, name = _joined(ours), f"containerd {configuration.version}"
     if set(read) == set(ours):

@@ -148,7 +148,7 @@ class ContainerdService:
         return [str(namespace.name) for namespace in answer.namespaces]
 
     def content_root(self) -> str | None:
-        """Return where containerd says its content store is, in its own mount namespace."""
+        """Return the content store's path as containerd reports it, in containerd's mount namespace."""
         return self.plugin_exports("io.containerd.content.v1", "content").get("root")
 
     def plugin_exports(self, kind: str, plugin_id: str) -> dict[str, str]:

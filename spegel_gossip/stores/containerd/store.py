@@ -35,7 +35,7 @@ log = structlog.get_logger(__name__)
 _SOURCE_LABEL = "containerd.io/distribution.source."
 
 MAX_SERVICE_READ = 4 * 1024 * 1024
-"""Bytes that one `read_at` asks of the content service; it answers in messages of 1 MiB."""
+"""Maximum bytes per `read_at` call. The content service responds in messages of 1 MiB."""
 
 
 class ContainerdStore(InventoriedStore):

@@ -16,7 +16,7 @@ from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.inventory import ImageRecord
 
 ROOT_SAMPLE = 3
-"""Listed blobs that are looked for to tell whether a directory is this containerd's content store."""
+"""Number of listed blobs sampled to verify that a directory is this containerd's content store."""
 
 
 @dataclass(frozen=True, slots=True)

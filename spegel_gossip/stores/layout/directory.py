@@ -150,7 +150,7 @@ class LayoutDirectory:
 
         Raises:
             ContentStoreUnavailableError: `index.json` cannot be read.
-            OSError: the disk failed; the old one is still there.
+            OSError: the write failed. The old index is intact.
         """
         for _ in range(MAX_INDEX_ATTEMPTS):
             seen = self.index_signature()

@@ -185,7 +185,7 @@ def images_of(index: ImageIndex, content: ContentRoot) -> Sequence[NamedEntry]:
         if manifest is not None:
             parts |= {part.descriptor.digest: None for part in manifest.manifests}
             if manifest.subject is not None:
-                # A signature, say.
+                # For example, a signature.
                 parts[entry.target.digest] = None
     return [entry for entry in entries if entry.names or entry.target.digest not in parts]
 
