@@ -50,7 +50,7 @@ class ContentFilter:
     def obstacle(self, registry: str, repository: str, tag: str | None = None) -> str | None:
         """Describe the setting that excludes an image, or return None if the image is allowed."""
         if self.registries and registry not in self.registries:
-            return f"--mirror-registry does not name {registry}"
+            return f"--mirror-registry does not include {registry}"
         name = f"{registry}/{repository}" if tag is None else f"{registry}/{repository}:{tag}"
         found = next((pattern.pattern for pattern in self.patterns if pattern.search(name)), None)
         return None if found is None else f"--registry-filter {found} keeps it out"

@@ -81,7 +81,7 @@ class IndexEntry:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """A manifest or an index that has passed every check."""
+    """A validated manifest or index."""
 
     kind: ManifestKind
     media_type: str

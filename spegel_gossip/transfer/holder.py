@@ -228,7 +228,7 @@ def _check(response: PeerResponse, wanted: Wanted) -> Opened:
         if response.status != 206 or match is None:
             raise HolderFailedError(
                 Reason.WRONG_ANSWER,
-                f"it answered {response.status} with Content-Range {value[:80]!r} to a range",
+                f"unexpected range response {response.status} with Content-Range {value[:80]!r}",
             )
         first, last, size = (int(text) for text in match.groups())
         opened = Opened(response, first, last + 1, size)

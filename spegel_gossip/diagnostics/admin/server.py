@@ -163,7 +163,7 @@ def _remove_stale_socket(path: Path) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(mode):
-        raise ConfigError(f"--admin-socket: {path} is not a socket: move it away, or give another path")
+        raise ConfigError(f"--admin-socket: {path} is not a socket: move the file, or give another path")
     if has_listener(path):
         raise ConfigError(
             f"--admin-socket: a running node is listening at {path}: stop it, or give this one its own "

@@ -22,7 +22,7 @@ HEDGES = Counter(
 )
 RECORDS = Gauge(
     "spegel_gossip_directory_records",
-    "Records kept here as an owner, by kind.",
+    "Directory records that this node stores as an owner, by kind.",
     ["kind"],
 )
 ADVERTISED = Gauge(
@@ -35,7 +35,7 @@ RING_MEMBERS = Gauge(
 )
 RING_CHANGES = Counter(
     "spegel_gossip_ring_changes",
-    "Changes of the ring; each may be many members at once.",
+    "Ring updates. One update can add or remove many members.",
 )
 MISSES = Counter(
     "spegel_gossip_directory_misses",
@@ -56,11 +56,11 @@ PURGES = Counter(
 )
 REFUSED = Counter(
     "spegel_gossip_directory_records_refused",
-    "Records not kept, or keys not advertised, because a table was full: some holders are not found.",
+    "Records or advertisements dropped because a table was full: lookups miss some holders.",
 )
 BATCHES = Counter(
     "spegel_gossip_directory_streams",
-    "Directory messages that went as requests over TCP.",
+    "Directory messages sent over TCP.",
     ["outcome"],
 )
 

@@ -535,5 +535,5 @@ def socket_trouble(address: Path) -> str | None:
     except ConnectionRefusedError:
         return f"{address} refuses connections: start containerd, or look at its log if it is starting"
     except OSError as exc:
-        return f"{address} cannot be connected to ({exc}): look at containerd's log"
+        return f"cannot connect to {address} ({exc}): check containerd's log"
     return None

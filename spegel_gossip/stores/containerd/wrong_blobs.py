@@ -146,7 +146,7 @@ class IngestVerifier:
             finally:
                 os.close(file)
         except OSError as exc:
-            log.debug("an ingest could not be read to its end", digest=str(watched.digest), reason=str(exc))
+            log.debug("cannot read an ingest to verify it", digest=str(watched.digest), reason=str(exc))
         if watched.is_valid is False:
             metrics.WRONG_BLOBS.inc()
             log.warning(
