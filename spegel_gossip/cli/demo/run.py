@@ -105,7 +105,7 @@ Every node has its log and its layout there; Ctrl-C here removes it all.""",
 
 
 def _sums(picture: DemoState) -> Table:
-    """Return a row for each pull, and their sums."""
+    """Return a table of the bytes in each pull, with totals."""
     table = Table(box=None, pad_edge=False, header_style="bold", show_footer=True, footer_style="bold")
     pulls = [node for node in picture.nodes.values() if node.pull_seconds]
     registry, peers = picture.moved()
