@@ -225,7 +225,8 @@ def test_mirrored_registries_and_filters_decide_what_is_served() -> None:
 def test_every_default_is_what_its_own_text_would_be_read_as(name: str) -> None:
     setting, default = SETTINGS[name], default_of(name)
     if setting.parse is not None and not setting.is_many and default is not None:
-        assert setting.parse(str(default)) == default
+        is_literal = setting.default_text.startswith("`")
+        assert setting.parse(setting.default_text.strip("`") if is_literal else str(default)) == default
 
 
 @pytest.fixture
