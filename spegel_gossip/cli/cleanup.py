@@ -66,7 +66,10 @@ def cleanup_content(**flags: object) -> None:
 )
 @click.option("--remove-state", is_flag=True, help="Also empty the state directory.")
 @click.option(
-    "--answer", metavar="ADDRESS:PORT", required=True, help="Where to accept connections after cleanup."
+    "--answer",
+    metavar="ADDRESS:PORT",
+    required=True,
+    help="Address to listen on after cleanup, so that `cleanup wait` sees it is done.",
 )
 def cleanup_node(
     remove_hosts: bool, remove_content: bool, remove_state: bool, answer: str, **flags: object

@@ -38,7 +38,7 @@ def hosts() -> None:
     "--link",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_LINK",
-    help="If containerd treats its config_path list as one path, create that path as a symlink.",
+    help="Create a symlink that makes containerd 2.2 and later read hosts.toml without a restart.",
 )
 @click.pass_context
 def write(context: click.Context, /, lenient: bool, link: bool, **flags: object) -> None:

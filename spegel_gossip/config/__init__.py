@@ -222,7 +222,7 @@ class NodeConfig:
         "keep-layers-budget",
         values.parse_size,
         "SIZE",
-        "The maximum total size of those layers on this node: `50GiB`.",
+        "The maximum total size of kept layers on this node, such as `50GiB`.",
         default=None,
         default_text="none: only `--min-free-space` applies",
     )
@@ -230,7 +230,7 @@ class NodeConfig:
         "min-free-space",
         values.parse_free_space,
         "PERCENT|SIZE",
-        "With less free space on containerd's disk, the mirror keeps nothing new and releases what it kept.",
+        "Minimum free space on containerd's disk. Below it, kept layers and spare copies are released.",
         default=FreeSpaceFloor(percent=25),
     )
     min_copies: int = setting.about(
@@ -321,7 +321,7 @@ class NodeConfig:
         "tag-policy",
         values.parse_tag_policies,
         "REGEX=POLICY",
-        "Replaces `fallback` for matching tags: the cluster resolves them `never`, always (`cluster`), or "
+        "When the cluster resolves matching tags in place of the registry: `never`, always (`cluster`), or "
         "for a time after the registry did (`fresh:30s`), without a credential check. The first match wins.",
         default=TagPolicies.parse(()),
         is_many=True,
@@ -345,7 +345,7 @@ class NodeConfig:
         "mirror-address",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "The address to write to `hosts.toml`, if containerd cannot use that of `--registry-listen`, as "
+        "The address to write to `hosts.toml`, if it differs from `--registry-listen`, for example "
         "behind a `hostPort`.",
         default=None,
         default_text="the address of `--registry-listen`",

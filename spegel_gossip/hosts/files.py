@@ -177,7 +177,7 @@ def _translated(hosts_dir: Path) -> Iterator[None]:
     except OSError as exc:
         where = exc.filename if isinstance(exc.filename, str) else hosts_dir
         remedy = {
-            errno.ENOENT: "make or mount it, and set it as config_path in containerd's own configuration",
+            errno.ENOENT: "create or mount it, and set it as config_path in containerd's own configuration",
             errno.EROFS: "mount it writable",
             errno.EACCES: "run as root, or let this user write to it",
             errno.EPERM: "run as root, or let this user write to it",

@@ -1,7 +1,7 @@
 """A symlink that makes containerd 2.x read hosts.toml without a restart.
 
 containerd's default `config_path` is the list `/etc/containerd/certs.d:/etc/docker/certs.d`. Its transfer
-service treats the whole string as one path (containerd issue 12808), and so finds nothing. We create that
+service treats the whole string as one path, and so finds nothing. We create that
 path as a link to the first directory. A containerd that splits the list reads that directory anyway.
 """
 

@@ -251,9 +251,9 @@ def _describe_wanted(desired: WantedMirror, folder: Folder | None) -> tuple[Host
     if content is None:
         return HostsState.FOREIGN, f"skipped, so containerd bypasses the mirror: {reason}"
     if folder is None or folder.content is None:
-        return HostsState.MISSING, "`hosts write` writes it"
+        return HostsState.MISSING, "run `hosts write` to add the mirror"
     if folder.content != content:
-        return HostsState.OUTDATED, "`hosts write` brings it up to date"
+        return HostsState.OUTDATED, "run `hosts write` to update it"
     return HostsState.CURRENT, _current_note(folder.content, desired.mirror)
 
 
@@ -271,4 +271,4 @@ def _foreign_note(name: str) -> str:
             "Spegel's backup of the original files, restored by its uninstall; if Spegel is gone, remove "
             "the other folders and move these up by hand"
         )
-    return "not mirrored; not modified"
+    return "left unchanged because this registry is not mirrored"

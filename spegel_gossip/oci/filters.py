@@ -53,7 +53,7 @@ class ContentFilter:
             return f"--mirror-registry does not include {registry}"
         name = f"{registry}/{repository}" if tag is None else f"{registry}/{repository}:{tag}"
         found = next((pattern.pattern for pattern in self.patterns if pattern.search(name)), None)
-        return None if found is None else f"--registry-filter {found} keeps it out"
+        return None if found is None else f"--registry-filter {found} excludes this image"
 
     def allows_tag(self, name: TagName) -> bool:
         """Return whether a tag may be served and advertised."""

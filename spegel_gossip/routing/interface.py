@@ -63,7 +63,7 @@ class HoldersSkippedError(NoHolderError):
     remedy = OPEN_PORTS
 
     def __str__(self) -> str:
-        return f"connections to all nodes that have {self.key} failed a moment ago"
+        return f"recent connections to all holders of {self.key} failed"
 
 
 class FetchLeasedError(NoHolderError):

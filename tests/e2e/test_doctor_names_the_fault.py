@@ -224,7 +224,7 @@ FAULTS = [
         tcp_blocked_later,
     ),
     Fault("both blocked", "no other member responds", f"open UDP and TCP {PEER_PORT}", all_blocked),
-    Fault("a clock a day off", "24 hours ahead of those of the others", "NTP", clock_off),
+    Fault("a clock a day off", "24 hours ahead of the other nodes' clocks", "NTP", clock_off),
     Fault("the state's disk is full", "is full", "free some space", disk_full),
     Fault("one name twice", "also uses the name a", "--node-name", one_name_twice),
     Fault("a node that stood still", "stalled for", "paused machine", frozen),
@@ -283,7 +283,7 @@ def test_the_setting_that_keeps_an_image_out_is_named(lab: Lab) -> None:
 
     _, output = doctor(a, "registry.lab/secret/app:v1")
 
-    assert "comes from the registry: --registry-filter /secret/ keeps it out" in output
+    assert "comes from the registry: --registry-filter /secret/ excludes this image" in output
 
 
 def test_the_way_on_which_containerd_does_not_reach_its_registry_is_named(

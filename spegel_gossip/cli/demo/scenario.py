@@ -208,7 +208,9 @@ class Scenario:
         sent = count[_SENT, "blob"] + count[_SENT, "manifest"]
         # On a busy machine an owner may be silent for long enough that a second node fetches a blob too.
         again = count[_REQUESTS, "blob"] - len(image.blobs)
-        how_often = f"each blob once{f', {again} of them twice: a busy machine' if again else ''}"
+        how_often = (
+            f"each blob once{f', {again} of them twice because the machine was busy' if again else ''}"
+        )
         for_all = f"{megabytes(count[_SENT, 'blob'])} for {len(initial_nodes)} nodes"
         runner.check(
             f"the registry sent {for_all}: {how_often}",
@@ -216,7 +218,7 @@ class Scenario:
             seen=0 <= again <= len(image.blobs) // 2,
         )
         from_registry, from_peers = self._picture.moved()
-        runner.check("the pulls counted the same number of bytes", expected=sent, seen=from_registry)
+        runner.check("the nodes' byte counts match the registry's", expected=sent, seen=from_registry)
         runner.check(
             f"{megabytes(from_peers)} went from node to node",
             expected=image.size * len(initial_nodes) - sent,

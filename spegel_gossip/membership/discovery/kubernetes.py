@@ -213,7 +213,7 @@ class KubernetesSeeds:
                 *lines, rest = (rest + chunk).split(b"\n")
                 yield from (line for line in lines if line.strip())
                 if len(rest) > MAX_LINE_BYTES:
-                    raise DiscoveryError(f"a change is longer than {MAX_LINE_BYTES} bytes")
+                    raise DiscoveryError(f"a watch event is longer than {MAX_LINE_BYTES} bytes")
         finally:
             response.close()
 

@@ -117,7 +117,9 @@ class EventLog:
                     addresses=[str(address) for address in member.record.addresses],
                 )
             case BootRaised(boot):
-                log.warning("the clock moved backwards since the last run; raised the boot number", boot=boot)
+                log.warning(
+                    "the clock moved backwards since the last run; advanced the restart counter", boot=boot
+                )
             case NoteReceived():
                 pass  # frequent, and unrelated to membership
             case MemberSuspected(member, accuser):

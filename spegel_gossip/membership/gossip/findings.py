@@ -145,7 +145,7 @@ def _clocks(living: Sequence[MemberDetail]) -> Finding:
     if len(offsets) > 1 and (low >= CLOCK_TOLERANCE or high <= -CLOCK_TOLERANCE):
         # Most other clocks agree with each other, so the local clock is wrong.
         return Check.CLOCK.warn(
-            f"the clock of this node is {_offset(-median(offsets.values()))} those of the others",
+            f"the clock of this node is {_offset(-median(offsets.values()))} the other nodes' clocks",
             "synchronise this node's clock with NTP",
             cause="the node's clock differs from the others",
         )

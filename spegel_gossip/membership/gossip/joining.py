@@ -118,7 +118,7 @@ def _parse_untrusted(data: bytes) -> tuple[int, tuple[Address, ...]]:
     except (KeyError, TypeError, AttributeError, RecursionError, ConfigError) as exc:
         raise ValueError(f"invalid member cache: {exc!r}") from exc
     if not isinstance(boot, int) or not 0 <= boot < INCARNATION_LIMIT - 1:
-        raise ValueError("invalid member cache: bad boot number")
+        raise ValueError("members.json has an invalid restart counter")
     return boot, addresses
 
 

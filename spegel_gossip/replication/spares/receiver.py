@@ -118,7 +118,9 @@ class Receiver:
             await self.store.add(image, self._read)
             if not self._is_stored(image):
                 await self.store.remove(image)
-                raise ContentStoreError("it was removed at once, or the offer does not match its manifest")
+                raise ContentStoreError(
+                    "the copy was deleted immediately, or does not match the offered image"
+                )
         except SpegelGossipError as exc:
             if isinstance(exc, ContentMismatchError):
                 self.on_wrong_blob(exc.digest)

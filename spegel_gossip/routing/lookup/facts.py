@@ -146,4 +146,4 @@ def _parse_untrusted(data: bytes) -> list[tuple[FactKey, Fact]]:
             if kind in list(FactKind) and subject.isascii() and 0 <= version <= MAX_U64
         ]
     except (KeyError, TypeError, AttributeError, RecursionError, InvalidDigestError) as exc:
-        raise ValueError(f"not a file of facts: {exc!r}") from exc
+        raise ValueError(f"malformed facts.json: {exc!r}") from exc

@@ -39,7 +39,7 @@ RING_CHANGES = Counter(
 )
 MISSES = Counter(
     "spegel_gossip_directory_misses",
-    "Stale records that this node reported, and reports about this node that were true or false.",
+    "Stale holder records that this node reported, or was reported for, by outcome.",
     ["outcome"],
 )
 RESYNCS = Counter(
@@ -88,5 +88,5 @@ QUESTIONS_WAITING = Gauge(
 
 YIELDS = Counter(
     "spegel_gossip_transfer_yields",
-    "Responses to containerd that ended early so that a leased upstream request gets the slot.",
+    "Responses ended early to free a containerd download slot for a registry fetch.",
 )

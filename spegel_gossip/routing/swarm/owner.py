@@ -165,7 +165,7 @@ class Owner:
             return FetchResponse(id_, Verdict.WAIT, why="the last fetch failed; retrying in a few seconds")
         if source is not None or _will_have_source(placements, sources, me, had_lease=bool(token)):
             return FetchResponse(id_, Verdict.WAIT, why="other nodes are downloading it; waiting for one")
-        return self._grant(placements, me, id_, token, why="nobody has it; this node fetches it for all")
+        return self._grant(placements, me, id_, token, why="no node has it; this node gets the fetch lease")
 
     def _grant(
         self, placements: Placements, me: ReceivingNode, id_: int, token: int, *, why: str
@@ -195,7 +195,9 @@ class Owner:
             size=max(known.size, me.total),
             stamp=me.stamp,
             depth=0 if is_whole else me.depth,
-            why="it has the whole blob" if is_whole else "its copy is read as it grows",
+            why="a peer has a complete copy"
+            if is_whole
+            else "streaming from a peer that is still downloading",
         )
 
     # -- reports --------------------------------------------------------------------------------

@@ -194,7 +194,9 @@ def _config_change(
             f"containerd's CRI plugin, and the node is NotReady. Then {remedy}"
         ), ""
     if known.link_target == ours[0]:
-        remedy += "; `spegel-gossip hosts write --link` avoids the restart, unless others have files there"
+        remedy += (
+            "; `spegel-gossip hosts write --link` avoids the restart, unless it would activate other files"
+        )
     preamble = f"{config_toml.version_line(configuration.release)}\n"
     text = configuration.text
     return remedy, "" if text is None else render_diff(target.file, text, edits, preamble=preamble)

@@ -364,7 +364,7 @@ class BlobWriter:
                 self.offset = int(next(self._stream).offset)
         except (grpc.RpcError, ValueError, StopIteration) as exc:
             if _code(exc) is grpc.StatusCode.FAILED_PRECONDITION:
-                raise ContentMismatchError(blob.digest, "containerd computed another digest") from exc
+                raise ContentMismatchError(blob.digest, "containerd reported a digest mismatch") from exc
             if _code(exc) is not grpc.StatusCode.ALREADY_EXISTS:
                 raise _translated(exc) from exc
             self._exists, self.offset = True, blob.size

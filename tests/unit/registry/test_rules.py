@@ -15,7 +15,9 @@ def check(repository: str, reference: Digest | TagName, scope: Reach | None = No
 
 
 def test_a_refusal_names_the_setting_and_the_image() -> None:
-    with pytest.raises(FilteredError, match=r"^--registry-filter secret keeps it out: ghcr\.io/team/secret$"):
+    with pytest.raises(
+        FilteredError, match=r"^--registry-filter secret excludes this image: ghcr\.io/team/secret$"
+    ):
         check("team/secret", LAYER)
 
 

@@ -58,17 +58,21 @@ async def test_what_is_held_here_is_served_from_here(nodes: Nodes) -> None:
 async def test_the_owner_says_what_a_pull_would_be_told(nodes: Nodes, name: str) -> None:
     made = {node.name: node for node in await cluster(nodes, "a", "b", "c", "d")}
     before = await explained(made[name])
-    assert (before["source"], before["why"]) == ("upstream", "nobody has it; this node fetches it for all")
+    assert (before["source"], before["why"]) == ("upstream", "no node has it; this node gets the fetch lease")
 
     assert await find(made["a"]) is None
     growing = await explained(made[name])
-    assert growing == {"source": "peer", "members": ["a"], "why": "its copy is read as it grows"}
+    assert growing == {
+        "source": "peer",
+        "members": ["a"],
+        "why": "streaming from a peer that is still downloading",
+    }
     assert (await explained(made[name], swarm=False))["source"] == "upstream"
 
     await made["a"].lookup.on_content(BlobAdded(BLOB, MIB))
     await until_true(lambda: sum(one.lookup.counts().records["complete"] for one in made.values()) == 3)
     whole = await explained(made[name])
-    assert whole == {"source": "peer", "members": ["a"], "why": "it has the whole blob"}
+    assert whole == {"source": "peer", "members": ["a"], "why": "a peer has a complete copy"}
     assert (await explained(made[name], swarm=False))["members"] == ["a"]
 
 
@@ -79,7 +83,7 @@ async def test_a_holder_that_takes_no_connection_is_a_reason_to_open_ports(nodes
     b.lookup.report_unreachable("a")
     decision = await explained(b)
     assert (decision["source"], decision["remedy"]) == ("upstream", OPEN_PORTS)
-    assert "connections to all nodes that have" in decision["why"]
+    assert "recent connections to all holders of" in decision["why"]
 
 
 async def test_a_pull_arrives_however_slowly_and_is_unpacked_before_it_is_done(nodes: Nodes) -> None:

@@ -35,13 +35,13 @@ def explained(*decisions: DecisionShape) -> ExplainShape:
 
 def test_a_filter_that_keeps_an_image_out_is_named_once_with_its_flag() -> None:
     tag, layer = (
-        from_registry(f"--registry-filter {one} keeps it out", FilteredError.remedy) for one in "xy"
+        from_registry(f"--registry-filter {one} excludes this image", FilteredError.remedy) for one in "xy"
     )
 
     (finding,) = image_findings(explained(tag, layer, layer))
 
     assert finding.level is Level.WARN
-    assert finding.summary == "nginx comes from the registry: --registry-filter x keeps it out"
+    assert finding.summary == "nginx comes from the registry: --registry-filter x excludes this image"
     assert finding.remedy == FilteredError.remedy
 
 

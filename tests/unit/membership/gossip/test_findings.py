@@ -134,7 +134,7 @@ def test_a_namesake_is_named_by_its_address() -> None:
     ("offsets", "whose"),
     [
         ((DAY, 0.1, -0.2), "the clock of node-b is 24 hours ahead of this node's"),
-        ((-2 * DAY, -2 * DAY - 1, 0.0), "the clock of this node is 2 days ahead of those of the others"),
+        ((-2 * DAY, -2 * DAY - 1, 0.0), "the clock of this node is 2 days ahead of the other nodes' clocks"),
         ((-40.0,), "the clock of node-b is 40 seconds behind this node's"),
         ((0.1, 100.0), "the clock of node-c is 100 seconds ahead of this node's"),
         ((1.0, 1.0), None),
