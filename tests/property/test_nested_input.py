@@ -74,8 +74,8 @@ MESSAGES: list[tuple[Decode, bytes]] = [
         )
     ),
     (
-        prefetch.decode_ask_untrusted,
-        prefetch.encode_ask(prefetch.PrefetchRequest(bytes(16), Reference.parse("a.b/c:d"))),
+        prefetch.decode_request_untrusted,
+        prefetch.encode_request(prefetch.PrefetchRequest(bytes(16), Reference.parse("a.b/c:d"))),
     ),
     (
         prefetch.decode_status_untrusted,
