@@ -30,7 +30,7 @@ from benchmarks.programs import HOST, Nginx, Node, cpu_seconds, free_port, make_
 from lab import images
 from lab.containerd import containerd_versions
 from lab.process import Process, wait_until
-from spegel_gossip.net.wire.client import Question, Signer
+from spegel_gossip.net.wire.client import OutgoingRequest, Signer
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.net.wire.signing import BodySealer
@@ -72,8 +72,8 @@ class Member:
 
     def ask(self, connection: Connection, digest: str) -> None:
         """Send a signed request."""
-        question = Question(self._holder, "GET", f"{BLOBS_PATH}{digest}", {}, b"", is_sealed=False)
-        connection.socket.sendall(self._signer.sign(question)[1])
+        request = OutgoingRequest(self._holder, "GET", f"{BLOBS_PATH}{digest}", {}, b"", is_sealed=False)
+        connection.socket.sendall(self._signer.sign(request)[1])
 
 
 class Content:

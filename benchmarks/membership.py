@@ -28,7 +28,7 @@ from benchmarks.simulated import (
     healing,
     without_collector,
 )
-from spegel_gossip.membership.gossip.driver import LongLived
+from spegel_gossip.membership.gossip.driver import GcFreezer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import Claim
 from spegel_gossip.swim.config import SwimConfig
@@ -199,7 +199,7 @@ class Learner:
         self.engine = Swim(own, SwimConfig(), random.Random(1))
         self.turns: list[float] = []
         """Seconds of CPU time, what the garbage collector took of them included."""
-        self._long_lived = LongLived()
+        self._gc_freezer = GcFreezer()
 
     def answer(self, body: bytes) -> bytes:
         """Answer a request of a push-pull in turns, as the driver does."""
@@ -214,7 +214,7 @@ class Learner:
                     answer: bytes = end.value
                     return answer
                 self.engine.events()
-                self._long_lived.grown_to(self.engine.n)
+                self._gc_freezer.grown_to(self.engine.n)
 
     def hash_table(self) -> bytes:
         """Make the first request of a push-pull, which is one turn."""
