@@ -177,10 +177,7 @@ def _see_it_to_its_end(scene: Scene, fault: HerdFault) -> FaultResult:
 
 
 def play_wrong_credentials(lab: Lab, *, seed: int, layer_sizes: Sequence[int], links: Links) -> FaultResult:
-    """Let the first of all who ask for an image's layers be one whom the registry refuses.
-
-    The manifest is on one node already: without it, or by tag, whoever is refused would not get as far.
-    """
+    """One node pulls with a wrong password before and after the others, and finally with the right one."""
     image = images.image(seed, layer_sizes)
     reference = lab.registry.push(image, f"herd/private{seed}", None)
     refused, holder, *_ = lab.nodes
@@ -197,8 +194,10 @@ def play_wrong_credentials(lab: Lab, *, seed: int, layer_sizes: Sequence[int], l
         herd.wait_ended()
         failed = [node.name for node in others if herd.pull_of(node).returncode]
         before = herd.result(others)
-        # Now that others have all of it, it needs the registry no more.
         herd.begin(refused, arguments=["--user", f"{USER}:{WRONG_PASSWORD}"])
+        herd.wait_ended()
+        assert herd.pull_of(refused).returncode != 0, "the peers' copies replaced the password"
+        herd.begin(refused, arguments=["--user", f"{USER}:{PASSWORD}"])
         herd.wait_ended()
         return FaultResult(herd.result(), failed, True, before.longest_pause, before.seconds)
 
