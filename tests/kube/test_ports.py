@@ -1,13 +1,25 @@
 """The mirror beside programs that want its default port, as PyTorch does."""
 
+import socket
+
 import pytest
+import yaml
 
 from kube.objects import scheduled_pod
 from kube.release import IMAGE, Release
+from kubelab.archives import program_image
+from kubelab.cluster import ROOT
+from kubelab.programs import program
 from kubelab.runtime import PAUSE_IMAGE
+from lab.images import MIB
 from lab.node import MIRROR_PORT
+from lab.process import wait_until
 
 pytestmark = pytest.mark.matrix
+
+
+def names_port(node, port):
+    return any(f"127.0.0.1:{port}".encode() in text for text in node.hosts_files().values())
 
 
 @pytest.fixture(scope="module")
@@ -30,3 +42,39 @@ def installed(cluster):
 
 def test_a_pod_that_declares_the_port_is_not_preempted(cluster, release):
     assert cluster.get("pod", "training")["status"]["phase"] == "Running"
+
+
+def test_pulls_bypass_a_program_that_took_the_port_and_the_mirror_returns(cluster, release):
+    node = cluster.nodes[-1]
+    reference = cluster.push(program_image(program("pause"), layers={82: MIB}), "team/taken", "v1")
+    release.begin_upgrade(r"nodeSelector.kubernetes\.io/os=none")
+    wait_until(lambda: not release.pods(), what="the mirrors to stop")
+
+    # The listener never responds, so a pull that reached it would hang.
+    with node.namespace.entered():
+        listener = socket.create_server(("127.0.0.1", MIRROR_PORT))
+    with listener:
+        release.begin_upgrade(r"nodeSelector.kubernetes\.io/os=linux")
+        wait_until(lambda: not names_port(node, MIRROR_PORT), what="the mirror to leave hosts.toml")
+        node.pull(reference)
+
+    release.wait_ready(len(cluster.nodes))
+    assert names_port(node, MIRROR_PORT)
+
+
+def test_a_running_cluster_moves_to_the_training_ports(cluster, release):
+    first, second, _ = cluster.nodes
+    services = yaml.safe_load((ROOT / "deploy" / "training-ports.yaml").read_text())["service"]
+    reference = cluster.push(program_image(program("pause"), layers={83: MIB}), "team/moved", "v1")
+    first.pull(reference)
+
+    release.begin_upgrade(*(f"service.{name}.port={one['port']}" for name, one in services.items()))
+    release.wait_ready(len(cluster.nodes))
+
+    for node in cluster.nodes:
+        assert names_port(node, services["registry"]["port"])
+        assert not names_port(node, MIRROR_PORT)
+        assert not node.reaches("127.0.0.1", MIRROR_PORT)
+    release.wait_holder(second, reference, first.name)
+    second.pull(reference)
+    assert {one.client for one in cluster.registry.requests() if one.is_blob} == {first.address}
