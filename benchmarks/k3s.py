@@ -1,14 +1,24 @@
-"""Three k3s nodes pull one new image: with the mirror that k3s has built in (Spegel), then with ours."""
+"""Three k3s nodes pull one new image: with no mirror, with k3s's built-in one (Spegel), and with ours.
+
+A part is named CONTESTANT-CASE, such as `built_in-daemonset`; CONTESTANT alone runs all its cases.
+"""
 
 from __future__ import annotations
 
+import gzip
+import io
+import json
+import sysconfig
+import tarfile
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from benchmarks.harness import Bench, median, run
+from kube.objects import daemon_set
 from kube.release import IMAGE, Release
 from kubelab.archives import program_image, read_archive
 from kubelab.cluster import KubeCluster, missing_for_cluster
@@ -16,6 +26,7 @@ from kubelab.node import KubeNode
 from kubelab.programs import program
 from kubelab.runtime import EMBEDDED
 from lab.built import image_archive
+from lab.images import CONFIG, LAYER, LAYER_GZIP, MANIFEST, Artifact, Blob
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,6 +40,23 @@ REGISTRY_MEGABITS = 80.0
 ROUNDS = 3
 WARM_TIMEOUT = 60.0
 MAX_SENT = 1.1
+PACKAGES = ("grpc", "cryptography", "kubernetes")
+
+
+def application_image(number: int) -> Artifact:
+    """`pause`, plus gzipped layers of three installed Python packages under a new directory."""
+    config, *layers = program_image(program("pause")).blobs
+    settings = json.loads(config.head)
+    for directory in (Path(sysconfig.get_path("platlib"), name) for name in PACKAGES):
+        buffer = io.BytesIO()
+        with tarfile.open(fileobj=buffer, mode="w") as archive:
+            archive.add(directory, f"app{number}/{directory.name}")
+        settings["rootfs"]["diff_ids"].append(Blob.of(LAYER, buffer.getvalue()).digest)
+        layers.append(Blob.of(LAYER_GZIP, gzip.compress(buffer.getvalue(), compresslevel=1)))
+    config = Blob.of(CONFIG, json.dumps(settings).encode())
+    manifest = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config.descriptor()}
+    manifest["layers"] = [layer.descriptor() for layer in layers]
+    return Artifact((Blob.of(MANIFEST, json.dumps(manifest).encode()),), (config, *layers))
 
 
 class Mirrored:
@@ -49,6 +77,25 @@ class Mirrored:
         """All nodes at once, and nobody has it."""
         return self._measure(first=None)
 
+    def daemonset(self) -> tuple[float, float]:
+        """From `kubectl apply` until all pods of a DaemonSet with a new image are ready."""
+        self._pulled += 1
+        cluster, name, image = self._cluster, f"app{self._pulled}", application_image(self._pulled)
+        size = sum(blob.size for blob in image.blobs)
+        self._bench.figure("DaemonSet image, MB", size / 1e6)
+        reference = self._push(image)
+        began_at = time.monotonic()
+        cluster.apply(daemon_set(name, reference))
+        cluster.kubectl(
+            "wait", f"daemonset/{name}", f"--for=jsonpath={{.status.numberReady}}={NODES}", "--timeout=90s"
+        )
+        return cluster.registry.blob_bytes(image) / size, time.monotonic() - began_at
+
+    def _push(self, image: Artifact) -> str:
+        reference = self._cluster.push(image, f"bench/{self._pulled}", "v1")
+        self._cluster.registry.forget()
+        return reference
+
     def rolled_out(self) -> tuple[float, float]:
         """One node has it, the others pull at once."""
         return self._measure(first=lambda _: None)
@@ -68,7 +115,7 @@ class Mirrored:
         self._pulled += 1
         seeds = range(self._pulled * LAYERS, (self._pulled + 1) * LAYERS)
         image = program_image(program("pause"), layers=dict.fromkeys(seeds, LAYER_SIZE))
-        reference = cluster.push(image, f"bench/{self._pulled}", "v1")
+        reference = self._push(image)
         if first is not None:
             # Not the server: with it, its API server would be restarted too.
             holder = nodes.pop()
@@ -103,6 +150,10 @@ def _together(nodes: Sequence[KubeNode], do: Callable[[KubeNode], None]) -> None
         raise ExceptionGroup("pulls failed", failures)
 
 
+def _no_mirror() -> KubeCluster:
+    return KubeCluster(nodes=NODES, containerd=EMBEDDED)
+
+
 @contextmanager
 def _built_in() -> Iterator[KubeCluster]:
     with KubeCluster(nodes=NODES, containerd=EMBEDDED, config={"embedded-registry": True}) as cluster:
@@ -118,30 +169,31 @@ def _ours() -> Iterator[KubeCluster]:
 
 
 def measure(bench: Bench) -> None:
-    """Measure both, one after the other."""
+    """Measure the contestants, one after the other."""
     if reason := missing_for_cluster(EMBEDDED):
         raise SystemExit(f"not run: {reason}")
     cases = {
-        "cold herd": Mirrored.cold,
-        "roll-out": Mirrored.rolled_out,
-        "after a restart": Mirrored.after_restart,
+        "cold": Mirrored.cold,
+        "warm": Mirrored.rolled_out,
+        "daemonset": Mirrored.daemonset,
+        "restart": Mirrored.after_restart,
     }
-    sent: dict[tuple[str, str], float] = {}
-    for name, cluster_of in {"built in": _built_in, "ours": _ours}.items():
-        bench.progress(f"{name}: {NODES} nodes start")
+    for name, cluster_of in {"no_mirror": _no_mirror, "built_in": _built_in, "ours": _ours}.items():
+        wanted = [case for case in cases if bench.wants(f"{name}-{case}")]
+        if not wanted:
+            continue
         with cluster_of() as cluster:
             mirrored = Mirrored(bench, cluster)
-            mirrored.warm_up()
+            if cluster_of is not _no_mirror:
+                mirrored.warm_up()
             cluster.registry.namespace.limit_bandwidth(REGISTRY_MEGABITS)
-            for case, play in cases.items():
-                results = [play(mirrored) for _ in range(1 if bench.is_short else ROUNDS)]
-                sent[name, case] = median([one for one, _ in results])
-                bench.figure(f"{case}, {name}: sizes sent by the registry", sent[name, case])
-                bench.figure(f"{case}, {name}: seconds to the last node", median([two for _, two in results]))
-    bench.at_most("cold herd, ours: sizes sent by the registry", sent["ours", "cold herd"], MAX_SENT)
-    for case in cases:
-        most = max(sent["built in", case], MAX_SENT)
-        bench.at_most(f"{case}, ours beside the built-in mirror", sent["ours", case], most)
+            for case in wanted:
+                results = [cases[case](mirrored) for _ in range(1 if bench.is_short else ROUNDS)]
+                sent = median([copies for copies, _ in results])
+                bench.figure(f"{case}, {name}: registry copies", sent)
+                bench.figure(f"{case}, {name}: seconds", ", ".join(f"{took:.2f}" for _, took in results))
+                if cluster_of is _ours:
+                    bench.at_most(f"{case}, ours: registry copies", sent, MAX_SENT)
 
 
 if __name__ == "__main__":
