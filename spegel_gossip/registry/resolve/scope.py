@@ -27,8 +27,11 @@ COMMIT_TIMEOUT: Final = 60.0
 RETRY_DELAYS: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
 """Seconds between lookups for a manifest that a peer has only just fetched from the registry."""
 
+RETRY_TIMEOUT: Final = 3.0
+"""Seconds after which no lookup is retried. Each takes over a second while its owners are unreachable."""
+
 SETTLED_DELAY: Final = 0.1
-"""Longest of these delays once some node is known to have published the manifest."""
+"""Longest retry delay once some node is known to have published the manifest."""
 
 BLOB_LOOKUP_TIMEOUT: Final = 0.25
 """Seconds that a blob request waits for the lookup that tells whether it is a manifest."""
@@ -83,9 +86,12 @@ class ManifestScope:
 
     async def allows_soon(self, name: Reference, digest: Digest) -> bool:
         """Like `allows`, for a manifest whose bytes may have arrived ahead of its holder's facts."""
+        deadline = trio.current_time() + RETRY_TIMEOUT
         for delay in RETRY_DELAYS:
             if await self.allows(name, digest):
                 return True
+            if trio.current_time() >= deadline:
+                break
             if delay > SETTLED_DELAY and await self._is_published(digest):
                 break
             await trio.sleep(delay)
