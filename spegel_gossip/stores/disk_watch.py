@@ -1,4 +1,4 @@
-"""Watches the content root for added and removed blobs and growing ingests."""
+"""Watches a store's directory for added blobs, removed blobs and download progress."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ A fast download writes a thousand times a second. Batching reduces that to one s
 """
 
 RESCAN_INTERVAL = 1.0
-"""Seconds between scans when the root is missing or inotify is unavailable."""
+"""Seconds between scans when the content directory is missing or inotify is unavailable."""
 
 _DIRECTORY = Mask.CREATE | Mask.MOVED_TO | Mask.DELETE | Mask.MOVED_FROM
 _FILES = _DIRECTORY | Mask.CLOSE_WRITE
 _INGEST = _FILES | Mask.MODIFY
-_GONE = Mask.DELETE | Mask.MOVED_FROM
+_REMOVED = Mask.DELETE | Mask.MOVED_FROM
 _DIRECTORIES = ("blobs", "ingest")
 
 
@@ -44,19 +44,19 @@ class DiskCallbacks:
     """Synchronous callbacks for changes on disk."""
 
     on_watching: Callable[[], None]
-    """The watches are in place. Rescan to catch earlier changes."""
+    """Called once the inotify watches are set up. The store should rescan to catch earlier changes."""
 
-    on_arrival: Callable[[Digest], None]
-    """A file was renamed into `blobs/`. In containerd's store it may belong to any namespace."""
+    on_renamed_into_place: Callable[[Digest], None]
+    """Called when a file is renamed into `blobs/`. With containerd, the blob may be in any namespace."""
 
     on_removal: Callable[[list[Digest]], None]
-    """Files disappeared from `blobs/`."""
+    """Called with the digests of the files that were removed from `blobs/`."""
 
     on_written_in_place: Callable[[Digest], None]
-    """A file in `blobs/` was created or written in place, and may be incomplete."""
+    """Called when a file is created or written directly in `blobs/`. The file may be incomplete."""
 
     on_file: Callable[[str], None]
-    """The named file directly under the root was created, removed or written."""
+    """Called with the name of a top-level file, such as `index.json`, that was written or removed."""
 
 
 class DiskWatch:
@@ -67,33 +67,35 @@ class DiskWatch:
         self._callbacks = callbacks
         self._root: ContentRoot | None = None
         self._seen: set[Digest] | None = None
-        self._turn = trio.CancelScope()
+        self._watch_scope = trio.CancelScope()
 
     @property
     def root(self) -> ContentRoot | None:
-        """The root that is watched, and that blobs are read from."""
+        """The content directory that is being watched and that blobs are read from, if any."""
         return self._root
 
     def follow(self, root: ContentRoot | None) -> None:
-        """Watch another root, or none."""
+        """Switch to watching `root`, or stop watching if `root` is None."""
         if (root and root.path) != (self._root and self._root.path):
             self._root = root
             self._seen = None
             self._ingests.clear()
-            self._turn.cancel()
+            self._watch_scope.cancel()
 
     async def run(self) -> None:
         """Watch until cancelled, even if the directory is removed or replaced."""
         while True:
-            with trio.CancelScope() as self._turn:
+            with trio.CancelScope() as self._watch_scope:
                 if self._root is None:
                     await trio.sleep_forever()
                 else:
                     await self._watch(self._root)
                     try:
-                        self._look(self._root)
+                        self._poll(self._root)
                     except OSError as exc:
-                        log.debug("content root cannot be listed", root=str(self._root.path), reason=str(exc))
+                        log.debug(
+                            "cannot list the content directory", root=str(self._root.path), reason=str(exc)
+                        )
                     await trio.sleep(RESCAN_INTERVAL)
 
     async def _watch(self, root: ContentRoot) -> None:
@@ -103,25 +105,25 @@ class DiskWatch:
             log.debug("cannot create an inotify instance", reason=str(exc))
             return
         try:
-            await _until_made(inotify, root.path)
+            await _wait_for_directory(inotify, root.path)
             await _Watches(inotify, root, self._ingests, self._callbacks).follow()
         except OSError as exc:
             # The root is missing, or the inotify watch limit is reached.
-            log.debug("content root cannot be watched", root=str(root.path), reason=str(exc))
+            log.debug("cannot watch the content directory", root=str(root.path), reason=str(exc))
         finally:
             inotify.close()
 
-    def _look(self, root: ContentRoot) -> None:
+    def _poll(self, root: ContentRoot) -> None:
         self._ingests.scan(root)
         present = root.digests()
         if self._seen is not None:
             for digest in present - self._seen:
-                self._callbacks.on_arrival(digest)
+                self._callbacks.on_renamed_into_place(digest)
             self._callbacks.on_removal(sorted(self._seen - present))
         self._seen = present
 
 
-async def _until_made(inotify: Inotify, path: Path) -> None:
+async def _wait_for_directory(inotify: Inotify, path: Path) -> None:
     """Wait until a directory exists, or until its parent is removed or moved.
 
     Raises:
@@ -138,7 +140,7 @@ async def _until_made(inotify: Inotify, path: Path) -> None:
 
 
 class _Watches:
-    """The watches of one inotify instance on one root."""
+    """The inotify watches on a content directory and its subdirectories, and their event handlers."""
 
     def __init__(
         self, inotify: Inotify, root: ContentRoot, ingests: Ingests, callbacks: DiskCallbacks
@@ -147,8 +149,8 @@ class _Watches:
         self._root = root
         self._ingests = ingests
         self._callbacks = callbacks
-        self._top = inotify.watch(root.path, _FILES | Mask.MOVE_SELF)
-        self._ingests_top = -1
+        self._root_watch = inotify.watch(root.path, _FILES | Mask.MOVE_SELF)
+        self._ingests_watch = -1
         self._algorithms: dict[int, str] = {}
         self._ids: dict[int, str] = {}
 
@@ -163,22 +165,22 @@ class _Watches:
 
     def _watch_all(self) -> None:
         # Watch each directory before listing it, so that no change is missed. Duplicates are harmless.
-        self._ingests_top = self._watch_if_there(self._root.ingests, _DIRECTORY)
+        self._ingests_watch = self._watch_if_exists(self._root.ingests, _DIRECTORY)
         for ingest_id in self._ingests.scan(self._root):
             self._watch_ingest(ingest_id)
-        self._watch_if_there(self._root.blobs, _DIRECTORY)
+        self._watch_if_exists(self._root.blobs, _DIRECTORY)
         for algorithm in ALGORITHMS:
             self._watch_blobs(algorithm)
         self._callbacks.on_watching()
 
-    def _watch_if_there(self, path: Path, mask: int) -> int:
+    def _watch_if_exists(self, path: Path, mask: int) -> int:
         try:
             return self._inotify.watch(path, mask)
         except FileNotFoundError:
             return -1
 
     def _watch_blobs(self, algorithm: str) -> None:
-        watch = self._watch_if_there(self._root.blobs / algorithm, _FILES)
+        watch = self._watch_if_exists(self._root.blobs / algorithm, _FILES)
         if watch >= 0:
             self._algorithms[watch] = algorithm
 
@@ -194,14 +196,14 @@ class _Watches:
 
     def _handle(self, events: list[FileEvent]) -> bool:
         changed: dict[str, None] = {}
-        left: dict[str, None] = {}
+        closed: dict[str, None] = {}
         removed: dict[Digest, None] = {}
         for event in events:
             if Mask.QUEUE_OVERFLOW & event.mask:
                 metrics.INOTIFY_OVERFLOWS.inc()
                 self._watch_all()
-            elif event.watch == self._top and event.mask & (Mask.IGNORED | Mask.MOVE_SELF):
-                # The directory may have been replaced. An inotify watch follows the one that was moved.
+            elif event.watch == self._root_watch and event.mask & (Mask.IGNORED | Mask.MOVE_SELF):
+                # The root may have been replaced, and an inotify watch stays on the old directory.
                 return False
             elif Mask.IGNORED & event.mask:
                 self._ids.pop(event.watch, None)
@@ -210,9 +212,9 @@ class _Watches:
                 ingest_id = self._ids[event.watch]
                 changed[ingest_id] = None
                 if event.name == INGEST_DATA and event.mask & Mask.CLOSE_WRITE:
-                    left[ingest_id] = None
+                    closed[ingest_id] = None
                 elif event.name == INGEST_DATA:
-                    left.pop(ingest_id, None)
+                    closed.pop(ingest_id, None)
             elif event.watch in self._algorithms:
                 self._handle_blob(event, removed)
             else:
@@ -220,31 +222,31 @@ class _Watches:
         self._callbacks.on_removal([digest for digest in removed if self._root.blob_size(digest) is None])
         for ingest_id in changed:
             self._ingests.refresh(self._root, ingest_id)
-        for ingest_id in left:
-            self._ingests.left(self._root, ingest_id)
+        for ingest_id in closed:
+            self._ingests.on_writer_closed(self._root, ingest_id)
         return True
 
     def _handle_blob(self, event: FileEvent, removed: dict[Digest, None]) -> None:
         digest = Digest.parse_or_none(f"{self._algorithms[event.watch]}:{event.name}")
         if digest is None:
             return
-        if event.mask & _GONE:
+        if event.mask & _REMOVED:
             removed[digest] = None
         elif event.mask & Mask.MOVED_TO:
-            self._callbacks.on_arrival(digest)
+            self._callbacks.on_renamed_into_place(digest)
         else:
             self._callbacks.on_written_in_place(digest)
 
     def _handle_directory(self, event: FileEvent) -> None:
-        is_gone = bool(event.mask & _GONE)
-        if event.watch == self._ingests_top:
-            if is_gone:
+        is_removed = bool(event.mask & _REMOVED)
+        if event.watch == self._ingests_watch:
+            if is_removed:
                 self._ingests.end(self._root, event.name)
             else:
                 self._watch_ingest(event.name)
-        elif event.watch == self._top and event.name not in _DIRECTORIES:
+        elif event.watch == self._root_watch and event.name not in _DIRECTORIES:
             self._callbacks.on_file(event.name)
-        elif not is_gone:
+        elif not is_removed:
             # The first pull into a new store created blobs/, ingest/ or an algorithm's directory. Files may
             # have appeared in it before it was watched.
             self._watch_all()

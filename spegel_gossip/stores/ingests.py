@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(slots=True)
 class IngestDirectory:
-    """One directory beneath `ingest/`."""
+    """The state of one download in progress, which has its own directory under `ingest/`."""
 
     id: str
     digest: Digest
@@ -31,21 +31,21 @@ class IngestDirectory:
 
 
 class IngestObserver(Protocol):
-    """Is notified when an ingest's data file appears and disappears."""
+    """An interface for being notified when an ingest's data file is created or removed."""
 
-    def data_came(self, root: ContentRoot, ingest: IngestDirectory) -> None:
-        """The data file appeared. It may still be empty."""
+    def on_data_created(self, root: ContentRoot, ingest: IngestDirectory) -> None:
+        """Handle the creation of an ingest's data file, which may still be empty."""
 
-    def data_went(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
-        """The data file disappeared. Called once for every `data_came`."""
+    def on_data_removed(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
+        """Handle the removal of an ingest's data file. Called once for every `on_data_created`."""
 
 
 class Ingests:
-    """A store's open ingests, indexed by id and by digest.
+    """A store's open ingests (downloads in progress), indexed by id and by digest.
 
-    A committed ingest stays a partial, at its full size, until the blob is known to
-    be held: containerd renames the file first and lists it some milliseconds later,
-    and in between this node must not look as if it had nothing.
+    A committed blob is still listed as partial, at its full size, until the store confirms the commit.
+    containerd renames the file some milliseconds before it lists the blob, and the blob must not appear to be
+    missing during that gap.
     """
 
     def __init__(
@@ -69,20 +69,20 @@ class Ingests:
         self._observer = observer
         self._ingests: dict[str, IngestDirectory] = {}
         self._by_digest: dict[Digest, dict[str, IngestDirectory]] = {}
-        """The index by digest, so that a miss does not scan every abandoned ingest."""
+        """The ingests indexed by digest, so that a lookup does not scan every abandoned ingest."""
 
-        self._foreign: dict[str, None] = {}
-        """Ids of ingests to ignore, because of their namespace or because their ref has no digest."""
+        self._ignored: dict[str, None] = {}
+        """Ids of ignored ingests: those of other namespaces, and those whose ref contains no digest."""
 
         self._committing: dict[Digest, int] = {}
 
     def find(self, digest: Digest) -> IngestDirectory | None:
-        """Return the readable ingest of a blob that has the most data."""
+        """Return the blob's ingest with the most bytes written, or None if none has a data file."""
         candidates = [ingest for ingest in self._by_digest.get(digest, {}).values() if ingest.has_data]
         return max(candidates, key=lambda ingest: (ingest.offset, ingest.id), default=None)
 
     def open(self, root: ContentRoot, digest: Digest) -> GrowingFile:
-        """Open a blob's growing file, or its final file if the commit is in progress.
+        """Open a blob that is still being downloaded or committed, for reading.
 
         Raises:
             ContentNotFoundError: the blob is not being downloaded.
@@ -93,38 +93,40 @@ class Ingests:
             if known is None or known.total == 0:
                 # The ingest may be too new for the watcher, or its total may not have been written yet. Check
                 # the disk, so that a peer directed here does not get a false miss.
-                self._look_for(root, digest)
+                self._refresh_blob(root, digest)
             try:
                 return self._open_known(root, digest)
             except FileNotFoundError:
                 # The ingest was committed or aborted after the last scan.
-                self._look_for(root, digest)
+                self._refresh_blob(root, digest)
                 return self._open_known(root, digest)
         except FileNotFoundError as exc:
             raise ContentNotFoundError(digest) from exc
         except OSError as exc:
-            raise ContentStoreUnavailableError(f"an ingest cannot be opened: {exc}") from exc
+            raise ContentStoreUnavailableError(
+                f"cannot open the partially downloaded blob {digest}: {exc}"
+            ) from exc
 
     def _open_known(self, root: ContentRoot, digest: Digest) -> GrowingFile:
         ingest = self.find(digest)
         if ingest is not None:
-            return self._growing(root, digest, root.ingest_data(ingest.id), total=ingest.total)
+            return self._open_file(root, digest, root.ingest_data(ingest.id), total=ingest.total)
         if digest in self._inventory.partials:
-            return self._growing(root, digest, root.blob_path(digest), total=0)
+            return self._open_file(root, digest, root.blob_path(digest), total=0)
         raise ContentNotFoundError(digest)
 
-    def _growing(self, root: ContentRoot, digest: Digest, path: str | Path, *, total: int) -> GrowingFile:
+    def _open_file(self, root: ContentRoot, digest: Digest, path: str | Path, *, total: int) -> GrowingFile:
         return GrowingFile(root, digest, path, total=total, change=self._inventory.partial_change)
 
     def refresh(self, root: ContentRoot, ingest_id: str) -> None:
-        """Update one ingest from disk, ignoring read errors."""
+        """Reread one ingest's state from disk, ignoring read errors."""
         try:
-            self._look_at(root, ingest_id)
+            self._read_from_disk(root, ingest_id)
         except OSError as exc:
             # One unreadable ingest must not hide the others.
-            log.debug("cannot read an ingest", ingest=ingest_id, reason=str(exc))
+            log.debug("cannot read an ingest directory", ingest=ingest_id, reason=str(exc))
 
-    def _look_at(self, root: ContentRoot, ingest_id: str) -> None:
+    def _read_from_disk(self, root: ContentRoot, ingest_id: str) -> None:
         ingest = self._ingests.get(ingest_id)
         if ingest is None:
             ingest = self._track(root, ingest_id)
@@ -136,7 +138,7 @@ class Ingests:
         try:
             ingest.offset = root.ingest_size(ingest_id)
             if not ingest.has_data and self._observer is not None:
-                self._observer.data_came(root, ingest)
+                self._observer.on_data_created(root, ingest)
             ingest.has_data = True
         except (FileNotFoundError, NotADirectoryError):
             if ingest.has_data:
@@ -144,16 +146,16 @@ class Ingests:
                 return
         self._publish(ingest.digest)
 
-    def left(self, root: ContentRoot, ingest_id: str) -> None:
+    def on_writer_closed(self, root: ContentRoot, ingest_id: str) -> None:
         """Handle a writer closing an ingest, either to commit it or because its pull ended."""
         self.refresh(root, ingest_id)
         ingest = self._ingests.get(ingest_id)
         if ingest is not None and ingest.offset < ingest.total and ingest is self.find(ingest.digest):
-            self._inventory.leave_partial(ingest.digest)
+            self._inventory.abandon_partial(ingest.digest)
 
     def end(self, root: ContentRoot, ingest_id: str) -> None:
         """Handle the disappearance of an ingest, which was either committed or aborted."""
-        self._foreign.pop(ingest_id, None)
+        self._ignored.pop(ingest_id, None)
         ingest = self._ingests.pop(ingest_id, None)
         if ingest is None:
             return
@@ -162,13 +164,13 @@ class Ingests:
             del self._by_digest[ingest.digest]
         size = root.blob_size(ingest.digest)
         if ingest.has_data and self._observer is not None:
-            self._observer.data_went(ingest, is_committed=size is not None)
+            self._observer.on_data_removed(ingest, is_committed=size is not None)
         if size is not None and ingest.digest not in self._inventory.blobs:
             self._committing[ingest.digest] = size
             self._on_commit(ingest.digest)
         self._publish(ingest.digest)
 
-    def settle(self, digest: Digest) -> None:
+    def finish_commit(self, digest: Digest) -> None:
         """Stop listing a blob as partial once the outcome of its commit is known."""
         if self._committing.pop(digest, None) is not None:
             self._publish(digest)
@@ -177,13 +179,13 @@ class Ingests:
         """Refresh all ingests and return the ids found on disk."""
         present = root.ingest_ids()
         on_disk = frozenset(present)
-        for ingest_id in [known for known in (*self._ingests, *self._foreign) if known not in on_disk]:
+        for ingest_id in [known for known in (*self._ingests, *self._ignored) if known not in on_disk]:
             self.end(root, ingest_id)
         for ingest_id in present:
             self.refresh(root, ingest_id)
         return present
 
-    def _look_for(self, root: ContentRoot, digest: Digest) -> None:
+    def _refresh_blob(self, root: ContentRoot, digest: Digest) -> None:
         """Refresh one blob's ingests, and any ingests not seen before."""
         present = dict.fromkeys(root.ingest_ids())
         for ingest_id in list(self._by_digest.get(digest, ())):
@@ -191,13 +193,13 @@ class Ingests:
                 self.end(root, ingest_id)
         known = self._by_digest.get(digest, {})
         for ingest_id in present:
-            is_new = ingest_id not in self._ingests and ingest_id not in self._foreign
+            is_new = ingest_id not in self._ingests and ingest_id not in self._ignored
             if is_new or ingest_id in known:
                 self.refresh(root, ingest_id)
 
     def _track(self, root: ContentRoot, ingest_id: str) -> IngestDirectory | None:
-        """Start tracking a new ingest. Return None if it is foreign or has no ref yet."""
-        if ingest_id in self._foreign:
+        """Start tracking a new ingest. Return None if the ingest is ignored or has no `ref` file yet."""
+        if ingest_id in self._ignored:
             return None
         ref = root.ingest_ref(ingest_id)
         digest = None if ref is None or not ref.startswith(self._prefix) else digest_of_ref(ref)
@@ -207,11 +209,11 @@ class Ingests:
             return ingest
         if ref is not None and root.ingest_data(ingest_id).exists():
             # The data file is created last, so the ref is final.
-            self._foreign[ingest_id] = None
+            self._ignored[ingest_id] = None
         return None
 
-    def compare(self, records: list[IngestRecord]) -> None:
-        """Replace all ingests with the service's listing. Used when the disk is not accessible."""
+    def replace_all(self, records: list[IngestRecord]) -> None:
+        """Replace all ingests with those listed by containerd's API, when the disk is not accessible."""
         found = {
             record.ref: IngestDirectory(record.ref, digest, record.total, record.offset, has_data=True)
             for record in records
@@ -230,10 +232,10 @@ class Ingests:
         for ingest in self._ingests.values():
             if ingest.has_data and self._observer is not None:
                 # The outcome is unknown. Report a commit, so that the data is not flagged as corrupt.
-                self._observer.data_went(ingest, is_committed=True)
+                self._observer.on_data_removed(ingest, is_committed=True)
         self._ingests.clear()
         self._by_digest.clear()
-        self._foreign.clear()
+        self._ignored.clear()
         self._committing.clear()
         for digest in dict.fromkeys(changed):
             self._publish(digest)
@@ -250,10 +252,10 @@ class Ingests:
 
 
 class GrowingFile(OpenFile):
-    """An ingest's data file, readable before and after its commit.
+    """An ingest's data file, which stays readable during the download and after the commit.
 
-    A commit renames the file and an abort unlinks it. The descriptor keeps the same inode, whose link count
-    tells the two apart.
+    A commit renames the file and an abort unlinks it. The open descriptor refers to the same inode in both
+    cases, so a link count of zero means that the ingest was aborted.
     """
 
     def __init__(

@@ -35,7 +35,7 @@ from spegel_gossip.stores.content import (
 _DIGEST_AT_END = re.compile(r"(?:sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})$")
 
 EMIT_BURST = 64
-"""Events emitted before yielding to the event loop. The initial listing produces tens of thousands."""
+"""The number of events to emit before yielding to the event loop. Startup produces tens of thousands."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +45,12 @@ class ImageRecord:
     name: str
     target: Descriptor
     updated_at: float
-    """Unix seconds, by the store's clock."""
+    """When the store last updated the record, as a Unix timestamp."""
 
     is_imported: bool = field(default=False, kw_only=True)
 
     spare_of: str | None = None
-    """For a spare copy, the name of the original. `target` and `updated_at` are the original's too."""
+    """For a spare copy, the original image's name. `target` and `updated_at` then describe the original."""
 
     reference: Reference | None = field(init=False)
 
@@ -65,7 +65,7 @@ class ImageRecord:
 
 @dataclass(frozen=True, slots=True)
 class IngestRecord:
-    """An open ingest, as a service lists it."""
+    """A download in progress as reported by containerd's API: its name, bytes written and expected size."""
 
     ref: str
     offset: int
@@ -89,13 +89,16 @@ def reference_of(name: str) -> Reference | None:
 
 
 def tag_of(name: str) -> TagName | None:
-    """Parse a tag in an image layout or archive, where Docker's short form `team/app:v1` is customary."""
+    """Parse an image name from an OCI layout or archive as a tag, or return None if it is not a tag.
+
+    Docker's short form `team/app:v1` is customary in these files, so it is accepted.
+    """
     reference = reference_of(name) or (reference_of(f"{DOCKER_HUB}/{name}") if "/" in name else None)
     return None if reference is None else reference.tag_name
 
 
 def digest_of_ref(ref: str) -> Digest | None:
-    """Return the digest that an ingest is for, or None where its ref does not say.
+    """Extract the blob's digest from an ingest's name (its ref), or return None if there is no digest.
 
     containerd's own clients put it at the end: `layer-sha256:…`, `manifest-sha256:…`.
     """
@@ -104,7 +107,7 @@ def digest_of_ref(ref: str) -> Digest | None:
 
 
 class Inventory:
-    """Blobs, tags, partial blobs and the store's availability.
+    """An in-memory record of a store's blobs, tags, images, partial downloads and availability.
 
     Each update is synchronous and queues its event in the same step, so replaying the events reproduces the
     inventory. `run_emitter` drains the queue.
@@ -115,10 +118,10 @@ class Inventory:
         self.tags: dict[TagName, TagChanged] = {}
         self.partials: dict[Digest, PartialStatus] = {}
         self.images: dict[Reference, ImageChanged] = {}
-        self._awaited: dict[Digest, trio.Event] = {}
+        self._progress_waiters: dict[Digest, trio.Event] = {}
         self.availability = availability
         self._events: deque[ContentEvent] = deque([AvailabilityChanged(availability)])
-        self._woken = trio.Event()
+        self._wakeup = trio.Event()
 
     def add_blob(self, digest: Digest, size: int) -> bool:
         """Add a blob, and return whether the inventory changed."""
@@ -141,7 +144,7 @@ class Inventory:
         return True
 
     def set_tag(self, tag: TagChanged) -> None:
-        """Record a tag whose image is complete."""
+        """Add or update a tag whose image is complete in the store."""
         if self.tags.get(tag.name) != tag:
             self.tags[tag.name] = tag
             metrics.TAGS.set(len(self.tags))
@@ -162,11 +165,11 @@ class Inventory:
             self._emit(ImageRemoved(name))
 
     def set_partial(self, digest: Digest, status: PartialStatus | None) -> None:
-        """Record a blob's download progress. None means that its ingest has ended."""
+        """Record a blob's download progress. A `status` of None means that the download has ended."""
         if self.partials.get(digest) == status:
             return
-        if digest in self._awaited:
-            self._awaited.pop(digest).set()
+        if digest in self._progress_waiters:
+            self._progress_waiters.pop(digest).set()
         if status is not None:
             self.partials[digest] = status
             self._emit(PartialChanged(digest, status))
@@ -176,10 +179,10 @@ class Inventory:
 
     async def partial_change(self, digest: Digest) -> None:
         """Wait for the next change in a blob's download progress."""
-        await self._awaited.setdefault(digest, trio.Event()).wait()
+        await self._progress_waiters.setdefault(digest, trio.Event()).wait()
 
-    def leave_partial(self, digest: Digest) -> None:
-        """Report that an incomplete ingest no longer has a writer."""
+    def abandon_partial(self, digest: Digest) -> None:
+        """Emit an event to report that a blob's writer stopped before the download was complete."""
         self._emit(PartialLeft(digest))
 
     def set_availability(self, availability: Availability) -> None:
@@ -190,26 +193,26 @@ class Inventory:
 
     async def run_emitter(self, emit: Emit) -> None:
         """Emit queued events in order, until cancelled."""
-        passed = 0
+        emitted = 0
         while True:
             while self._events:
                 await emit(self._events.popleft())
-                passed += 1
-                if passed % EMIT_BURST == 0:
+                emitted += 1
+                if emitted % EMIT_BURST == 0:
                     await trio.lowlevel.checkpoint()
-            self._woken = trio.Event()
-            await self._woken.wait()
+            self._wakeup = trio.Event()
+            await self._wakeup.wait()
 
     def _emit(self, event: ContentEvent) -> None:
         self._events.append(event)
-        self._woken.set()
+        self._wakeup.set()
 
 
 class InventoriedStore(ABC):
     """Base class for stores that answer from an `Inventory` before checking their backend."""
 
     def __init__(self, reason: str) -> None:
-        """`reason` is reported until the store becomes available."""
+        """Start in the unavailable state, with `reason` as the explanation."""
         self._inventory = Inventory(Availability(is_connected=False, is_readable=False, reason=reason))
 
     def availability(self) -> Availability:
@@ -226,10 +229,10 @@ class InventoriedStore(ABC):
 
     async def size(self, digest: Digest) -> int:
         known = self._inventory.blobs.get(digest)
-        return await self._look_further(digest) if known is None else known
+        return await self._size_from_backend(digest) if known is None else known
 
     @abstractmethod
-    async def _look_further(self, digest: Digest) -> int:
+    async def _size_from_backend(self, digest: Digest) -> int:
         """Ask the backend for the size of a blob that is not in the inventory yet.
 
         Raises:

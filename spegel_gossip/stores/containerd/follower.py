@@ -85,7 +85,7 @@ class ContainerdFollower:
             self.ingests,
             DiskCallbacks(
                 on_watching=lambda: self.queue.reconcile(after=0),
-                on_arrival=self._on_arrival,
+                on_renamed_into_place=self._on_arrival,
                 on_removal=self.remove_blobs,
                 # containerd's listing decides whether the blob is complete and in our namespace.
                 on_written_in_place=self._on_arrival,
@@ -206,7 +206,7 @@ class ContainerdFollower:
                 if isinstance(name, str):
                     await self.refresh_image(name)
             if self.disk.root is None and trio.current_time() >= poll_at:
-                self.ingests.compare(await self.link.ask(ContainerdService.ingests))
+                self.ingests.replace_all(await self.link.ask(ContainerdService.ingests))
             if trio.current_time() >= ping_at:
                 await self.link.ask(ContainerdService.version)
                 ping_at = trio.current_time() + self._config.ping_interval
@@ -283,7 +283,7 @@ class ContainerdFollower:
     async def _add(self, blobs: Iterable[tuple[Digest, int]]) -> None:
         for number, (digest, size) in enumerate(blobs, start=1):
             self._inventory.add_blob(digest, size)
-            self.ingests.settle(digest)
+            self.ingests.finish_commit(digest)
             if number % BLOB_BURST == 0:
                 await trio.lowlevel.checkpoint()
 
@@ -291,7 +291,7 @@ class ContainerdFollower:
         """Schedule retries for blobs whose database entry containerd may still be writing."""
         for digest, attempt in looked_for.items():
             if digest in self._inventory.blobs or not self.queue.check(digest, attempt=attempt + 1):
-                self.ingests.settle(digest)
+                self.ingests.finish_commit(digest)
 
     async def _load(self, records: list[ImageRecord]) -> None:
         roots, is_held = [record.target.digest for record in records], self._inventory.blobs.__contains__
@@ -334,7 +334,7 @@ class ContainerdFollower:
     def _lost(self, reason: str) -> None:
         self.link.cut(reason)
         for digest in self.queue.clear():
-            self.ingests.settle(digest)
+            self.ingests.finish_commit(digest)
         root = self.disk.root
         is_readable = root is not None and root.is_readable()
         before = self._inventory.availability

@@ -92,7 +92,7 @@ class ContainerdStore(InventoriedStore):
         if root is None:
             # An ingest's bytes can only be read from disk. The API still lists it, so update `partials`.
             if digest not in self._inventory.partials and self.link.is_up:
-                self._follower.ingests.compare(await self.link.ask(lambda service: service.ingests()))
+                self._follower.ingests.replace_all(await self.link.ask(lambda service: service.ingests()))
             raise ContentNotFoundError(digest)
         return self._follower.ingests.open(root, digest)
 
@@ -116,7 +116,7 @@ class ContainerdStore(InventoriedStore):
             for repository in repositories.split(",")
         }
 
-    async def _look_further(self, digest: Digest) -> int:
+    async def _size_from_backend(self, digest: Digest) -> int:
         root = self._follower.disk.root
         # The common miss needs no gRPC call: the file does not exist.
         if root is not None and self._size_on_disk(root, digest) is None:

@@ -77,7 +77,7 @@ class IngestVerifier:
         self._watched: dict[str, _Watched] = {}
         self._gone_send, self._gone = trio.open_memory_channel[_Watched](MAX_WAITING)
 
-    def data_came(self, root: ContentRoot, ingest: IngestDirectory) -> None:
+    def on_data_created(self, root: ContentRoot, ingest: IngestDirectory) -> None:
         """Keep an ingest's file open."""
         with suppress(OSError):
             file = os.open(root.ingest_data(ingest.id), os.O_RDONLY | os.O_CLOEXEC)
@@ -85,7 +85,7 @@ class IngestVerifier:
         if len(self._watched) > MAX_OPEN:
             os.close(self._watched.pop(next(iter(self._watched))).file)
 
-    def data_went(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
+    def on_data_removed(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
         """Close an ingest's file, or queue it for hashing if it was full but not committed."""
         watched = self._watched.pop(ingest.id, None)
         if watched is None:

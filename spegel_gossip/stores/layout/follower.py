@@ -63,7 +63,7 @@ class LayoutFollower:
             self.ingests,
             DiskCallbacks(
                 on_watching=self.reconcile,
-                on_arrival=self._on_arrival,
+                on_renamed_into_place=self._on_arrival,
                 on_removal=self.remove_blobs,
                 on_written_in_place=self.doubt,
                 on_file=self._on_file,
@@ -317,7 +317,7 @@ class LayoutFollower:
     def _add(self, digest: Digest, size: int) -> None:
         if self._inventory.add_blob(digest, size):
             self._judge([digest])
-        self.ingests.settle(digest)
+        self.ingests.finish_commit(digest)
 
     def _judge(self, digests: Sequence[Digest]) -> None:
         for name in self._images.affected_by(digests):

@@ -66,7 +66,7 @@ class LayoutStore(InventoriedStore):
             raise ContentStoreUnavailableError(self.availability().reason)
         raise ContentNotFoundError(name)
 
-    async def _look_further(self, digest: Digest) -> int:
+    async def _size_from_backend(self, digest: Digest) -> int:
         size = await self._follower.size(digest) if self._follower.may_be_there(digest) else None
         if size is not None:
             return size
