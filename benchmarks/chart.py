@@ -1,11 +1,10 @@
-"""A bar chart as SVG, written by hand: no library is worth a dependency for a dozen rectangles."""
+"""Renders a bar chart as SVG."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
 from html import escape
-from pathlib import Path
 
 WIDTH, LABELS, VALUES, ROW, GAP = 860, 190, 80, 18, 14
 COLOURS = ("#9e9e9e", "#e0a030", "#3070c0")
@@ -18,14 +17,9 @@ def bars(
     unit: str,
     marks: Mapping[str, float],
 ) -> str:
-    """Return a chart of horizontal bars, on a logarithmic scale.
+    """Return a horizontal bar chart on a logarithmic scale.
 
-    Args:
-        title: above it
-        series: what the bars of each group are
-        groups: their values, by group
-        unit: of the values
-        marks: a value for each group that none can be below, drawn as a line
+    Each group has one value per series. `marks` gives each group's lower bound, which is drawn as a line.
     """
     lowest = min(marks.values()) / 1.5
     highest = max(max(values) for values in groups.values())
@@ -45,7 +39,7 @@ def bars(
         x = 8 + 200 * number
         out.append(f'<rect x="{x}" y="28" width="12" height="12" fill="{COLOURS[number]}"/>')
         out.append(f'<text x="{x + 18}" y="38">{escape(name)}</text>')
-    out.append(f'<text x="{8 + 200 * len(series)}" y="38">| no way is faster</text>')
+    out.append(f'<text x="{8 + 200 * len(series)}" y="38">| lower bound</text>')
     y = 56
     for group, values in groups.items():
         middle = y + ROW * len(values) / 2 + 4
@@ -63,8 +57,3 @@ def bars(
         out.append(f'<line x1="{at:.1f}" y1="{y - 2}" x2="{at:.1f}" y2="{end}" stroke="#000000"/>')
         y += ROW * len(values) + GAP
     return "\n".join([*out, "</svg>", ""])
-
-
-def write(path: Path, svg: str) -> None:
-    """Write it."""
-    path.write_text(svg)

@@ -10,11 +10,13 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from statistics import median
 
 import trio
 
-from benchmarks.harness import Bench, median, run
+from benchmarks.harness import Bench, run
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.diagnostics.admin.server import AdminServer
 from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, encode
@@ -71,14 +73,14 @@ async def _break(cluster: ReportingMembers) -> None:
 
 async def _time(bench: Bench, label: str, socket: Path, *arguments: str, exit_code: int = 0) -> float:
     seconds = []
-    for _ in range(1 if bench.is_short else 3):
+    for _ in range(bench.rounds):
         started_at = time.monotonic()
         command = [str(PROGRAM), *arguments, f"--admin-socket={socket}"]
         done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
         seconds.append(time.monotonic() - started_at)
         if done.returncode != exit_code or b"warning:" in done.stderr:
             raise RuntimeError(f"{label}: {done.stdout[-2000:]!r} {done.stderr!r}")
-    bench.figure(f"{label}, s", median(seconds))
+    bench.figure(f"{label}, s", seconds)
     bench.figure(f"{label}, lines", len(done.stdout.splitlines()))
     return median(seconds)
 
@@ -99,4 +101,4 @@ async def _count_requests(cluster: ReportingMembers, viewers: int) -> int:
 
 
 if __name__ == "__main__":
-    run("cluster_view", __doc__ or "", lambda bench: trio.run(measure, bench))
+    run("cluster_view", __doc__ or "", lambda bench: bench.run_part("commands", partial(trio.run, measure)))

@@ -1,7 +1,7 @@
-"""The other 999 members of a large cluster, in one process that does the least a member must.
+"""Stub members in one process, which make a real node believe that it is in a large cluster.
 
-Each has its name, its port and its keys. They ack pings and advertisements and answer push-pulls, and one
-of them pings the node under test each second, which is what a node in a cluster of any size gets.
+Each stub has its own name, port and keys. The stubs acknowledge pings and advertisements, and respond to
+push-pulls. They ping the real node once per second, which is the rate in a cluster of any size.
 """
 
 from __future__ import annotations
@@ -36,58 +36,58 @@ BOOT_AGE_MS = 60_000
 
 
 class Crowd:
-    """The members, and the table that all of them answer push-pulls from."""
+    """The stub members, which share one member table."""
 
     def __init__(self, count: int, keyring: Keyring, cluster: str, boot: int) -> None:
         self.boot = boot
         self.records: list[MemberRecord] = []
         self._sockets = [open_peer_sockets(HOST, 0) for _ in range(count)]
-        self._lines: list[Datagrams] = []
+        self._endpoints: list[Datagrams] = []
         self._servers: list[PeerServer] = []
         for number, sockets in enumerate(self._sockets):
             record = MemberRecord(f"crowd-{number:04d}", boot, (Address(HOST, sockets.port),))
             credentials = Credentials(record.name, boot, cluster, keyring)
-            line = Datagrams(sockets.udp, credentials)
-            line.handle(DatagramKind.GOSSIP, partial(self._gossip, line))
-            line.handle(DatagramKind.DIRECTORY, partial(self._directory, line))
+            endpoint = Datagrams(sockets.udp, credentials)
+            endpoint.handle(DatagramKind.GOSSIP, partial(self._gossip, endpoint))
+            endpoint.handle(DatagramKind.DIRECTORY, partial(self._directory, endpoint))
             server = PeerServer(sockets.tcp, credentials, clock=time.time)
             server.route("/gossip/push-pull", self._push_pull)
             server.route("/gossip/ping", self._ping)
             self.records.append(record)
-            self._lines.append(line)
+            self._endpoints.append(endpoint)
             self._servers.append(server)
         self._table = Swim(self.records[0], SwimConfig(), random.Random(1))
         others = tuple(Claim(record, boot, MemberState.ALIVE) for record in self.records[1:])
         self._table.answer_push_pull(encode_push_pull(BucketClaims("crowd", 0, (), others)), "crowd", 0.0)
 
-    async def run(self, say: Callable[[int], None]) -> None:
-        """Answer for ever; `say` hears the port of a seed."""
+    async def run(self, on_ready: Callable[[int], None]) -> None:
+        """Serve until cancelled. Calls `on_ready` with the port of a seed."""
         async with trio.open_nursery() as nursery:
-            for line, server in zip(self._lines, self._servers, strict=True):
-                nursery.start_soon(line.run)
+            for endpoint, server in zip(self._endpoints, self._servers, strict=True):
+                nursery.start_soon(endpoint.run)
                 nursery.start_soon(server.run)
-            say(self._sockets[0].port)
+            on_ready(self._sockets[0].port)
             rng = random.Random(1)
             while True:
                 await trio.sleep(1.0)
-                line = rng.choice(self._lines)
+                endpoint = rng.choice(self._endpoints)
                 for member in self._table.members():
                     if not member.name.startswith("crowd-"):
                         ping = codec.encode(Ping(1, self.boot))
                         target = member.record
-                        line.send(DatagramKind.GOSSIP, ping, to=target.addresses[0], target=target.name)
+                        endpoint.send(DatagramKind.GOSSIP, ping, to=target.addresses[0], target=target.name)
 
-    def _gossip(self, line: Datagrams, body: bytes, sender: Sender) -> None:
+    def _gossip(self, endpoint: Datagrams, body: bytes, sender: Sender) -> None:
         for message in codec.decode_datagram_untrusted(body):
             if isinstance(message, Ping):
                 ack = codec.encode(Ack(message.seq, self.boot))
-                line.send(DatagramKind.GOSSIP, ack, to=sender.address, target=sender.name)
+                endpoint.send(DatagramKind.GOSSIP, ack, to=sender.address, target=sender.name)
 
-    def _directory(self, line: Datagrams, body: bytes, sender: Sender) -> None:
+    def _directory(self, endpoint: Datagrams, body: bytes, sender: Sender) -> None:
         message = directory_codec.decode_untrusted(body)
         if isinstance(message, Advertise):
             ack = directory_codec.encode(Receipt(message.id, ReceiptStatus.OK))
-            line.send(DatagramKind.DIRECTORY, ack, to=sender.address, target=sender.name)
+            endpoint.send(DatagramKind.DIRECTORY, ack, to=sender.address, target=sender.name)
 
     async def _push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
         body = self._table.answer_push_pull(request.body, request.sender, trio.current_time())
@@ -98,7 +98,7 @@ class Crowd:
 
 
 def main() -> None:
-    """Run a crowd until killed; the seed's port goes to a file."""
+    """Write a seed's port to a file, and run the stub members until killed."""
     parser = argparse.ArgumentParser(prog="benchmarks/crowd.py", description=__doc__)
     parser.add_argument("--members", type=int, default=999)
     parser.add_argument("--key-file", type=Path, required=True)
@@ -106,13 +106,13 @@ def main() -> None:
     parser.add_argument("--port-file", type=Path, required=True)
     given = parser.parse_args()
 
-    def say(port: int) -> None:
+    def on_ready(port: int) -> None:
         given.port_file.with_suffix(".new").write_text(str(port))
         given.port_file.with_suffix(".new").rename(given.port_file)
 
     boot = round(time.time() * 1000) - BOOT_AGE_MS
     crowd = Crowd(given.members, load_keyring(given.key_file), given.cluster, boot)
-    trio.run(crowd.run, say)
+    trio.run(crowd.run, on_ready)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""What every benchmark shares: its flags, its progress, its table, and the JSON that is committed.
+"""Flags, progress output and result files shared by all benchmarks.
 
-A benchmark measures and says so. It exits 0 whatever its bars say, because a slow machine is no failure of
-the code; `--strict` is for a machine that is known to be fast enough.
+A benchmark consists of named parts. Each part is saved as soon as it ends, with its own commit and machine.
+A missed target changes the exit status only with `--strict`, because the cause may be a slow machine.
 """
 
 from __future__ import annotations
@@ -11,28 +11,28 @@ import json
 import math
 import os
 import platform
-import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
+from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
 
-Figure = float | int | str
+Figure = float | str | list[float]
 
 
 @dataclass(frozen=True)
-class Bar:
-    """One promise: a value, what it had to reach, and whether it did."""
+class Target:
+    """A measured value and the limit that it should meet."""
 
-    name: str
     value: float
-    bar: str
+    limit: str
     ok: bool
 
 
@@ -40,112 +40,124 @@ class Bar:
 class Bench:
     """One run of one benchmark."""
 
-    name: str
-    seed: int
-    is_short: bool
-    is_strict: bool
-    figures: dict[str, Figure] = field(default_factory=dict)
-    bars: list[Bar] = field(default_factory=list)
+    path: Path | None
+    """The result file, or None to save nothing."""
+
+    commit: str
+    seed: int = 1
+    is_short: bool = False
     only: str = ""
-    keeps: bool = False
+    failed_parts: list[str] = field(default_factory=list)
+    missed_targets: list[str] = field(default_factory=list)
+    finished_parts: list[str] = field(default_factory=list)
+    _figures: dict[str, Figure] = field(default_factory=dict)
+    _targets: dict[str, Target] = field(default_factory=dict)
     _started_at: float = field(default_factory=time.monotonic)
 
-    def progress(self, text: str) -> None:
-        """Say on stderr what is being done."""
-        print(f"[{time.monotonic() - self._started_at:6.1f} s] {text}", file=sys.stderr, flush=True)
-
-    def figure(self, name: str, value: Figure) -> None:
-        """Record what was measured."""
-        self.figures[name] = round(value, 4) if isinstance(value, float) else value
-        self.progress(f"  {name}: {self.figures[name]}")
-
-    def at_most(self, name: str, value: float, limit: float) -> None:
-        """Hold a value against an upper bar."""
-        self.bars.append(Bar(name, round(value, 4), f"<= {limit:g}", value <= limit))
-
-    def at_least(self, name: str, value: float, limit: float) -> None:
-        """Hold a value against a lower bar."""
-        self.bars.append(Bar(name, round(value, 4), f">= {limit:g}", value >= limit))
+    @property
+    def rounds(self) -> int:
+        """How many times to repeat a timed measurement."""
+        return 1 if self.is_short else 3
 
     def wants(self, part: str) -> bool:
-        """Whether this part was asked for, or one that it belongs to: `2.2.6-faults` belongs to `2.2.6`."""
-        return not self.only or any(f"{part}-".startswith(f"{asked}-") for asked in self.only.split(","))
+        """Return whether `--only` selects the part. `cold` and `*-ours` both select `cold-ours`."""
+        return any(fnmatchcase(f"{part}-", f"{pattern}-*") for pattern in (self.only or "*").split(","))
 
-    def finish(self) -> int:
-        """Print the table, write the JSON of a full run, and return the exit status."""
-        print(self._table())
-        if not self.only or self.keeps:
-            RESULTS.mkdir(exist_ok=True)
-            path = RESULTS / f"{self.name}{'-short' if self.is_short else ''}.json"
-            document = self._document()
-            if self.keeps and path.exists():
-                _add_parts_of(document, json.loads(path.read_text()))
-            path.write_text(json.dumps(document, indent=2) + "\n")
-            self.progress(f"written to {path.relative_to(ROOT)}")
-        return 1 if self.is_strict and not all(bar.ok for bar in self.bars) else 0
+    @contextmanager
+    def part(self, name: str) -> Iterator[None]:
+        """Save the figures and targets recorded in the block, replacing the part's earlier result.
 
-    def _document(self) -> dict[str, Any]:
-        return {
-            "name": self.name,
-            "commit": _commit(),
+        If the block raises, the error is printed, the earlier result is kept, and the run continues.
+        """
+        self._figures, self._targets = {}, {}
+        self.progress(name)
+        try:
+            yield
+        except Exception:  # noqa: BLE001 - reported in the exit status
+            self.report_failure(name)
+            return
+        self.finished_parts.append(name)
+        self.missed_targets += [f"{name}: {key}" for key, target in self._targets.items() if not target.ok]
+        if self.path is not None:
+            self._save(self.path, name)
+
+    def run_part(self, name: str, measure: Callable[..., None], *arguments: object) -> None:
+        """Call `measure(bench, *arguments)` as a part, if that part is selected."""
+        if self.wants(name):
+            with self.part(name):
+                measure(self, *arguments)
+
+    def report_failure(self, part: str) -> None:
+        """Print the exception being handled, and mark the part as failed."""
+        traceback.print_exc()
+        self.failed_parts.append(part)
+
+    def progress(self, text: str) -> None:
+        """Print a line with the elapsed time."""
+        print(f"[{time.monotonic() - self._started_at:6.1f} s] {text}", flush=True)
+
+    def figure(self, name: str, value: Figure) -> None:
+        """Record a measurement. A list has one value per round."""
+        if isinstance(value, list):
+            value = [round(sample, 3) for sample in value]
+        self._figures[name] = round(value, 3) if isinstance(value, float) else value
+        self.progress(f"  {name}: {self._figures[name]}")
+
+    def at_most(self, name: str, value: float, limit: float) -> None:
+        """Record a target with an upper limit."""
+        self._target(name, Target(round(value, 3), f"<= {limit:g}", value <= limit))
+
+    def at_least(self, name: str, value: float, limit: float) -> None:
+        """Record a target with a lower limit."""
+        self._target(name, Target(round(value, 3), f">= {limit:g}", value >= limit))
+
+    def _target(self, name: str, target: Target) -> None:
+        self._targets[name] = target
+        self.progress(f"  {name}: {target.value:g} (target {target.limit}{'' if target.ok else ', MISSED'})")
+
+    def _save(self, path: Path, part: str) -> None:
+        parts = json.loads(path.read_text()) if path.exists() else {}
+        parts[part] = {
+            "commit": self.commit,
             "machine": machine(),
+            "load": round(os.getloadavg()[0], 1),
             "seed": self.seed,
-            "short": self.is_short,
-            "figures": self.figures,
-            "bars": [asdict(bar) for bar in self.bars],
+            "figures": self._figures,
+            "targets": {name: asdict(target) for name, target in self._targets.items()},
         }
-
-    def _table(self) -> str:
-        rows = [(name, str(value), "", "") for name, value in self.figures.items()]
-        rows += [(bar.name, f"{bar.value:g}", bar.bar, "ok" if bar.ok else "SHORT") for bar in self.bars]
-        widths = [max([len(row[column]) for row in rows] or [0]) for column in range(4)]
-        lines = [
-            "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in rows
-        ]
-        return "\n".join([f"{self.name}, seed {self.seed}, {machine()}", *(line.rstrip() for line in lines)])
+        path.write_text(json.dumps(dict(sorted(parts.items())), indent=2, ensure_ascii=False) + "\n")
 
 
 def run(name: str, description: str, measure: Callable[[Bench], None]) -> None:
-    """Read the flags, measure, report, exit."""
-    parser = argparse.ArgumentParser(prog=f"benchmarks/{name}.py", description=description)
-    parser.add_argument("--seed", type=int, default=1, help="of all that is drawn")
-    parser.add_argument("--short", action="store_true", help="a look in a minute; not for comparing")
-    parser.add_argument("--strict", action="store_true", help="exit 1 where a bar is not reached")
-    parser.add_argument("--only", default="", metavar="PARTS", help="parts by commas; writes no result")
-    parser.add_argument(
-        "--keep",
-        action="store_true",
-        help="with --only: add the parts to the result, if it is of this commit",
-    )
-    given = parser.parse_args()
-    bench = Bench(name, given.seed, given.short, given.strict, only=given.only, keeps=given.keep)
+    """Parse the command line, run the benchmark, and exit."""
+    parser = argparse.ArgumentParser(prog=f"scripts/bench {name}", description=description)
+    parser.add_argument("--seed", type=int, default=1, help="seed for images and simulations")
+    parser.add_argument("--short", action="store_true", help="smoke test at a small size; saves nothing")
+    parser.add_argument("--no-save", action="store_true", help="leave the result file unchanged")
+    parser.add_argument("--strict", action="store_true", help="exit with 1 if a target is missed")
+    parser.add_argument("--only", default="", metavar="PARTS", help="comma-separated names or glob patterns")
+    flags = parser.parse_args()
+    path = None if flags.short or flags.no_save else RESULTS / f"{name}.json"
+    bench = Bench(path, product_commit(ROOT), flags.seed, flags.short, flags.only)
     measure(bench)
-    sys.exit(bench.finish())
-
-
-def _add_parts_of(document: dict[str, Any], earlier: dict[str, Any]) -> None:
-    """Take over the parts that an earlier run of the same code measured."""
-    if any(earlier[key] != document[key] for key in ("commit", "machine", "seed", "short")):
-        return
-    again = {bar["name"] for bar in document["bars"]}
-    document["figures"] = earlier["figures"] | document["figures"]
-    document["bars"] = [bar for bar in earlier["bars"] if bar["name"] not in again] + document["bars"]
-
-
-def median(values: Sequence[float]) -> float:
-    """The middle one."""
-    return statistics.median(values)
+    for target in bench.missed_targets:
+        bench.progress(f"missed target: {target}")
+    if bench.failed_parts:
+        sys.exit(f"failed parts: {', '.join(bench.failed_parts)}")
+    if not bench.finished_parts:
+        parser.error(f"no part matches {flags.only!r}; see --help for the part names")
+    sys.exit(1 if flags.strict and bench.missed_targets else 0)
 
 
 def quantile(values: Sequence[float], fraction: float) -> float:
-    """The smallest value that at least `fraction` of all do not exceed (the nearest rank)."""
+    """Return the quantile by the nearest-rank method."""
     # Rounded: 0.07 x 100 is a little more than 7 in binary.
     rank = math.ceil(round(fraction * len(values), 9))
     return sorted(values)[max(rank, 1) - 1]
 
 
 def machine() -> str:
-    """The machine in a few words."""
+    """Describe this machine's CPU, memory, kernel and Python version."""
     model = next(
         (
             line.partition(":")[2].strip()
@@ -159,12 +171,12 @@ def machine() -> str:
     return f"{os.cpu_count()} x {model}, {gibibytes} GiB, {software}"
 
 
-def _commit() -> str:
-    """The last commit that changed what is measured."""
+def product_commit(checkout: Path | str) -> str:
+    """Return the last commit that changed the product, with `+` if there are uncommitted changes."""
 
     def git(*arguments: str) -> str:
         return subprocess.run(
-            ["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=True
+            ["git", *arguments], cwd=checkout, capture_output=True, text=True, check=True
         ).stdout
 
     changed = git("status", "--porcelain", "--untracked-files=no", "spegel_gossip").strip()

@@ -1,11 +1,10 @@
-"""The real programs of a benchmark, on loopback: our node with its containerd, and nginx."""
+"""Runs mirrors, containerd and nginx on loopback."""
 
 from __future__ import annotations
 
 import base64
 import os
 import random
-import socket
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -15,6 +14,7 @@ from benchmarks.client import Connection, get_json
 from lab.containerd import Containerd, containerd_build
 from lab.network import Namespace
 from lab.node import PROGRAM
+from lab.ports import free_port
 from lab.process import Process, wait_until
 
 START_TIMEOUT = 30.0
@@ -24,14 +24,14 @@ HOST = "127.0.0.1"
 
 
 def checkouts() -> dict[str, str | None]:
-    """Where the releases are that take turns: this one, and the earlier one that $BEFORE names."""
+    """Return the releases to compare: `ours` (None), and `before` (a path) if $BEFORE is set."""
     before = os.environ.get("BEFORE")
-    return {"now": None} | ({"before": before} if before else {})
+    return {"ours": None} | ({"before": before} if before else {})
 
 
 @contextmanager
 def running(checkout: str | None) -> Iterator[None]:
-    """Have nodes that start meanwhile run the code of a checkout; None for this one."""
+    """Make mirrors started in the block run another checkout's code, or this checkout's for None."""
     if checkout is None:
         yield
         return
@@ -42,43 +42,22 @@ def running(checkout: str | None) -> Iterator[None]:
         del os.environ["PYTHONPATH"]
 
 
-class Here(Namespace):
-    """The machine's own network namespace: nothing to set up, and nothing in front of a command."""
+class HostNamespace(Namespace):
+    """The host's own network namespace."""
 
     def __init__(self) -> None:
         self.name = "here"
         self.address = HOST
 
     def argv(self, *argv: str) -> list[str]:
-        """The command as it is."""
+        """Return the command unchanged."""
         return list(argv)
 
 
-def free_port() -> int:
-    """A port that nobody listens on now, TCP or UDP."""
-    while True:
-        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            tcp.bind((HOST, 0))
-            port = int(tcp.getsockname()[1])
-            try:
-                udp.bind((HOST, port))
-            except OSError:
-                continue
-            return port
-
-
 class Node:
-    """One of our nodes; its containerd runs only where it must hold something."""
+    """A mirror on loopback. The caller starts its containerd if the node must hold content."""
 
-    def __init__(
-        self,
-        name: str,
-        directory: Path,
-        stack: ExitStack,
-        *,
-        has_containerd: bool,
-        containerd: str = "debian",
-    ) -> None:
+    def __init__(self, name: str, directory: Path, stack: ExitStack, *, containerd: str = "debian") -> None:
         self.name = name
         self.directory = directory / name
         self.directory.mkdir()
@@ -88,27 +67,19 @@ class Node:
         hosts = self.directory / "certs.d"
         hosts.mkdir()
         self._hosts = hosts
-        self.containerd = Containerd(containerd_build(containerd), Here(), self.directory, hosts)
-        if has_containerd:
-            self.containerd.start()
-            stack.callback(self.containerd.kill)
-        else:
-            self.containerd.socket.parent.mkdir(parents=True)
-            self.containerd.root.mkdir(parents=True)
-        self.checkout: str | None = None
-        """Where another release's code is; None for this one's."""
-
+        self.containerd = Containerd(containerd_build(containerd), HostNamespace(), self.directory, hosts)
+        self.containerd.socket.parent.mkdir(parents=True)
+        self.containerd.root.mkdir(parents=True)
         self._process: Process | None = None
 
     @property
     def process(self) -> Process:
-        """Our running process."""
         if self._process is None:
             raise RuntimeError(f"node {self.name} was not started")
         return self._process
 
     def start(self, key: Path, seeds: Sequence[Node], *arguments: str) -> None:
-        """Start our process without waiting for it."""
+        """Start the mirror without waiting for it."""
         state = self.directory / "state"
         state.mkdir(exist_ok=True)
         flags = [
@@ -126,12 +97,11 @@ class Node:
             *(f"--seed={HOST}:{seed.peers}" for seed in seeds),
             *arguments,
         ]
-        other = {} if self.checkout is None else {"PYTHONPATH": self.checkout}
-        self._process = process = Process([str(PROGRAM), "run", *flags], log=self.log, environment=other)
+        self._process = process = Process([str(PROGRAM), "run", *flags], log=self.log)
         self._stack.callback(process.kill)
 
     def wait_members(self, count: int) -> None:
-        """Wait until it sees as many members alive."""
+        """Wait until the node sees `count` live members."""
         wait_until(
             lambda: self.alive() == count,
             what=f"node {self.name} to see {count} members",
@@ -141,7 +111,7 @@ class Node:
         )
 
     def wait_holder(self, digest: str, holder: str) -> None:
-        """Wait until it finds who holds a digest."""
+        """Wait until a lookup of the digest returns the named holder."""
 
         def found() -> bool:
             shape = get_json(HOST, self.status, f"/api/holders.json?key={digest}")
@@ -150,19 +120,14 @@ class Node:
         wait_until(found, what=f"{holder} as holder of {digest}", timeout=START_TIMEOUT, logs=[self.log])
 
     def alive(self) -> int:
-        """How many members it counts as alive; 0 while it does not answer."""
+        """Return the number of members that the node sees as alive, or 0 if it is unreachable."""
         try:
             return int(get_json(HOST, self.status, "/api/status.json")["members"]["alive"])
         except (OSError, KeyError, ValueError):
             return 0
 
-    def metrics(self) -> str:
-        """All metrics as text."""
-        with Connection(HOST, self.status) as connection:
-            return connection.get("/metrics").body.decode()
-
     def ingest(self, path: Path, digest: str) -> Path:
-        """Put a file into its containerd and return where it is on disk there."""
+        """Add a file to containerd's content store, and return the blob's path."""
         ctr = [
             str(self.containerd.build.ctr),
             "--address",
@@ -179,7 +144,7 @@ class Node:
                     check=True,
                     capture_output=True,
                 )
-            # containerd collects after every hundred changes, and until it is labelled this is nobody's.
+            # containerd may garbage-collect the blob before it is labelled, hence the retries.
             labelled = subprocess.run(
                 [*ctr, "label", digest, "containerd.io/gc.root=1"],
                 check=attempt + 1 == INGEST_ATTEMPTS,
@@ -191,7 +156,7 @@ class Node:
 
 
 class Nginx:
-    """An nginx of one worker; `text` is what goes into its http block."""
+    """An nginx with one worker. `text` is the content of its `http` block."""
 
     def __init__(self, name: str, directory: Path, stack: ExitStack, text: str) -> None:
         self.directory = directory / name
@@ -207,14 +172,14 @@ class Nginx:
             f"error_log {self._log} warn; events {{ worker_connections 1024; }}\n"
             f"http {{ access_log off; sendfile on; tcp_nopush on; {temporary}\n{text} }}\n"
         )
-        # Debian's own prefix would write to /var/log before it reads the file.
+        # Without these flags, Debian's nginx writes to /var/log before it reads the configuration.
         argv = ["nginx", "-e", str(self._log), "-p", str(self.directory), "-c", str(config)]
         self._process = Process(argv, log=self._log)
-        # SIGTERM takes the worker along.
+        # Unlike SIGKILL, SIGTERM also stops the worker.
         stack.callback(self._process.stop)
 
     def wait_listening(self, port: int) -> None:
-        """Wait until it accepts connections."""
+        """Wait until nginx accepts connections."""
 
         def answers() -> bool:
             try:
@@ -232,7 +197,7 @@ class Nginx:
         )
 
     def cpu_seconds(self) -> float:
-        """Time of the master and its worker so far."""
+        """Return the CPU time of the master and the worker."""
         pids = [self._process.pid, *_children(self._process.pid)]
         return sum(cpu_seconds(pid) for pid in pids)
 
@@ -244,7 +209,7 @@ def cpu_seconds(pid: int) -> float:
 
 
 def make_blob(path: Path, size: int, seed: int) -> str:
-    """Write a file of which no two pieces are the same, and return its digest."""
+    """Write a file of numbered pseudorandom chunks, and return its digest."""
     piece = random.Random(seed).randbytes(FILL_STEP)
     with path.open("wb") as file:
         for number in range(-(-size // FILL_STEP)):
@@ -255,7 +220,7 @@ def make_blob(path: Path, size: int, seed: int) -> str:
 
 
 def write_key(directory: Path) -> Path:
-    """A new cluster key's file."""
+    """Write a new cluster key and return its path."""
     key = directory / "key"
     key.write_text(base64.b64encode(os.urandom(32)).decode() + "\n")
     key.chmod(0o600)

@@ -1,7 +1,7 @@
-"""A cold herd in virtual time: what the registry sends, and how long the last node takes.
+"""Simultaneous pulls in large simulated clusters: registry traffic and time until the last node is done.
 
-The owners' and the nodes' rules are the product's; links, ingests and download slots are simulated, so a
-busy machine changes nothing. The bound is Kumar and Ross's: no way of distributing is faster.
+The swarm engine is real; links, ingests and download slots are simulated, so machine load has no effect. The
+parts are `settings` (which also draws docs/swarm.svg), `gpu`, `kraken` and `uneven`.
 """
 
 from __future__ import annotations
@@ -15,25 +15,26 @@ from fakes.virtual_swarm import STEP, VirtualSwarm
 GBIT = 125_000_000.0
 GIGABYTE = 10**9
 MIB = 1 << 20
-HERD_NODES = 8
 SETTINGS = {"fast nodes": (10.0, 1.0), "equal links": (1.0, 1.0)}
 """Gbit/s of each node, and of the registry."""
 
 LIMITS = {("fast nodes", 100): 1.3, ("fast nodes", 1000): 1.3, ("equal links", 100): 1.8}
-"""Of the makespan, as a multiple of the bound."""
+"""Upper limits for the makespan, as multiples of the lower bound."""
 
 PLOT = Path(__file__).parent.parent / "docs" / "swarm.svg"
 KRAKEN_NODES, KRAKEN_RATE, KRAKEN_STEP = 2_600, 300e6 / GBIT, 4 * MIB
-"""Hosts, the cap of each, and the pieces of the measurement that Kraken's authors published: 3 GB
-in two layers, to half of them in 10 s, to 99 % in 18 s. Their five origins had the image."""
+"""Hosts, rate limit and piece size of Kraken's published benchmark.
+
+It delivered 3 GB in two layers from five origins, with a p50 of 10 s and a p99 of 18 s.
+"""
 
 GPU_NODES, GPU_LAYERS = 200, [10 * GIGABYTE] * 13
 GPU_RATE, GPU_REGISTRY_RATE, GPU_STEP = 25.0, 10.0, 64 * MIB
-"""A model of 130 GB to a hall of GPU nodes. Steps of 1 MiB would be 25 million events."""
+"""Rates in Gbit/s and step size for a 130 GB model. Steps of 1 MiB would take 25 million events."""
 
 
 def bound(n: int, size: int, node: float, registry: float) -> float:
-    """Return the shortest time in which anybody could do it."""
+    """Return Kumar and Ross's lower bound on the distribution time, in seconds."""
     rates = (registry * GBIT, node * GBIT, (registry + n * node) * GBIT)
     return max(size / rates[0], size / rates[1], n * size / rates[2])
 
@@ -46,16 +47,15 @@ def herd(
     *,
     seed: int,
     step: int = STEP,
-    layers_after: bool = False,
 ) -> VirtualSwarm:
-    """Return a herd that has pulled, all within 10 ms of each other."""
+    """Simulate pulls that start within 10 ms of each other, and return the finished swarm."""
     swarm = VirtualSwarm(
         n,
         sizes,
         node_rate=node * GBIT,
         registry_rate=registry * GBIT,
         seed=seed,
-        has_manifest=layers_after,
+        has_manifest=False,
         step=step,
     )
     swarm.pull()
@@ -63,17 +63,8 @@ def herd(
     return swarm
 
 
-def warm_herd(n: int, sizes: list[int], *, seed: int) -> VirtualSwarm:
-    """Return a herd that has pulled from one of its nodes, which had the image."""
-    swarm = VirtualSwarm(n, sizes, node_rate=0.4 * GBIT, registry_rate=0.2 * GBIT, seed=seed)
-    swarm.give("n0")
-    swarm.pull([f"n{number}" for number in range(1, n)])
-    swarm.run(1e6)
-    return swarm
-
-
 def commit_then_serve(n: int, size: int, node: float, registry: float, cap: int = 4) -> float:
-    """Return the makespan where only whole copies are sent, `cap` at a time by each that has one."""
+    """Return the makespan if nodes serve only complete blobs, each to `cap` readers at a time."""
     holders, at, left = 1, size / (registry * GBIT), n - 1
     while left > 0:
         served = min(left, holders * cap)
@@ -83,21 +74,15 @@ def commit_then_serve(n: int, size: int, node: float, registry: float, cap: int 
 
 
 def measure(bench: Bench) -> None:
-    """Run all settings."""
-    if bench.wants("settings"):
-        measure_settings(bench)
-    if bench.wants("images"):
-        measure_images(bench)
-    if bench.wants("gpu") and not bench.is_short:
-        measure_gpu(bench)
-    if bench.wants("kraken") and not bench.is_short:
-        measure_kraken(bench)
-    if bench.wants("uneven"):
-        measure_uneven(bench)
+    bench.run_part("settings", measure_settings)
+    if not bench.is_short:
+        bench.run_part("gpu", measure_gpu)
+        bench.run_part("kraken", measure_kraken)
+    bench.run_part("uneven", measure_uneven)
 
 
 def measure_settings(bench: Bench) -> None:
-    """One blob of 1 GB, beside two other ways, as a table and as a plot."""
+    """Distribute one 1 GB blob, and plot the time against no mirror and against `commit_then_serve`."""
     groups, marks = {}, {}
     for n in (10, 100) if bench.is_short else (10, 100, 1000):
         for name, (node, registry) in SETTINGS.items():
@@ -113,40 +98,20 @@ def measure_settings(bench: Bench) -> None:
             bench.figure(f"{label}_no_mirror_s", alone)
             bench.figure(f"{label}_no_mirror_egress", n)
             bench.at_most(f"egress, {name}, n = {n}", swarm.egress, 1.05)
-            bench.at_most(f"404s beside the lease, {name}, n = {n}", swarm.uncounted_404s, 0)
+            bench.at_most(f"404s without a lease, {name}, n = {n}", swarm.uncounted_404s, 0)
             if (name, n) in LIMITS:
                 ratio = swarm.makespan / best
                 bench.at_most(f"makespan to bound, {name}, n = {n}", ratio, LIMITS[name, n])
             group = f"{n:,} nodes, {name}"
             groups[group], marks[group] = (alone, whole, swarm.makespan), best
-    if not bench.is_short:
+    if bench.path is not None:
         title = "1 GB to all nodes, from a registry with 1 Gbit/s; nodes with 10 (fast) or 1 Gbit/s (equal)"
         series = ("no mirror", "whole copies only, 4 at a time", "this mirror (simulated)")
-        chart.write(PLOT, chart.bars(title, series, groups, "s", marks))
-
-
-def measure_images(bench: Bench) -> None:
-    """The eight nodes of the herd on real containerds, and what the slots make of many layers."""
-    for layers in (1, 4, 20):
-        sizes = [100 * MIB // layers] * layers
-        for rate, name in ((0.2, "registry"), (0.002, "slow_registry")):
-            if name == "slow_registry" and bench.is_short:
-                continue
-            swarm = herd(HERD_NODES, sizes, 0.4, rate, seed=bench.seed, layers_after=True)
-            label = f"eight_nodes_{name}_{layers}_layers"
-            bench.figure(f"{label}_makespan_s", swarm.makespan)
-            bench.figure(f"{label}_egress", swarm.egress)
-            bench.at_most(f"egress, 8 nodes, {layers} layers, {name}", swarm.egress, 1.05)
-    for n, layers in ((HERD_NODES, 1), (HERD_NODES, 4), (HERD_NODES, 20), (100, 60)):
-        warm = warm_herd(n, [100 * MIB // layers] * layers, seed=bench.seed)
-        label = f"1 to {n - 1}, {layers} layers"
-        bench.figure(f"warm_{n}_nodes_{layers}_layers_makespan_s", warm.makespan)
-        bench.at_most(f"warm roll-out, {label}, seconds", warm.makespan, 5.5)
-        bench.at_most(f"warm roll-out, {label}, bytes from the registry", warm.registry.sent, 0)
+        PLOT.write_text(chart.bars(title, series, groups, "s", marks))
 
 
 def measure_gpu(bench: Bench) -> None:
-    """A large model to many nodes at once."""
+    """Distribute a large model to many nodes at once."""
     bench.progress(f"{GPU_NODES} nodes, {len(GPU_LAYERS)} layers of 10 GB")
     swarm = herd(GPU_NODES, GPU_LAYERS, GPU_RATE, GPU_REGISTRY_RATE, seed=bench.seed, step=GPU_STEP)
     best = bound(GPU_NODES, sum(GPU_LAYERS), GPU_RATE, GPU_REGISTRY_RATE)
@@ -158,7 +123,7 @@ def measure_gpu(bench: Bench) -> None:
 
 
 def measure_kraken(bench: Bench) -> None:
-    """The measurement that Kraken's authors published, with one registry in place of five origins."""
+    """Simulate Kraken's published benchmark, with one registry in place of five origins."""
     bench.progress(f"{KRAKEN_NODES} nodes, two layers of 1.5 GB, 300 MB/s each")
     sizes = [3 * GIGABYTE // 2] * 2
     swarm = herd(KRAKEN_NODES, sizes, KRAKEN_RATE, KRAKEN_RATE, seed=bench.seed, step=KRAKEN_STEP)
@@ -173,7 +138,7 @@ def measure_kraken(bench: Bench) -> None:
 
 
 def measure_uneven(bench: Bench) -> None:
-    """One blob of 1 GB on links of 1 Gbit/s, while one node in twenty has a tenth of that."""
+    """Distribute 1 GB over 1 Gbit/s links while one node in twenty has a tenth of that rate."""
     n = 200 if bench.is_short else 1000
     swarm = VirtualSwarm(n, [GIGABYTE], node_rate=GBIT, registry_rate=GBIT, seed=bench.seed, step=2 * MIB)
     swarm.pull()

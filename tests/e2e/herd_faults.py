@@ -1,7 +1,7 @@
 """What can happen in the middle of a herd's pull to whoever fetches for all, and what the herd made of it.
 
 The tests assert that every pull that can complete does, and what the registry sent;
-`benchmarks/herd.py` reports the pauses.
+`benchmarks/faults.py` reports the pauses.
 """
 
 import signal

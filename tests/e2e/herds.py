@@ -1,6 +1,6 @@
 """Many containerds pull one image: all at once, a moment apart, or after one that has it.
 
-The tests assert what was sent and that all is right; `benchmarks/herd.py` bars the times.
+The tests assert what was sent and that all is right; `benchmarks/herd.py` measures the times.
 """
 
 import signal
@@ -51,9 +51,6 @@ class HerdResult:
 
     sent_bytes: int
     """All that left the registry, headers and repetitions with it."""
-
-    first_node_bytes: int = 0
-    """All that the first node sent, where a benchmark measured it."""
 
     @property
     def seconds(self) -> float:

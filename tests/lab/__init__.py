@@ -1,22 +1,19 @@
-"""The laboratory: a small cluster of real programs on one machine, in network namespaces.
+"""The lab: a small cluster of real programs in network namespaces on one machine.
 
-Imported as `lab` (`from lab.cluster import Lab`); a script sets `PYTHONPATH=tests`. It needs root, and leaves
-nothing behind.
+Import it as `lab` (`from lab.cluster import Lab`); scripts need `PYTHONPATH=tests`. It requires root and
+cleans up after itself.
 
-Everything in it is synchronous: it drives other processes. Every wait is bounded, and one that ends without
-its event says so with the tail of the logs concerned. How long a wait may take is no claim: tests assert
-bytes, counts and results.
+The code is synchronous. Every wait has a timeout, whose error shows the relevant logs. Timeouts are generous,
+because tests assert bytes, counts and results rather than times.
 
-The map, from the inside out:
+- `process`: child processes, waits and resource usage
+- `network`: namespaces on a bridge, bandwidth limits and faults; `sites`: a second site behind a slow link
+- `images`: images and artifacts generated from a seed; `pushing`: uploads them to a registry
+- `registry`: docker-registry and its access log; `tokens`: its token service
+- `containerd`: a containerd of any installed version; `kubelet`: pulls through CRI
+- `node`: a namespace, a containerd and a mirror
+- `cluster`: `Lab`, which sets up and tears down all of the above
+- `once`: asserts that the registry sent an image only once
 
-- `process`: child processes with a log file, bounded waits, what the kernel counts about them
-- `network`: a bridge in a namespace of its own, namespaces on it, bandwidth, faults
-- `images`: images and artifacts made from a seed; `pushing`: into a registry by plain HTTP
-- `registry`: docker-registry, and what its access log says was asked of it
-- `containerd`: a containerd with its own root and socket, of any version found on the machine
-- `node`: one node, that is a namespace, its containerd and our process
-- `cluster`: `Lab`, which puts them together and takes them down
-- `once`: what a registry may send to many nodes that pull one image
-
-Without root: `loopback`, a registry on this machine, and `ports` for processes that are told theirs.
+`loopback` (a registry on the host) and `ports` (free ports) work without root.
 """

@@ -11,7 +11,7 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def image_archive() -> Path:
-    """The OCI archive for this machine's processor; the test is not run where there is none."""
+    """Return the OCI archive for this CPU architecture. Calls `not_run` if it has not been built."""
     path = _DIST / f"spegel-gossip-{__version__}-{_ARCHITECTURES[platform.machine()]}.tar"
     if not path.exists():
         not_run(f"there is no {path}: scripts/image builds it")

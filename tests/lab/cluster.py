@@ -1,4 +1,4 @@
-"""`Lab`: a registry and some nodes, put together and taken down."""
+"""`Lab`: sets up and tears down a registry and a set of nodes."""
 
 import base64
 import os
@@ -25,7 +25,7 @@ _NEEDED = ("ip", "tc", "iptables", "iptables-restore", "setpriv", "docker-regist
 
 
 def missing_for_lab() -> str | None:
-    """Why a lab cannot run on this machine, with the remedy; None when it can."""
+    """Return why a lab cannot run on this machine and how to fix that, or None if it can run."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     missing = [name for name in _NEEDED if shutil.which(name) is None]
@@ -36,11 +36,10 @@ def missing_for_lab() -> str | None:
 
 
 class Lab:
-    """A docker-registry and nodes `a`, `b`, ... with their containerds, on a network of their own.
+    """A docker-registry and nodes `a`, `b`, ... with their containerds, on an isolated network.
 
-    `outsider` is one more namespace with nothing in it, for whoever is no member of the cluster.
-    Inside the `with` block the registry and the containerds run; our processes start when told to. All of it
-    is gone after the block, however it ends.
+    `outsider` is an empty namespace for clients outside the cluster. Entering the context starts the registry
+    and the containerds; `start_nodes` starts the mirrors. Leaving it removes everything.
     """
 
     def __init__(self, *, nodes: int, containerd: str) -> None:
@@ -74,7 +73,7 @@ class Lab:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # A wait that ended in vain shows the logs it is about by itself.
+        # Timeouts from `wait_until` already include the relevant logs.
         if error is not None and not isinstance(error, TimeoutError):
             error.add_note(self.describe())
         self._stack.__exit__(kind, error, trace)
@@ -93,8 +92,8 @@ class Lab:
         self.nodes.append(node)
 
     def _write_hosts(self, directory: Path) -> None:
-        # As an operator writes it by hand for a registry that is not where its name says: the mirror
-        # first, then upstream as a host of its own (1.6 refuses a file without a [host] table).
+        # Mimic a hand-written file for a registry whose address differs from its name: the mirror first, then
+        # the registry as a host of its own. containerd 1.6 rejects a file without a [host] table.
         directory.mkdir(parents=True)
         mirror, upstream = f"http://127.0.0.1:{MIRROR_PORT}", self.registry.url
         tables = [f'[host."{url}"]\n  capabilities = ["pull", "resolve"]\n' for url in (mirror, upstream)]
@@ -106,9 +105,9 @@ class Lab:
         path.chmod(0o600)
 
     def start_nodes(self, *arguments: str, nodes: Sequence[Node] | None = None) -> None:
-        """Start our process on these nodes (all of them by default), and wait until each knows the others.
+        """Start the mirrors on the given nodes (all by default), and wait until they form a cluster.
 
-        Each has the others as its seeds, as a headless service would tell it.
+        Each mirror gets the other nodes as seeds, as it would from a headless Service.
         """
         started = self.nodes if nodes is None else nodes
         for node in started:
@@ -119,17 +118,17 @@ class Lab:
             node.wait_members(*(one.name for one in started))
 
     def end_nodes(self) -> None:
-        """Kill our processes and what they remember of each other; the containerds keep what they have."""
+        """Kill the mirrors and delete their state. The containerds keep their content."""
         for node in self.nodes:
             node.end()
             shutil.rmtree(node.directory / "state", ignore_errors=True)
 
     def leases(self) -> list[Any]:
-        """What each running node says of the leases that it gave."""
+        """Return each node's `/leases` response."""
         return [node.admin("/leases") for node in self.nodes]
 
     def reset(self) -> None:
-        """Undo what a test did: no faults, no processes of ours, the registry and the containerds running."""
+        """Remove all faults, stop the mirrors, and make sure that the registry and the containerds run."""
         self.end_nodes()
         for node in self.nodes:
             node.namespace.heal()
@@ -142,5 +141,5 @@ class Lab:
         self.registry.forget()
 
     def describe(self) -> str:
-        """The ends of all logs."""
+        """Return the tails of all nodes' logs."""
         return "\n".join(node.describe() for node in self.nodes)

@@ -15,20 +15,20 @@ TOOLS = Path(__file__).resolve().parents[2] / ".tools"
 """Where scripts/build-containerd leaves the versions it builds."""
 
 OLDEST = "debian"
-"""The system's: 1.6 on Debian 12."""
+"""The system's containerd, which is 1.6 on Debian 12."""
 
 NEWEST = "2.4.3"
 SUPPORTED = (OLDEST, "2.1.4", "2.2.6", NEWEST)
 
 BOTH = (OLDEST, NEWEST)
-"""For a file whose cases depend on how containerd does something."""
+"""Versions for tests whose outcome depends on containerd's behaviour."""
 
 ANY = (OLDEST,)
-"""For a file that needs a containerd and could fail on none in particular."""
+"""Versions for tests that need a containerd but do not depend on its version."""
 
 _HASH_STEP = 4 * 1024 * 1024
 
-# What kubelets drive: left out unless a test is about it, since it costs each start half a second.
+# The CRI plugins are disabled by default, because they add half a second to each start.
 _CRI = (
     "io.containerd.grpc.v1.cri",
     "io.containerd.cri.v1.images",
@@ -37,7 +37,7 @@ _CRI = (
     "io.containerd.sandbox.controller.v1.shim",
 )
 
-# Plugins that want what a namespace has not (a CNI, a block device), or that nothing here uses.
+# Plugins that are unused, or that need a CNI or a block device.
 _NOT_WANTED = (
     "io.containerd.nri.v1.nri",
     "io.containerd.internal.v1.opt",
@@ -54,12 +54,12 @@ _NOT_WANTED = (
 
 
 class ContainerdMissingError(RuntimeError):
-    """This version of containerd is not on this machine; the message says how to get it."""
+    """The requested containerd version is not installed. The message explains how to install it."""
 
 
 @dataclass(frozen=True)
 class ContainerdBuild:
-    """The programs of one version."""
+    """The `containerd` and `ctr` executables of one version."""
 
     version: str
     daemon: Path
@@ -73,7 +73,7 @@ class ContainerdBuild:
 
     @property
     def locally(self) -> list[str]:
-        """The flag for `ctr images import` and `export`: by its streams, archives come out short."""
+        """Flags that make `ctr` import and export bypass the transfer service, which truncates archives."""
         return ["--local"] if self.has_transfer_service else []
 
 
@@ -81,7 +81,7 @@ SYSTEM = Path("/usr/bin/containerd")
 
 
 def containerd_versions() -> dict[str, ContainerdBuild]:
-    """The versions found here: the system's, and those below `.tools/`, by version number."""
+    """Return the system's containerd and the builds in `.tools/`, by version number."""
     found: dict[str, ContainerdBuild] = {}
     daemons = [*sorted(TOOLS.glob("containerd-*/containerd")), SYSTEM]
     for daemon in daemons:
@@ -93,10 +93,10 @@ def containerd_versions() -> dict[str, ContainerdBuild]:
 
 
 def containerd_build(version: str) -> ContainerdBuild:
-    """The programs of one version, or of the system's own for "debian".
+    """Return the executables of a version. "debian" selects the system's containerd.
 
     Raises:
-        ContainerdMissingError: they are not here.
+        ContainerdMissingError: if the version is not installed.
     """
     found = containerd_versions()
     if version == "debian":
@@ -109,7 +109,7 @@ def containerd_build(version: str) -> ContainerdBuild:
 
 
 class Containerd:
-    """One containerd process and what it has on disk; what it has survives `stop` and `kill`."""
+    """A containerd process and its data directory. The data survives `stop` and `kill`."""
 
     def __init__(self, build: ContainerdBuild, namespace: Namespace, directory: Path, hosts: Path) -> None:
         self.build = build
@@ -118,13 +118,13 @@ class Containerd:
         self.socket = directory / "run" / "containerd.sock"
         self.log = directory / "containerd.log"
         self.more_config = ""
-        """TOML that is added to its configuration at the next start."""
+        """TOML to append to the configuration at the next start."""
 
         self.has_cri = False
-        """Whether it has the CRI plugin from the next start on."""
+        """Whether the next start enables the CRI plugin."""
 
         self.config_path: str | None = str(hosts)
-        """The CRI plugin's hosts directory, or a list; None for what this version does without a word."""
+        """The CRI plugin's hosts directory or list of directories; None for containerd's default."""
 
         self.config_version = 2 if build.version.startswith("1.") else 3
 
@@ -135,11 +135,11 @@ class Containerd:
 
     @property
     def content(self) -> Path:
-        """Where its content store is on disk."""
+        """The content store's directory."""
         return self.root / "io.containerd.content.v1.content"
 
     def begin_start(self) -> None:
-        """Start the process without waiting for it; several containerds start at the same time so."""
+        """Start containerd without waiting, so that several can start in parallel."""
         if self._process is not None:
             return
         self.socket.parent.mkdir(parents=True, exist_ok=True)
@@ -160,7 +160,7 @@ class Containerd:
         return f'[plugins."{plugin}".registry]\n  config_path = "{self.config_path}"\n'
 
     def wait_ready(self) -> None:
-        """Wait until it answers ctr."""
+        """Wait until containerd responds to ctr."""
         process = self._process
         if process is None:
             raise RuntimeError("containerd was not started")
@@ -172,12 +172,12 @@ class Containerd:
         )
 
     def start(self) -> None:
-        """Start it and wait until it answers; nothing happens when it runs."""
+        """Start containerd unless it is running, and wait until it responds."""
         self.begin_start()
         self.wait_ready()
 
     def is_answering(self) -> bool:
-        """Whether its socket answers."""
+        """Return whether containerd responds on its socket."""
         if not self.socket.exists():
             return False
         try:
@@ -187,19 +187,19 @@ class Containerd:
         return True
 
     def stop(self) -> None:
-        """SIGTERM, as a service manager does; nothing happens when it does not run."""
+        """Stop containerd with SIGTERM, if it is running."""
         if self._process is not None:
             self._process.stop()
             self._process = None
 
     def kill(self) -> None:
-        """SIGKILL; its socket stays behind and refuses connections."""
+        """Kill containerd with SIGKILL. The socket file remains and refuses connections."""
         if self._process is not None:
             self._process.kill()
             self._process = None
 
     def ctr(self, *arguments: str, timeout: float = PATIENCE) -> str:
-        """Run ctr on the namespace k8s.io, from inside the node, and return what it printed."""
+        """Run ctr on the node in the `k8s.io` namespace, and return its output."""
         return run(*self._ctr_argv(*arguments), timeout=timeout)
 
     def pull(
@@ -211,12 +211,12 @@ class Containerd:
         hosts: Path | None = None,
         timeout: float = PATIENCE,
     ) -> None:
-        """Pull and unpack an image through hosts.toml: by the transfer service where there is one.
+        """Pull and unpack an image through hosts.toml, using the transfer service if available.
 
         Args:
-            local: not by the transfer service
-            arguments: further flags of ctr
-            hosts: another hosts directory than the node's
+            local: bypass the transfer service
+            arguments: additional flags for ctr
+            hosts: a hosts directory to use instead of the node's
 
         Raises:
             CommandError: the pull failed.
@@ -230,52 +230,52 @@ class Containerd:
         return Process(self._pull_argv(reference, local, arguments), log=log)
 
     def fetch(self, reference: str, *, timeout: float = PATIENCE) -> None:
-        """Pull without unpacking, for what is no image: charts, signatures, artifacts."""
+        """Pull without unpacking, for charts, signatures and other artifacts."""
         arguments = ("content", "fetch", "--all-platforms", "--hosts-dir", str(self._hosts), reference)
         self.ctr(*arguments, timeout=timeout)
 
     def ingest(self, blob: Blob) -> None:
-        """Put a blob into its content, as an import does, and keep it from being collected."""
+        """Add a blob to the content store, and protect it from garbage collection."""
         argv = self._ctr_argv("content", "ingest", "--expected-digest", blob.digest, f"lab-{blob.digest}")
         run(*argv, input_text=b"".join(blob.chunks()).decode())
         self.ctr("content", "label", blob.digest, "containerd.io/gc.root=1")
 
     def remove(self, *references: str) -> None:
-        """Remove images, and collect what only they needed."""
+        """Remove images and garbage-collect their content."""
         self.ctr("images", "rm", "--sync", *references)
 
     def images(self) -> list[str]:
-        """The names of its images."""
+        """Return the names of all images."""
         return self.ctr("images", "ls", "-q").split()
 
     def digests(self) -> frozenset[str]:
-        """What its content store lists."""
+        """Return the digests in the content store."""
         return frozenset(self.ctr("content", "ls", "-q").split())
 
     def blob_path(self, digest: str) -> Path:
-        """Where a blob is on disk once it is complete."""
+        """Return the path of a committed blob."""
         algorithm, _, encoded = digest.partition(":")
         return self.content / "blobs" / algorithm / encoded
 
     def wrong_digests(self, digests: Iterable[str]) -> list[str]:
-        """Which of these it does not list, or has on disk with other bytes than their digest says."""
+        """Return the given digests whose blobs are missing or corrupt."""
         listed = self.digests()
         return sorted(one for one in digests if one not in listed or self._digest_on_disk(one) != one)
 
     def ingested_bytes(self) -> int:
-        """Bytes of blobs that are arriving right now, as far as containerd has written them."""
+        """Return the bytes written so far by downloads in progress."""
         return sum(_size(path) for path in self.content.glob("ingest/*/data"))
 
     def cpu_seconds(self) -> float:
-        """Processor time that it has taken since its start."""
+        """Return the CPU time that containerd has used since it started."""
         return 0.0 if self._process is None else self._process.cpu_seconds()
 
     def describe(self) -> str:
-        """Its version and the end of its log."""
+        """Return containerd's version and the tail of its log."""
         return f"containerd {self.build.version}\n{tail(self.log)}"
 
     def delete(self) -> None:
-        """End it and remove what it had."""
+        """Kill containerd and delete its data."""
         self.kill()
         shutil.rmtree(self.root, ignore_errors=True)
 

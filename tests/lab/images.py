@@ -42,11 +42,11 @@ class Blob:
 
     @staticmethod
     def of(media_type: str, content: bytes) -> "Blob":
-        """A blob that is just these bytes."""
+        """Return a blob with the given content and no filler."""
         return Blob(media_type, content, len(content))
 
     def chunks(self) -> Iterator[bytes]:
-        """Its bytes, in pieces of at most a MiB; each piece of the filler begins with its number."""
+        """Yield the head, then the filler in numbered chunks of at most 1 MiB."""
         if self.head:
             yield self.head
         filler = self.size - len(self.head)
@@ -56,20 +56,19 @@ class Blob:
 
     @cached_property
     def digest(self) -> str:
-        """`sha256:` and the hash of all its bytes."""
         whole = hashlib.sha256()
         for chunk in self.chunks():
             whole.update(chunk)
         return f"sha256:{whole.hexdigest()}"
 
     def descriptor(self, **more: object) -> dict[str, object]:
-        """Its OCI descriptor, with any further keys."""
+        """Return the blob's OCI descriptor, with `more` as additional keys."""
         return {"mediaType": self.media_type, "digest": self.digest, "size": self.size, **more}
 
 
 @dataclass(frozen=True)
 class Artifact:
-    """What one reference names: manifests, the one it points at last, and the blobs they name."""
+    """The manifests and blobs behind one reference. The root manifest comes last."""
 
     manifests: tuple[Blob, ...]
     blobs: tuple[Blob, ...]
@@ -81,14 +80,14 @@ class Artifact:
 
     @property
     def digests(self) -> frozenset[str]:
-        """The digests of all of it."""
+        """The digests of all manifests and blobs."""
         return frozenset(blob.digest for blob in (*self.manifests, *self.blobs))
 
 
 def layer(rng: random.Random, size: int = 0, *, compressed: bool = False) -> tuple[Blob, str]:
-    """A layer of exactly `size` bytes (or as small as it comes), and its diff id.
+    """Return a layer of exactly `size` bytes (0 for the minimum size), and its diff ID.
 
-    A compressed layer takes its size as it comes: `size` is then the length of the file inside it.
+    For a compressed layer, `size` is the length of the file inside the layer.
     """
     payload = rng.randbytes(size if compressed else _PAYLOAD)
     buffer = io.BytesIO()
@@ -109,7 +108,7 @@ def layer(rng: random.Random, size: int = 0, *, compressed: bool = False) -> tup
 def image(
     seed: int, layer_sizes: Sequence[int] = (0,), *, architecture: str = "amd64", compressed: bool = False
 ) -> Artifact:
-    """An image for one platform, with layers of these sizes (0: as small as it comes)."""
+    """Return a single-platform image with layers of the given sizes (0 for the minimum size)."""
     rng = random.Random(f"{seed} {architecture}")
     layers = [layer(rng, size, compressed=compressed) for size in layer_sizes]
     return image_of(layers, str(seed), architecture)
@@ -118,7 +117,7 @@ def image(
 def derived_images(
     seed: int, *, shared_layers: Sequence[int], own_layers: Sequence[int]
 ) -> tuple[Artifact, Artifact]:
-    """An image, and one built on top of it: the same layers, then its own."""
+    """Return a base image, and an image that adds its own layers to that base."""
     rng = random.Random(f"{seed} derived")
     shared = [layer(rng, size) for size in shared_layers]
     own = [layer(rng, size) for size in own_layers]
@@ -150,7 +149,7 @@ def index(seed: int, architectures: Sequence[str] = ("amd64", "arm64"), *, layer
 
 
 def cosign_signature(of: Artifact) -> tuple[str, Artifact]:
-    """The tag under which cosign keeps an image's signature, and a signature of that shape."""
+    """Return cosign's tag for an image's signature, and a dummy signature."""
     payload = {"critical": {"image": {"docker-manifest-digest": of.root.digest}}, "optional": None}
     signed = _json_blob(COSIGN_PAYLOAD, payload)
     config = {
@@ -179,7 +178,7 @@ def helm_chart(seed: int) -> Artifact:
 
 
 def artifact(seed: int, size: int = 10_000) -> Artifact:
-    """Any other artifact: an artifactType, the empty config, one file."""
+    """Return a generic artifact with an artifactType, the empty config and one file."""
     config = Blob.of(EMPTY_CONFIG, b"{}")
     content = Blob.of("application/vnd.example.data", random.Random(seed).randbytes(size))
     document = {

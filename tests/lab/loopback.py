@@ -1,4 +1,4 @@
-"""docker-registry on this machine's loopback: for what needs a real registry and no network of its own."""
+"""docker-registry on loopback, for tests that need a real registry but no network namespaces."""
 
 import http.client
 import os
@@ -22,13 +22,13 @@ http: {{addr: '127.0.0.1:{port}', secret: lab, relativeurls: true{tls}}}
 
 
 class LoopbackRegistry:
-    """An empty registry; a context manager that ends it.
+    """An empty registry; as a context manager, it stops on exit.
 
     Args:
-        directory: for its files
-        more: further lines of its configuration
-        certificate: a file; it speaks TLS then
-        key: that of the certificate
+        directory: holds the configuration, storage and log
+        more: additional configuration lines
+        certificate: a certificate file, which enables TLS
+        key: the certificate's private key file
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class LoopbackRegistry:
         return f"{self.host}/{repository}:{tag}"
 
     def requests(self) -> list[Request]:
-        """What was asked of it so far."""
+        """Return the requests logged so far."""
         return parse_access_log(self.log.read_text(errors="replace"))
 
     def _is_answering(self) -> bool:

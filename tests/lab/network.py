@@ -1,13 +1,10 @@
-"""A bridge in a namespace of its own, namespaces on it, bandwidth per link, and faults.
+"""Network namespaces on an isolated bridge, with bandwidth limits and fault injection.
 
-The host has no address on this network: nothing here can be reached but from inside a namespace, and
-nothing here reaches out. Each lab has its own bridge, so all labs use the same addresses and run side by
-side.
+The host has no address on this network, so no traffic enters or leaves it. Each lab has its own bridge, so
+labs can use the same addresses concurrently.
 
-Every namespace is as a strict NetworkPolicy would leave it: only the ports it opens answer, everything
-else that comes in is dropped without a word, and so is whatever goes to an address outside the lab. The
-bridge answers ARP for `API_SERVER_ADDRESS` and swallows what is sent there: a black hole where the API
-server would be.
+Each namespace behaves as under a strict NetworkPolicy: inbound traffic is dropped except on the open ports.
+The bridge answers ARP for `API_SERVER_ADDRESS` and drops all packets sent to that address.
 """
 
 import ctypes
@@ -24,7 +21,7 @@ from typing import Self
 from lab.process import PATIENCE, CommandError, run
 
 API_SERVER_ADDRESS = "10.96.0.1"
-"""Where a cluster's `kubernetes` service usually is."""
+"""The usual address of a cluster's `kubernetes` Service."""
 
 SUBNET = "10.77.0.0/16"
 BRIDGE_ADDRESS = "10.77.0.1"
@@ -48,7 +45,7 @@ class Namespace:
         self._bridge_port = f"p-{short_name}"[:15]
 
     def configure(self, open_ports: Sequence[int]) -> None:
-        """Make its link, address and packet filter; `open_ports` answer on TCP and UDP."""
+        """Set up the link, the address and the firewall. `open_ports` accept TCP and UDP."""
         bridge = self._network.bridge_namespace
         veth = ("type", "veth", "peer", "name", "eth0", "netns", self.name)
         run("ip", "-n", bridge, "link", "add", self._bridge_port, *veth)
@@ -76,16 +73,16 @@ class Namespace:
         run(*self.argv("iptables-restore"), input_text="\n".join(rules) + "\n")
 
     def argv(self, *argv: str) -> list[str]:
-        """The command that runs `argv` inside."""
+        """Return the command that runs `argv` in this namespace."""
         return ["ip", "netns", "exec", self.name, *argv]
 
     def run(self, *argv: str, timeout: float = PATIENCE) -> str:
-        """Run a command inside to its end and return what it printed."""
+        """Run a command in this namespace and return its output."""
         return run(*self.argv(*argv), timeout=timeout)
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Sockets that this thread makes within the block belong to this namespace for good."""
+        """Move this thread into the namespace for the block. Sockets created meanwhile stay in it."""
         home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         try:
             there = os.open(f"/run/netns/{self.name}", os.O_RDONLY | os.O_CLOEXEC)
@@ -101,7 +98,7 @@ class Namespace:
             os.close(home)
 
     def connect(self, host: str, port: int, *, timeout: float = 5.0) -> socket.socket:
-        """A TCP connection from inside."""
+        """Open a TCP connection from this namespace."""
         with self.entered():
             link = socket.socket()
         link.settimeout(timeout)
@@ -114,80 +111,80 @@ class Namespace:
         return link
 
     def listen(self, port: int) -> socket.socket:
-        """A TCP listener inside, which connections reach though nobody accepts them."""
+        """Open a TCP listener in this namespace. Clients can connect before any call to `accept`."""
         with self.entered():
             return socket.create_server((self.address, port))
 
     def datagram_socket(self) -> socket.socket:
-        """An unbound UDP socket that sends from inside."""
+        """Create an unbound UDP socket in this namespace."""
         with self.entered():
             return socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 
     def http(self, host: str, port: int, *, timeout: float = 30.0) -> http.client.HTTPConnection:
-        """An HTTP connection from inside, open already."""
+        """Open an HTTP connection from this namespace."""
         connection = http.client.HTTPConnection(host, port, timeout=timeout)
         connection.sock = self.connect(host, port, timeout=timeout)
         connection.auto_open = 0
         return connection
 
     def get(self, host: str, port: int, path: str, *, timeout: float = 30.0) -> tuple[int, bytes]:
-        """Status and body of one GET from inside; OSError when nobody answers."""
+        """Send a GET from this namespace and return the status and body. Raises OSError on failure."""
         with closing(self.http(host, port, timeout=timeout)) as connection:
             connection.request("GET", path)
             answer = connection.getresponse()
             return answer.status, answer.read()
 
     def limit_bandwidth(self, megabits: float, *, upload: float | None = None) -> None:
-        """Shape both directions of the link to `megabits` per second (tbf), or the outgoing to `upload`."""
+        """Limit the link to `megabits` per second. `upload` overrides the limit for outgoing traffic."""
         ends = ((self.name, "eth0"), (self._network.bridge_namespace, self._bridge_port))
         for (inside, device), limit in zip(ends, (upload or megabits, megabits), strict=True):
             rate = ("root", "tbf", "rate", f"{limit}mbit", "burst", "256kb", "latency", "50ms")
             run("tc", "-n", inside, "qdisc", "replace", "dev", device, *rate)
 
     def trickle(self, port: int, bytes_a_second: int) -> None:
-        """Let what TCP sends from a port drip out; all else leaves as before."""
+        """Throttle outgoing TCP traffic from one port, leaving other traffic unaffected."""
         device = ("dev", "eth0")
         from_port = f"match ip protocol 6 0xff match ip sport {port} 0xffff".split()
         rate = ("rate", f"{bytes_a_second}bps", "burst", "2kb", "limit", "1mb")
         for command in (
-            ("qdisc", "replace", *device, "root", "handle", "1:", "htb"),  # what has no class is let through
+            ("qdisc", "replace", *device, "root", "handle", "1:", "htb"),  # unclassified traffic passes
             ("class", "add", *device, "parent", "1:", "classid", "1:1", "htb", "rate", "10gbit"),
-            # Splits what the kernel sends in one piece, and keeps what must wait: no packet is lost.
+            # Split the kernel's large segments and queue them, so that no packet is dropped.
             ("qdisc", "add", *device, "parent", "1:1", "tbf", *rate),
             ("filter", "add", *device, "parent", "1:", "protocol", "ip", "u32", *from_port, "flowid", "1:1"),
         ):
             run("tc", "-n", self.name, *command)
 
     def lift_bandwidth_limit(self) -> None:
-        """Undo `limit_bandwidth` and `trickle`; nothing happens where there is no limit."""
+        """Remove any limit set by `limit_bandwidth` or `trickle`."""
         for inside, device in ((self.name, "eth0"), (self._network.bridge_namespace, self._bridge_port)):
             if "tbf" in run("tc", "-n", inside, "qdisc", "show", "dev", device):
                 run("tc", "-n", inside, "qdisc", "del", "dev", device, "root")
 
     def set_link(self, *, up: bool) -> None:
-        """Plug the cable in, or pull it; the addresses and the default route stay."""
+        """Bring the link up or down, keeping the addresses and the default route."""
         state = "up" if up else "down"
         run("ip", "-n", self._network.bridge_namespace, "link", "set", self._bridge_port, state)
 
     def black_hole(self, *, address: str | None = None, port: int | None = None) -> None:
-        """Drop what goes to and comes from an address, a port, or both, without a word, until `heal`."""
+        """Silently drop traffic to and from an address, a port, or both, until `heal`."""
         for protocol in ("tcp", "udp") if port is not None else ("all",):
             self._fault(protocol, address, port, "DROP")
 
     def reset(self, *, address: str | None = None, port: int | None = None) -> None:
-        """Answer what TCP sends to and from there with a reset, until `heal`."""
+        """Reset TCP connections to and from an address, a port, or both, until `heal`."""
         self._fault("tcp", address, port, "REJECT", "--reject-with", "tcp-reset")
 
     def close_port(self, port: int, protocol: str, *, above: int = 0) -> None:
-        """Drop what comes in on a port by one protocol, if it has more bytes than `above`, until `heal`.
+        """Drop inbound packets to a port that are larger than `above` bytes, until `heal`.
 
-        What this namespace asks of others is answered as before: the port is blocked one way.
+        Outbound requests still get their responses, so the port is blocked in one direction only.
         """
         match = f"-p {protocol} --dport {port} -m length --length {above + 1}:65535".split()
         self.run("iptables", "-I", "INPUT", *match, "-m", "comment", "--comment", _FAULT, "-j", "DROP")
 
     def close_port_from(self, port: int, protocol: str, *, above: int = 0) -> None:
-        """Drop what others send here from a port, as `close_port` does for what comes in on one."""
+        """Like `close_port`, but match the source port of inbound packets."""
         match = f"-p {protocol} --sport {port} -m length --length {above + 1}:65535".split()
         self.run("iptables", "-I", "INPUT", *match, "-m", "comment", "--comment", _FAULT, "-j", "DROP")
 
@@ -199,11 +196,11 @@ class Namespace:
 
     @contextmanager
     def silent_proxy(self, port: int) -> Iterator[None]:
-        """Have connections to a TCP port accepted, and whatever they say never answered, until `heal`."""
+        """Accept connections to a TCP port and never respond, until `heal`."""
         comment = ["-m", "comment", "--comment", _FAULT]
         with self.listen(0) as listener:
             behind = str(listener.getsockname()[1])
-            self.close_port(port, "tcp")  # the connections that are there already
+            self.close_port(port, "tcp")  # blocks existing connections
             self.run("iptables", "-I", "INPUT", *f"-p tcp --dport {behind}".split(), *comment, "-j", "ACCEPT")
             match = f"-p tcp --dport {port}".split()
             redirect = ["-j", "REDIRECT", "--to-ports", behind]
@@ -211,14 +208,14 @@ class Namespace:
             yield
 
     def heal(self) -> None:
-        """Take all black holes, resets, closed ports and proxies away."""
+        """Remove all black holes, resets, closed ports and proxies."""
         for table in ("filter", "nat"):
             for rule in self.run("iptables", "-t", table, "-S").splitlines():
                 if _FAULT in rule:
                     self.run("iptables", "-t", table, "-D", *rule.split()[1:])
 
     def _fault(self, protocol: str, address: str | None, port: int | None, *target: str) -> None:
-        # What comes in by lo is our own REJECT's answer to ourselves, in the peer's name.
+        # Exempt lo: it carries the resets that our REJECT rule sends with the peer's address.
         for chain, link, end in (("INPUT", ["!", "-i", "lo"], "-s"), ("OUTPUT", [], "-d")):
             match = [*link, "-p", protocol, *([end, address] if address else [])]
             for ports in [["--dport", str(port)], ["--sport", str(port)]] if port is not None else [[]]:
@@ -255,7 +252,7 @@ class Network:
             inside = ("ip", "netns", "exec", self.bridge_namespace)
             run(*inside, "iptables", "-A", "INPUT", "-d", API_SERVER_ADDRESS, "-j", "DROP")
             run(*inside, "iptables", "-P", "INPUT", "DROP")
-            # Not by a FORWARD policy: where br_netfilter is loaded, that would stop the bridge itself.
+            # A FORWARD policy would also block the bridge itself when br_netfilter is loaded.
             run(*inside, "sysctl", "-qw", "net.ipv4.ip_forward=0")
         except BaseException:
             run("ip", "netns", "del", self.bridge_namespace)
@@ -275,7 +272,7 @@ class Network:
             raise ExceptionGroup("namespaces left behind", failures)
 
     def add(self, short_name: str, host: int, *, open_ports: Sequence[int]) -> Namespace:
-        """A new namespace at 10.77.(host / 256).(host % 256); it goes when the network goes."""
+        """Add a namespace at 10.77.(host / 256).(host % 256). It is removed with the network."""
         if not re.fullmatch(r"[a-z0-9]{1,8}", short_name):
             raise ValueError(
                 f"a namespace's short name is 1 to 8 small letters and digits, not {short_name!r}"
@@ -287,7 +284,7 @@ class Network:
         return namespace
 
     def packets_to_api_server(self) -> int:
-        """How many packets the black hole at `API_SERVER_ADDRESS` has swallowed."""
+        """Return the number of packets sent to `API_SERVER_ADDRESS`."""
         argv = ("ip", "netns", "exec", self.bridge_namespace, "iptables", "-nvxL", "INPUT")
         for line in run(*argv).splitlines():
             if API_SERVER_ADDRESS in line:

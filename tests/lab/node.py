@@ -1,4 +1,4 @@
-"""One node: a namespace, its containerd, and our process with its files."""
+"""A lab node: a network namespace, a containerd and a mirror process."""
 
 import http.client
 import json
@@ -22,20 +22,20 @@ PEER_PORT = 29501
 STATUS_PORT = 29502
 
 SOME_KEY = f"sha256:{0:064x}"
-"""Up to three nodes own every key, so any will do to ask about its owners."""
+"""An arbitrary key for querying ring owners. With up to three nodes, every node owns every key."""
 
 PROGRAM = Path(sys.executable).with_name("spegel-gossip")
 """The installed console script beside the interpreter that runs the tests."""
 
-# What a pod in a cluster finds in its environment; the address is a black hole here.
+# The environment of a Kubernetes pod. The lab drops all traffic to this address.
 _ENVIRONMENT = {"KUBERNETES_SERVICE_HOST": API_SERVER_ADDRESS, "KUBERNETES_SERVICE_PORT": "443"}
 
-# A container's root has no right to pass permissions by; with it, a socket of mode 0 would be no obstacle.
+# Drop the capabilities that let root bypass file permissions, as the mirror's container does.
 _AS_IN_A_CONTAINER = ("setpriv", "--bounding-set=-dac_override,-dac_read_search", "--")
 
 
 class Node:
-    """One node of the lab; `start`, `stop`, `kill` and `cli` are about our process, not its containerd."""
+    """A lab node. `start`, `stop`, `kill` and `cli` act on the mirror, not on containerd."""
 
     def __init__(
         self, name: str, namespace: Namespace, containerd: Containerd, directory: Path, hosts: Path, key: Path
@@ -53,18 +53,18 @@ class Node:
 
     @property
     def address(self) -> str:
-        """Its address on the lab's network."""
+        """The node's address on the lab's network."""
         return self.namespace.address
 
     @property
     def process(self) -> Process:
-        """Our running process."""
+        """The running mirror process."""
         if self._process is None:
             raise RuntimeError(f"node {self.name} was not started")
         return self._process
 
     def arguments(self) -> list[str]:
-        """The flags that `start` gives to `run`, before any of its own."""
+        """Return the default flags that `start` passes to `run`."""
         return [
             f"--node-name={self.name}",
             f"--advertise-address={self.address}",
@@ -86,15 +86,15 @@ class Node:
         with_key: bool = True,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        """Start our process and do not wait for it.
+        """Start the mirror without waiting for it.
 
         Args:
-            arguments: further flags of `run`; of a flag given twice the last counts
-            seeds: remembered for later starts; by default the last ones
-            with_key: whether it gets the cluster's key
+            arguments: additional flags for `run`, which override the defaults
+            seeds: seed addresses; defaults to those of the previous start
+            with_key: whether to pass the cluster key
         """
         if self._process is not None and self._process.is_running():
-            raise RuntimeError(f"node {self.name} runs already")
+            raise RuntimeError(f"node {self.name} is already running")
         if seeds is not None:
             self.seeds = list(seeds)
         (self.directory / "state").mkdir(mode=0o700, exist_ok=True)
@@ -104,26 +104,26 @@ class Node:
         self._process = Process(argv, log=self.log, environment={**_ENVIRONMENT, **(environment or {})})
 
     def stop(self) -> int:
-        """SIGTERM, as a rolling update does; returns the exit status."""
+        """Stop the mirror with SIGTERM and return its exit status."""
         return self._ended(signal.SIGTERM)
 
     def kill(self) -> int:
-        """SIGKILL, as a power cut does."""
+        """Kill the mirror with SIGKILL and return its exit status."""
         return self._ended(signal.SIGKILL)
 
     def end(self) -> None:
-        """Kill it if it runs."""
+        """Kill the mirror if it is running."""
         if self._process is not None:
             self.kill()
 
     def restart(self) -> None:
-        """Stop it, start it again with the same flags and seeds, and wait until it is ready."""
+        """Restart the mirror with the default flags and the same seeds, and wait until it is ready."""
         self.stop()
         self.start()
         self.wait_ready()
 
     def readiness(self) -> tuple[int, dict[str, Any]]:
-        """Status and body of /readyz; (0, {}) when nobody answers."""
+        """Return the status and body of /readyz, or (0, {}) if the mirror is unreachable."""
         try:
             status, body = self.namespace.get("127.0.0.1", STATUS_PORT, "/readyz")
         except OSError:
@@ -131,11 +131,11 @@ class Node:
         return status, json.loads(body)
 
     def is_ready(self) -> bool:
-        """Whether /readyz says 200."""
+        """Return whether /readyz responds with 200."""
         return self.readiness()[0] == 200
 
     def wait_ready(self) -> float:
-        """Wait until /readyz says 200 and return how many seconds that took."""
+        """Wait until /readyz responds with 200, and return the seconds waited."""
         return wait_until(
             self.is_ready,
             what=f"node {self.name} to be ready",
@@ -144,7 +144,7 @@ class Node:
         )
 
     def wait_explained(self, words: str) -> None:
-        """Wait until /readyz has these words somewhere in its body, in small or capital letters."""
+        """Wait until the body of /readyz contains `words`, ignoring case."""
         wait_until(
             lambda: words.lower() in json.dumps(self.readiness()[1]).lower(),
             what=f"node {self.name} to say {words!r} in /readyz",
@@ -153,7 +153,7 @@ class Node:
         )
 
     def cli(self, *arguments: str) -> str:
-        """Run a command of our CLI on this node and return what it printed."""
+        """Run a spegel-gossip command on this node and return its output."""
         environment = f"SPEGEL_GOSSIP_ADMIN_SOCKET={self._admin_socket}"
         return run(*self.namespace.argv("env", environment, str(PROGRAM), *arguments))
 
@@ -162,11 +162,11 @@ class Node:
         return json.loads(self.cli(*arguments, "--json"))
 
     def mirror(self, path: str) -> tuple[int, bytes]:
-        """Status and body of a GET that containerd might send to its mirror here."""
+        """Send a GET to the mirror's registry port, and return the status and body."""
         return self.namespace.get("127.0.0.1", MIRROR_PORT, path)
 
     def admin(self, path: str, **query: str) -> Any:
-        """Ask the admin socket itself, which spares the start of a CLI; OSError when nobody answers."""
+        """Query the admin socket directly, which is faster than the CLI. Raises OSError if unreachable."""
         link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         link.settimeout(PATIENCE)
         connection = http.client.HTTPConnection("localhost")
@@ -181,7 +181,7 @@ class Node:
         return document
 
     def member_states(self) -> dict[str, str]:
-        """State by name, as this node sees it; empty while it does not answer."""
+        """Return each member's state as this node sees it, or {} if the mirror is unreachable."""
         try:
             return {one["name"]: one["state"] for one in self.admin("/members")["members"]}
         except (OSError, http.client.HTTPException):
@@ -192,7 +192,7 @@ class Node:
         return sorted(name for name, state in self.member_states().items() if state == "alive")
 
     def wait_members(self, *names: str) -> float:
-        """Wait until exactly these are alive in this node's eyes."""
+        """Wait until this node sees exactly the named members as alive."""
         return wait_until(
             lambda: self.live_members() == sorted(names),
             what=f"node {self.name} to see {', '.join(names)} alive and nobody else",
@@ -208,12 +208,12 @@ class Node:
             return []
 
     def finds(self, reference: str, *names: str) -> bool:
-        """Whether the lookup finds at least these holders, whichever owner it asks."""
+        """Return whether every ring owner of the reference lists all the named nodes as holders."""
         try:
             answer = self.admin("/holders", key=reference)
         except LookupError:
             return False
-        # Nobody is told that it has something itself.
+        # An owner's response never lists the requesting node.
         complete = {one["name"] for one in answer["holders"] if one["kind"] == "complete"} - {self.name}
         wanted = complete.intersection(names)
         return {*names} <= {one["name"] for one in answer["holders"]} and all(
@@ -221,7 +221,7 @@ class Node:
         )
 
     def wait_holders(self, reference: str, *names: str) -> float:
-        """Wait until the lookup finds at least these holders, whichever owner it asks."""
+        """Wait until every ring owner of the reference lists all the named nodes as holders."""
         return wait_until(
             lambda: self.finds(reference, *names),
             what=f"node {self.name} to find {', '.join(names)} as holders of {reference}",
@@ -230,7 +230,7 @@ class Node:
         )
 
     def wait_settled(self) -> float:
-        """Wait until this node's ring has all live members, and no owner is young any more."""
+        """Wait until the ring has all live members, and the owners of `SOME_KEY` have all their records."""
 
         def is_settled() -> bool:
             ring = self.admin("/ring", key=SOME_KEY)
@@ -254,11 +254,11 @@ class Node:
         return sums
 
     def cpu_seconds(self) -> float:
-        """Processor time that our process has taken since its start."""
+        """Return the CPU time that the mirror has used since it started."""
         return 0.0 if self._process is None else self._process.cpu_seconds()
 
     def describe(self) -> str:
-        """The ends of its logs."""
+        """Return the tails of the mirror's and containerd's logs."""
         return f"{tail(self.log)}\n{self.containerd.describe()}"
 
     def _ended(self, number: signal.Signals) -> int:

@@ -1,4 +1,4 @@
-"""What is asserted of a herd for which the registry sends an image once."""
+"""Asserts that the registry sent an image only once to nodes that pulled it simultaneously."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -6,31 +6,28 @@ from typing import Any
 from lab.images import Artifact
 
 MAX_SENT = 3
-"""Times a blob may come from the registry where nodes fail: for each that did, and for the rest."""
+"""The maximum number of copies that the registry may send, even when nodes fail."""
 
 REREAD = 0.05
-"""Part of an image that may come twice, where a source is left in the middle of a step."""
+"""The fraction of an image that may be sent twice because a reader switched sources."""
 
 
 def fetched_again(answers: Iterable[Mapping[str, Any]]) -> int:
-    """How many blobs a second node had to fetch, by what each node answers to `leases`.
+    """Count the leases that moved to a second node, given each node's `/leases` response.
 
-    Where a herd begins, two dozen processes wake on few processors. An owner that is not run for 0.6 s
-    counts as silent, and the next one stands in; a node that does not get on loses its lease to another.
+    Simultaneous pulls can starve processes of CPU. A ring owner that does not respond for 0.6 s is replaced
+    by the next owner, and a node that makes no progress loses its lease.
     """
     counts = [answer["counts"] for answer in answers]
     return sum(one["stood_in"] + sum(one["lost"].values()) for one in counts)
 
 
 def assert_sent_once(image: Artifact, sent: int, answers: Iterable[Mapping[str, Any]]) -> None:
-    """Hold a registry to each blob being sent once, and once more for each lease that passed on.
+    """Assert that the registry sent each blob once, plus one blob for each lease that moved.
 
-    Args:
-        image: that all nodes have pulled
-        sent: bytes of its blobs
-        answers: of each node to `leases`
+    `sent` is the registry's count of blob bytes, and `answers` holds each node's `/leases` response.
     """
     size, largest = sum(blob.size for blob in image.blobs), max(blob.size for blob in image.blobs)
     again = fetched_again(answers)
-    assert sent <= (1 + REREAD) * size + again * largest, f"{again} leases passed on"
+    assert sent <= (1 + REREAD) * size + again * largest, f"{again} leases moved to another node"
     assert sent <= MAX_SENT * size

@@ -1,23 +1,23 @@
-"""Ports of the loopback, for processes that are told theirs."""
+"""Allocates free loopback ports for child processes."""
 
 import os
 import socket
 from itertools import cycle, islice
 
 _RANGE = range(10_000, 29_000)
-"""Below those that the kernel gives away by itself: nobody takes one between its choice and its use."""
+"""Below the ephemeral range, so that the kernel cannot assign a port between its selection and its use."""
 
-# Test runs side by side begin their search far from each other.
+# Concurrent test runs start at different offsets.
 _ports = islice(cycle(_RANGE), os.getpid() * 1_009 % len(_RANGE), None)
 
 
 def free_ports(count: int) -> list[int]:
-    """As many ports on which nobody listens, TCP or UDP; each is given out once."""
+    """Return `count` distinct ports that are free for both TCP and UDP."""
     return list(islice(filter(_is_free, _ports), count))
 
 
 def free_port() -> int:
-    """One of them."""
+    """Return a port that is free for both TCP and UDP."""
     [port] = free_ports(1)
     return port
 

@@ -1,7 +1,7 @@
-"""Child processes with a log, bounded waits, and what the kernel counts about a process.
+"""Child processes with log files, waits with timeouts, and process resource usage.
 
-A child dies with the thread that started it (`setpriv --pdeathsig`), in a session of its own: Ctrl-C reaches
-the test run alone, which then takes the lab down in order, and a test run that is killed leaves no process.
+Each child runs in its own session, so Ctrl-C reaches only the test run, which then shuts the lab down in
+order. A child dies with the thread that started it (`setpriv --pdeathsig`), so none outlives a killed run.
 """
 
 import os
@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 PATIENCE = 90.0
-"""Seconds after which what should happen soon is given up: no claim, since a busy machine may need them."""
+"""The default timeout in seconds. It is generous because the machine may be busy."""
 
 STOP_TIMEOUT = 40.0
 """Seconds between SIGTERM and SIGKILL; our node drains for up to 25."""
@@ -23,7 +23,7 @@ LOG_TAIL = 3_000
 
 
 class CommandError(RuntimeError):
-    """A command that ended with another status than 0; the message carries all it printed."""
+    """A command exited with a nonzero status. The message includes the end of its output."""
 
     def __init__(self, argv: Sequence[str], returncode: int, output: str) -> None:
         super().__init__(f"{' '.join(argv)} exited {returncode}:\n{output[-LOG_TAIL:]}")
@@ -53,7 +53,7 @@ def run(*argv: str, timeout: float = PATIENCE, input_text: str | None = None) ->
 
 
 def tail(log: Path, length: int = LOG_TAIL) -> str:
-    """The end of a log with its name above it."""
+    """Return the end of a log, headed by its path."""
     text = log.read_text(errors="replace") if log.exists() else "(no such file)"
     return f"--- {log} ---\n{text[-length:]}"
 
@@ -66,30 +66,27 @@ def wait_until(
     logs: Sequence[Path] = (),
     still_possible: Callable[[], bool] = lambda: True,
 ) -> float:
-    """Poll until `condition` holds, and return how many seconds that took.
+    """Poll until `condition` holds, and return the seconds waited.
 
-    Args:
-        what: ends the sentence "waited N s in vain for ..."
-        logs: shown by the error
-        still_possible: False ends the wait early, for instance when the process concerned has exited
+    `what` names the awaited event in the error message, which also shows the tails of `logs`.
 
     Raises:
-        TimeoutError: it did not hold within `timeout` seconds, or no longer can.
+        TimeoutError: after `timeout` seconds, or as soon as `still_possible` returns False.
     """
     started_at = time.monotonic()
     while not condition():
         waited = time.monotonic() - started_at
         possible = still_possible()
         if waited > timeout or not possible:
-            why = "" if possible else " (it no longer can: a process has exited)"
+            why = "" if possible else ", because a process has exited"
             shown = "\n".join(tail(log) for log in logs)
-            raise TimeoutError(f"waited {waited:.1f} s in vain for {what}{why}\n{shown}")
+            raise TimeoutError(f"gave up after {waited:.1f} s of waiting for {what}{why}\n{shown}")
         time.sleep(POLL_INTERVAL)
     return time.monotonic() - started_at
 
 
 class Process:
-    """One child process whose output goes to a file; a context manager that ends it."""
+    """A child process whose output goes to a log file."""
 
     def __init__(
         self, argv: Sequence[str], *, log: Path, environment: Mapping[str, str] | None = None
@@ -107,27 +104,26 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """Its process id; the wrappers (setpriv, ip netns exec) have been replaced by the program itself."""
+        """The program's process ID. The wrappers (setpriv, ip netns exec) exec the program."""
         return self._popen.pid
 
     @property
     def returncode(self) -> int | None:
-        """Its exit status, negative for a signal, None while it runs."""
+        """The exit status: negative for a signal, None while the process runs."""
         return self._popen.poll()
 
     def is_running(self) -> bool:
-        """Whether it has not exited yet."""
         return self._popen.poll() is None
 
     def signal(self, number: signal.Signals) -> None:
-        """Send it a signal; nothing happens when it has exited."""
+        """Send a signal, unless the process has exited."""
         self._popen.send_signal(number)
 
     def wait(self, timeout: float = PATIENCE) -> int:
-        """Wait for its exit.
+        """Wait for the process to exit, and return its status.
 
         Raises:
-            TimeoutError: it did not exit in time; it is left running.
+            TimeoutError: if it does not exit in time. The process is left running.
         """
         try:
             return self._popen.wait(timeout)
@@ -137,7 +133,7 @@ class Process:
             ) from None
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
-        """SIGTERM, and SIGKILL when that is not obeyed in time; returns the exit status."""
+        """Send SIGTERM, then SIGKILL after `timeout` seconds. Returns the exit status."""
         self.signal(signal.SIGTERM)
         try:
             return self._popen.wait(timeout)
@@ -145,7 +141,7 @@ class Process:
             return self.kill()
 
     def kill(self) -> int:
-        """SIGKILL, as a power cut would; returns the exit status."""
+        """Send SIGKILL and return the exit status."""
         self.signal(signal.SIGKILL)
         return self._popen.wait(PATIENCE)
 
@@ -153,12 +149,8 @@ class Process:
         """Resident memory, in bytes (VmRSS)."""
         return self._status_kib("VmRSS") * 1024
 
-    def anonymous_bytes(self) -> int:
-        """The part of the resident memory that no file backs, in bytes (RssAnon)."""
-        return self._status_kib("RssAnon") * 1024
-
     def cpu_seconds(self) -> float:
-        """User and system time of all its threads so far."""
+        """Return the user and system CPU time of all threads."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 

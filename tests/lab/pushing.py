@@ -7,7 +7,7 @@ from lab.images import Artifact, Blob
 
 
 class PushError(RuntimeError):
-    """The registry refused a step of a push; the message carries its answer."""
+    """The registry rejected a push request. The message includes the response."""
 
 
 def push(
@@ -32,7 +32,7 @@ def _push_blob(connection: http.client.HTTPConnection, blob: Blob, repository: s
     text = begun.read()
     location = begun.headers["Location"]
     if begun.status != http.client.ACCEPTED or location is None:
-        raise PushError(f"upload to {repository} not begun: {begun.status} {text!r}")
+        raise PushError(f"cannot start an upload to {repository}: {begun.status} {text!r}")
     where = f"{location}{'&' if '?' in location else '?'}{urlencode({'digest': blob.digest})}"
     headers = {"Content-Length": str(blob.size), "Content-Type": "application/octet-stream"}
     connection.request("PUT", where, body=blob.chunks(), headers=headers)

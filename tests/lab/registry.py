@@ -1,4 +1,4 @@
-"""docker-registry in a namespace of its own, and what its access log says was asked of it."""
+"""docker-registry in its own network namespace, with request accounting from its access log."""
 
 import re
 import shutil
@@ -16,7 +16,7 @@ from lab.tokens import BASIC, LOGIN, TokenService
 REGISTRY_PORT = 5000
 
 HOST = "registry.lab"
-"""The registry's name in references; hosts.toml says where it is, DNS does not know it."""
+"""The registry's name in image references. It resolves through hosts.toml, not through DNS."""
 
 _LINE = re.compile(
     r'^(?P<client>[\d.]+) - - \[[^]]*\] "(?P<method>[A-Z]+) (?P<path>\S+) HTTP/[\d.]+" '
@@ -52,12 +52,12 @@ class Request:
 
     @property
     def is_blob(self) -> bool:
-        """Whether it asked for the bytes of a blob."""
+        """Whether this is a GET for a blob."""
         return self.method == "GET" and "/blobs/" in self.path
 
     @property
     def is_manifest(self) -> bool:
-        """Whether it asked for a manifest, or whether there is one (HEAD)."""
+        """Whether this is a GET or HEAD for a manifest."""
         return "/manifests/" in self.path and self.method in {"GET", "HEAD"}
 
 
@@ -88,7 +88,7 @@ def _authorize(connection, authorization: str) -> None:
 
 
 class Registry:
-    """The upstream of a lab: starts empty, keeps what was pushed over a stop and a start."""
+    """A lab's upstream registry. It starts empty and keeps its content across restarts."""
 
     def __init__(self, namespace: Namespace, directory: Path) -> None:
         self.namespace = namespace
@@ -102,11 +102,9 @@ class Registry:
         self._counted_from = 0
 
     def start(self, *, is_private: bool = False, tokens: TokenService | None = None) -> None:
-        """Start it and wait until it answers; nothing happens when it runs that way already.
+        """Start the registry and wait until it responds, unless it already runs with these settings.
 
-        Args:
-            is_private: whether it wants `USER` and `PASSWORD`
-            tokens: the service whose bearer tokens it wants instead
+        With `is_private` it requires `USER` and `PASSWORD`; with `tokens`, bearer tokens from that service.
         """
         if self._process is not None and (self._is_private, self._tokens) == (is_private, tokens):
             return
@@ -130,13 +128,13 @@ class Registry:
         )
 
     def stop(self) -> None:
-        """Stop it: connections to it are refused from now on."""
+        """Kill the registry, so that connections are refused."""
         if self._process is not None:
             self._process.kill()
             self._process = None
 
     def is_answering(self) -> bool:
-        """Whether it answers requests, if only to ask who wants to know."""
+        """Return whether the registry responds. An authentication challenge counts as a response."""
         try:
             status, _ = self.namespace.get(self.namespace.address, REGISTRY_PORT, "/v2/", timeout=1.0)
         except OSError:
@@ -157,7 +155,7 @@ class Registry:
         shutil.rmtree(self._storage / f"docker/registry/v2/repositories/{repository}/_manifests/tags/{tag}")
 
     def requests(self, *, client: str | None = None) -> Sequence[Request]:
-        """What was asked of it since the last `forget`, of all or of one client address; pushes left out."""
+        """Return the requests since the last `forget`, except pushes, optionally for one client address."""
         with self.log.open("rb") as log:
             log.seek(self._counted_from)
             seen = parse_access_log(log.read().decode(errors="replace"))
@@ -165,9 +163,9 @@ class Registry:
         return [one for one in seen if one.client not in ours and client in {None, one.client}]
 
     def blob_bytes(self, artifact: Artifact | None = None) -> int:
-        """Blob bytes that it sent since the last `forget`, of all or of one artifact.
+        """Return the blob bytes sent since the last `forget`, optionally for one artifact.
 
-        A request is in its log once it has ended: what a pull got that was cut off long ago may come late.
+        A request is logged only when it ends, so the bytes of an interrupted pull may be counted late.
         """
         counted = [one for one in self.requests() if one.is_blob]
         if artifact is not None:
@@ -175,7 +173,7 @@ class Registry:
         return sum(one.size for one in counted)
 
     def sending_to(self) -> dict[str, int]:
-        """Unsent bytes by the address of whoever they are for: to whom it is sending at this moment."""
+        """Return the bytes in the registry's send queues, by client address."""
         listed = self.namespace.run("ss", "-Htn", "state", "established", "sport", "=", f":{REGISTRY_PORT}")
         waiting: dict[str, int] = {}
         for line in listed.splitlines():
@@ -186,5 +184,5 @@ class Registry:
         return waiting
 
     def forget(self) -> None:
-        """Count requests from here on."""
+        """Reset the request accounting."""
         self._counted_from = self.log.stat().st_size

@@ -21,7 +21,7 @@ class SiteLink:
 
     def __init__(self, near, far, delay):
         self.bytes = 0
-        """Sent in either direction, headers included."""
+        """Bytes sent in either direction, headers included."""
         self.is_stopped = False
         self._other = {near: far, far: near}
         self._delay = delay

@@ -3,8 +3,7 @@
 Checked in the middle of it all: (b) who is named, and for which keys; (c) that no word older
 than a withdrawal wins; (d) that rings are functions of member sets. And once all has come to
 rest: (a) all owners of every key name exactly its live holders; (e) a suspicion moves no record,
-a change of the ring those of keys that change hands, and rest no packet. What that comes to at
-n = 1,000 is measured by benchmarks/directory.py.
+a change of the ring those of keys that change hands, and rest no packet.
 """
 
 from __future__ import annotations

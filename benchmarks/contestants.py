@@ -1,0 +1,126 @@
+"""The mirrors that the lab benchmarks compare.
+
+- `no_mirror`: nothing listens on the mirror's port, so containerd uses the registry.
+- `spegel`: the program at $SPEGEL, or else the one from scripts/build-spegel, with its default settings.
+- `ours`: this checkout.
+- `before`: the checkout at $BEFORE.
+- `mixed`: `ours` and `before` on alternate nodes.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from itertools import cycle
+from pathlib import Path
+
+from benchmarks.harness import Bench, product_commit
+from benchmarks.programs import checkouts, running
+from lab.cluster import Lab
+from lab.containerd import TOOLS
+from lab.images import Artifact
+from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT, Node
+from lab.process import Process, wait_until
+from lab.registry import HOST
+
+BASELINES = ("no_mirror", "spegel")
+_BOOTSTRAP_PORT = 29503
+
+
+def spegel_program() -> Path | None:
+    """Return the Spegel executable, or None if there is none."""
+    given = os.environ.get("SPEGEL")
+    return Path(given) if given else max(TOOLS.glob("spegel-*/spegel"), default=None)
+
+
+def is_available(bench: Bench, name: str) -> bool:
+    """Return whether a contestant can run, and print the remedy if it cannot."""
+    if name == "spegel" and spegel_program() is None:
+        bench.progress("skipping spegel: run scripts/build-spegel, or set SPEGEL to the program")
+        return False
+    if name in {"before", "mixed"} and "before" not in checkouts():
+        bench.progress(f"skipping {name}: set BEFORE to a checkout of the earlier release")
+        return False
+    return True
+
+
+def record_version(bench: Bench, name: str) -> None:
+    """Record which other program or release a contestant ran."""
+    if name == "spegel":
+        bench.figure("program", "/".join(spegel_program().parts[-2:]))
+    elif name in {"before", "mixed"}:
+        bench.figure("earlier commit", product_commit(checkouts()["before"]))
+
+
+@contextmanager
+def started(lab: Lab, name: str, *, zones: Sequence[str] = ()) -> Iterator[None]:
+    """Run a contestant on every node, without state from earlier runs. Nodes take the zones in turn."""
+    with ExitStack() as stack:
+        if name == "spegel":
+            _start_spegel(lab, stack)
+        elif name != "no_mirror":
+            stack.callback(lab.end_nodes)
+            _start_releases(lab, ["ours", "before"] if name == "mixed" else [name], zones)
+        yield
+
+
+def wait_advertised(name: str, holder: Node, readers: Sequence[Node], image: Artifact) -> None:
+    """Wait until each reader's mirror can find every blob of an image, without transferring any."""
+    for node in readers if name != "no_mirror" else ():
+        for blob in image.blobs:
+            if name == "spegel":
+                _wait_for_spegel(node, "HEAD", f"/v2/bench/blobs/{blob.digest}?ns={HOST}")
+            else:
+                node.wait_holders(blob.digest, holder.name)
+
+
+def _start_releases(lab: Lab, releases: Sequence[str], zones: Sequence[str]) -> None:
+    for node, release, zone in zip(lab.nodes, cycle(releases), cycle(zones or [""])):
+        # The lab's default is debug logging, which costs CPU time that a production node does not spend.
+        flags = ["--log-level=info", *([f"--zone={zone}"] if zone else [])]
+        with running(checkouts()[release]):
+            node.start(*flags, seeds=[other.address for other in lab.nodes if other is not node])
+    for node in lab.nodes:
+        node.wait_ready()
+        node.wait_members(*(member.name for member in lab.nodes))
+    lab.nodes[0].wait_settled()
+
+
+def _start_spegel(lab: Lab, stack: ExitStack) -> None:
+    for node in lab.nodes:
+        for port in (MIRROR_PORT, _BOOTSTRAP_PORT):
+            rule = ("INPUT", "-p", "tcp", "--dport", str(port), "-j", "ACCEPT")
+            node.namespace.run("iptables", "-A", *rule)
+            stack.callback(node.namespace.run, "iptables", "-D", *rule)
+    for node in lab.nodes:
+        seed = next(other for other in lab.nodes if other is not node)
+        argv = node.namespace.argv(
+            str(spegel_program()),
+            "registry",
+            "--bootstrap-kind=http",
+            f"--http-bootstrap-addr=:{_BOOTSTRAP_PORT}",
+            f"--http-bootstrap-peer=http://{seed.address}:{_BOOTSTRAP_PORT}",
+            f"--registry-addr=:{MIRROR_PORT}",
+            f"--router-addr={node.address}:{PEER_PORT}",
+            f"--metrics-addr=127.0.0.1:{STATUS_PORT}",
+            f"--data-dir={node.directory / 'spegel'}",
+            f"--containerd-sock={node.containerd.socket}",
+            f"--containerd-content-path={node.containerd.content}",
+            f"--containerd-registry-config-path={node.hosts}",
+        )
+        stack.callback(Process(argv, log=node.log).kill)
+    for node in lab.nodes:
+        _wait_for_spegel(node, "GET", "/readyz")
+
+
+def _wait_for_spegel(node: Node, method: str, path: str) -> None:
+    def succeeds() -> bool:
+        try:
+            with closing(node.namespace.http("127.0.0.1", MIRROR_PORT)) as connection:
+                connection.request(method, path)
+                return connection.getresponse().status == 200
+        except OSError:
+            return False
+
+    wait_until(succeeds, what=f"Spegel on node {node.name} to serve {path}", logs=[node.log])
