@@ -25,7 +25,7 @@ from spegel_gossip.stores.containerd.spares import ContainerdSpares, remove_all
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.content import ContentStoreUnavailableError, Emit
 from spegel_gossip.stores.interface import Image
-from spegel_gossip.transfer.config import TransferConfig
+from spegel_gossip.transfer.config import BACKGROUND_CONFIG
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -52,7 +52,7 @@ def start_spares(
     ]
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
     fetcher = PeerBlobFetcher(
-        HolderSessions(parts.lookup), parts.peer_client, TransferConfig(), zone=config.zone
+        HolderSessions(parts.lookup), parts.peer_client, BACKGROUND_CONFIG, zone=config.zone
     )
     receiver: Receiver = Receiver(
         store=spares,

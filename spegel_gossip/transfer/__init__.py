@@ -9,6 +9,7 @@ In the order of a pull:
     stream      one response from successive sources
     manifests   verified and coalesced manifest fetches
     server      serves this node's content to peers
+    priority    delays background uploads while pulls are served
     history     bans and rates, shared by all requests
     arrivals    where each image's bytes came from
     config      timeouts and upload limits

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.transfer.interface import MAX_BACKGROUND_PAUSE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +51,9 @@ class TransferConfig:
     min_upload_rate: int = 64 << 10
     """Bytes per second reserved for each upload under `upload_rate`: four times `min_rate`."""
 
+    is_background: bool = False
+    """Whether holders should delay this fetcher's blob requests while they serve pulls."""
+
     @property
     def uploads_at_once(self) -> int:
         """The concurrency limit, lowered to what `upload_rate` supports."""
@@ -75,3 +79,9 @@ class TransferConfig:
         for name in ("max_sources", "max_uploads", "max_partial_uploads"):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} must be at least 1, got {getattr(self, name)}")
+
+
+BACKGROUND_CONFIG = TransferConfig(
+    is_background=True, first_byte_timeout=3 * MAX_BACKGROUND_PAUSE, answer_timeout=6 * MAX_BACKGROUND_PAUSE
+)
+"""Settings for low-priority transfers. Even when halved, the first-byte timeout outlasts a holder's delay."""

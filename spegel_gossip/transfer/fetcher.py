@@ -57,7 +57,7 @@ class PeerBlobFetcher:
             raise AllHoldersFailedError(digest, ["too many empty responses"])
         sources = await self._sources(digest, Purpose.FETCH)
         stream = PeerBlobStream(
-            Wanted(digest, start, stop),
+            Wanted(digest, start, stop, is_background=self._config.is_background),
             sources,
             client=self._client,
             history=history,

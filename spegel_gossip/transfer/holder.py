@@ -31,6 +31,9 @@ PlaceOf = Callable[[Digest], tuple[int, int]]
 BUSY_HEADER = "Spegel-Gossip-Busy"
 """On a 503: the source has reached its upload limit."""
 
+BACKGROUND_HEADER = "Spegel-Gossip-Background"
+"""On a GET: no pull is waiting for the response, so the source may delay it."""
+
 BLOBS_PATH = "/blobs/"
 
 MANIFESTS_PATH = "/manifests/"
@@ -120,6 +123,8 @@ class Wanted:
     size: int | None = None
     """The size that the first source reported; later sources must agree."""
 
+    is_background: bool = False
+
     @property
     def range_header(self) -> str | None:
         """The Range header, None for the whole blob."""
@@ -155,6 +160,8 @@ async def open_blob(
     headers = {} if range_header is None else {"Range": range_header}
     if tail is not None:
         headers[TAIL_HEADER] = tail.header()
+    if wanted.is_background:
+        headers[BACKGROUND_HEADER] = "1"
     give_up_at = trio.current_time() + patience
     response = await ask(
         client, peer, "GET", f"{BLOBS_PATH}{wanted.digest}", headers=headers, patience=patience

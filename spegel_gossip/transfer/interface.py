@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Final, Protocol
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.oci.digest import Digest
+
+MAX_BACKGROUND_PAUSE: Final = 5.0
+"""Seconds that a background request waits for a node's pulls. The limit prevents starvation."""
 
 
 class SlotYieldedError(SpegelGossipError):

@@ -34,6 +34,7 @@ from spegel_gossip.stores.content import (
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import (
+    BACKGROUND_HEADER,
     BEHIND_HEADER,
     BLOBS_PATH,
     BUSY_HEADER,
@@ -44,6 +45,7 @@ from spegel_gossip.transfer.holder import (
     is_ahead,
     parse_tail_untrusted,
 )
+from spegel_gossip.transfer.priority import UploadPriority
 
 log = structlog.get_logger(__name__)
 
@@ -95,6 +97,7 @@ class TransferServer:
         self._pump = pump
         self._throttle = None if config.upload_rate is None else Throttle(config.upload_rate)
         self._uploads = 0
+        self._priority = UploadPriority()
         for path in (BLOBS_PATH, MANIFESTS_PATH):
             server.route(path, partial(self._serve, path))
 
@@ -107,8 +110,11 @@ class TransferServer:
         return str(digest) in self._readers
 
     async def _serve(self, path: str, request: PeerRequest, exchange: PeerExchange) -> None:
+        if is_background := BACKGROUND_HEADER.lower() in request.headers:
+            await self._priority.wait_until_idle()
         try:
-            await self._upload(self._check(path, request), request, exchange)
+            with nullcontext() if is_background else self._priority.foreground():
+                await self._upload(self._check(path, request), request, exchange)
         except _RefusedError as exc:
             metrics.UPLOADS.labels(exc.outcome).inc()
             await exchange.answer(exc.status, headers=exc.headers)

@@ -21,7 +21,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted
 from spegel_gossip.stores.content import ContentEvent, ContentMismatchError, ContentStoreError, PartialChanged
 from spegel_gossip.stores.interface import Image, SpareStore
-from spegel_gossip.transfer.interface import BlobFetcher, Segment
+from spegel_gossip.transfer.interface import MAX_BACKGROUND_PAUSE, BlobFetcher, Segment
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
@@ -34,9 +34,6 @@ CHUNK_BYTES: Final = 4 * 1024 * 1024
 
 QUIET_INTERVAL: Final = 1.0
 """Seconds after a pull's last progress until copying resumes."""
-
-MAX_PAUSE: Final = 10.0
-"""Longest pause per chunk in seconds, so that a node that always pulls still makes progress."""
 
 OFFER_LIFETIME: Final = 30.0
 """Seconds after which a queued offer is dropped, unless its sender repeats it."""
@@ -132,7 +129,7 @@ class Receiver:
             log.info("spare stored", image=str(image.name))
 
     async def _read(self, blob: Descriptor, offset: int) -> bytes:
-        with trio.move_on_after(MAX_PAUSE):
+        with trio.move_on_after(MAX_BACKGROUND_PAUSE):
             while trio.current_time() < self._pulled_at + QUIET_INTERVAL:  # noqa: ASYNC110 - the deadline moves
                 await trio.sleep_until(self._pulled_at + QUIET_INTERVAL)
         if self.store.headroom() < 0:

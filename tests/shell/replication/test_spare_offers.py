@@ -89,7 +89,7 @@ async def test_a_copy_waits_for_a_pull_and_backs_off_after_a_failure(
 ):
     receiver.consider(IMAGE)
     nursery.start_soon(receiver.run)
-    for offset in range(10):
+    for offset in range(6):
         await receiver.on_content(PartialChanged(Digest.of(b"pulled"), PartialStatus(offset, 10)))
         await trio.sleep(0.5)
     assert requests == []
