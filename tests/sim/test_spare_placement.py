@@ -1,4 +1,7 @@
-"""Spare placement in a simulated cluster: each holder runs the node's `Placement` on what it can see."""
+"""Spare placement in a simulated cluster: each holder runs the node's `Placement` on its own view.
+
+Holders notice a death at different times, copies take time, and a copy is invisible until it is complete.
+"""
 
 import random
 from collections import Counter
@@ -8,6 +11,8 @@ import pytest
 from spegel_gossip.replication.spares.placement import Copies, Placement
 
 DELAY = 30.0
+MAX_DETECTION_TIME = 20.0
+BYTES_PER_SECOND = 1e6, 20e6
 
 
 class Image:
@@ -15,6 +20,8 @@ class Image:
         self.key, self.size, self.own = key, size, set(own)
         self.spare = set()
         self.views = {}
+        self.pending = {}  # The targets that accepted each holder's offers.
+        self.copying_until = {}
 
     @property
     def holders(self):
@@ -22,8 +29,8 @@ class Image:
 
 
 class Cluster:
-    def __init__(self, *, nodes=30, images=150, zones=3, wanted=2):
-        rng = random.Random(36)
+    def __init__(self, *, nodes=30, images=150, zones=3, wanted=2, is_settled=True):
+        self.rng = rng = random.Random(36)
         self.zones = {f"n{n}": f"z{n % zones}" if zones else "" for n in range(nodes)}
         self.zone_count = max(zones, 1)
         names = list(self.zones)
@@ -32,8 +39,16 @@ class Cluster:
             for n in range(images)
         ]
         self.wanted, self.now, self.moved = wanted, 0.0, 0
-        self.run(2 * DELAY, step=DELAY)
+        self.before_loss, self.noticed_at = {}, {}
+        if is_settled:
+            self.settle(step=1000 * DELAY)
         self.moved = 0
+
+    def settle(self, *, step=5.0, images=None):
+        """Run until all delays have passed and all copies are complete."""
+        self.run(2 * max(DELAY, step), step=step, images=images)
+        while copying := [image for image in images or self.images if image.copying_until]:
+            self.run(step, step=step, images=copying)
 
     def run(self, seconds, *sides, step=5.0, images=None):
         """Let time pass. Members see only their own side of a partition; those on no side are down."""
@@ -45,29 +60,37 @@ class Cluster:
                     self._review(image, zones)
 
     def _review(self, image, zones):
-        # All holders act on the same snapshot, as if at the same instant.
-        copies = Copies(own=frozenset(zones.keys() & image.own), spare=frozenset(zones.keys() & image.spare))
-        for node in copies.complete:
+        for target in [name for name, until in image.copying_until.items() if until <= self.now]:
+            del image.copying_until[target]
+            image.spare.add(target)
+        # The holders do not see what the others decide in the same step.
+        copies = Copies(own=frozenset(image.own), spare=frozenset(image.spare))
+        for node in sorted(zones.keys() & image.holders):
+            members = self.before_loss if self.now < self.noticed_at.get(node, 0) else zones
             fresh = Placement(node=node, key=image.key, wanted=self.wanted, delay=DELAY, created_at=self.now)
             view = image.views.setdefault(node, fresh)
-            view.observe(copies, zones, self.now)
-            for target in view.targets(zones, self.now):
-                image.spare.add(target)
+            view.observe(copies, members, self.now)
+            image.pending[node] = view.targets(members, self.now, pending=image.pending.get(node, ()))
+            for target in sorted(image.pending[node] - image.copying_until.keys()):
+                image.copying_until[target] = self.now + image.size / self.rng.uniform(*BYTES_PER_SECOND)
                 self.moved += image.size
             if view.is_surplus(self.now):
                 image.spare.remove(node)
                 del image.views[node]
 
     def lose(self, node):
-        """Remove a node, and return the bytes that fell below the wanted nodes, and nodes or zones."""
+        """Kill a node and recover. Return the bytes moved, short of nodes, and short of nodes or zones."""
+        self.before_loss, self.moved = dict(self.zones), 0
         del self.zones[node]
-        for image in self.images:
+        self.noticed_at = {name: self.now + self.rng.uniform(0, MAX_DETECTION_TIME) for name in self.zones}
+        affected = [image for image in self.images if node in image.holders]
+        below_nodes = sum(image.size for image in affected if len(image.holders) <= self.wanted)
+        below_either = sum(image.size for image in affected if not self.is_enough(image.holders - {node}))
+        self.settle(images=affected)
+        for image in affected:
             image.own.discard(node)
             image.spare.discard(node)
-        short = [image for image in self.images if not self.is_enough(image.holders)]
-        return sum(one.size for one in short if len(one.holders) < self.wanted), sum(
-            one.size for one in short
-        )
+        return self.moved, below_nodes, below_either
 
     def is_enough(self, holders):
         zones = min(self.wanted, self.zone_count)
@@ -85,28 +108,38 @@ def test_every_image_gets_enough_copies_and_zones_and_no_more(zones, wanted):
     Cluster(zones=zones, wanted=wanted).assert_exactly_enough()
 
 
+@pytest.mark.parametrize("zones", [0, 3])
 @pytest.mark.parametrize(
-    ("nodes", "images"), [(100, 1000), pytest.param(1000, 10_000, marks=pytest.mark.slow)]
+    ("nodes", "images", "wanted"), [(50, 500, 3), pytest.param(1000, 10_000, 2, marks=pytest.mark.slow)]
 )
-def test_losing_a_node_moves_little_more_than_what_was_lost(nodes, images):
-    cluster = Cluster(nodes=nodes, images=images)
+def test_losing_a_node_moves_little_more_than_what_was_lost(nodes, images, wanted, zones):
+    cluster = Cluster(nodes=nodes, images=images, wanted=wanted, zones=zones)
     spares = Counter(name for image in cluster.images for name in image.spare)
     assert max(spares.values()) < 4 * spares.total() / nodes
-    cluster.run(DELAY, step=DELAY)
-    too_few = []
-    for n in range(10):
-        before, node = cluster.moved, f"n{n}"
-        affected = [image for image in cluster.images if node in image.holders]
-        below_nodes, below_nodes_or_zones = cluster.lose(node)
-        cluster.run(2 * DELAY, step=DELAY, images=affected)
-        assert cluster.moved - before == below_nodes_or_zones
-        too_few.append(below_nodes)
-        print(f"{node}: {below_nodes_or_zones / below_nodes:.2f}")  # noqa: T201 - for -rP
 
-    cluster.run(2 * DELAY, step=DELAY)
-    print(f"all: {cluster.moved / sum(too_few):.2f}")  # noqa: T201
-    assert cluster.moved <= 1.2 * sum(too_few)
+    losses = [cluster.lose(f"n{n}") for n in range(10)]
+
+    for moved, below_nodes, below_either in losses:
+        assert 0 < moved <= 1.2 * (below_either if zones else below_nodes)
+    cluster.moved = 0
+    cluster.settle(step=DELAY)
+    assert cluster.moved == 0
     cluster.assert_exactly_enough()
+    for column, name in enumerate(["nodes", "nodes or zones"], start=1):
+        overall = sum(loss[0] for loss in losses) / sum(loss[column] for loss in losses)
+        worst = max(loss[0] / loss[column] for loss in losses)
+        print(f"moved / short of {name}: {overall:.2f}, worst loss {worst:.2f}")  # noqa: T201 - for -rP
+
+
+def test_nodes_that_join_during_a_slow_copy_cause_no_duplicate():
+    cluster = Cluster(wanted=3, is_settled=False)
+    cluster.run(DELAY + 5)
+    started = cluster.moved
+
+    cluster.zones |= {f"new{n}": f"z{n % 3}" for n in range(30)}
+    cluster.settle()
+
+    assert cluster.moved == started
 
 
 def test_a_join_moves_nothing():
@@ -139,6 +172,7 @@ def test_only_a_long_partition_adds_copies_and_they_go_when_it_heals(seconds):
 
     cluster.run(seconds, names[:10], names[10:])
     moved = cluster.moved
+    cluster.settle()
     cluster.run(3 * DELAY)
 
     assert bool(moved) == (seconds > DELAY)
@@ -155,3 +189,13 @@ def test_a_node_that_already_has_the_blobs_is_preferred_unless_it_declines():
         assert view.targets(zones, 0) == [name]
     assert view.targets(zones, 0, pending="e") == ["e"]
     assert view.targets(zones, 0, is_excluded=lambda name: name != "h") == ["h"]
+
+
+@pytest.mark.parametrize(("node", "old"), ["ab", "ba"])
+def test_a_holder_on_an_older_release_counts_but_never_coordinates(node, old):
+    zones = dict.fromkeys("abcd", "")
+    view = Placement(node=node, key="image", wanted=3, delay=0, created_at=0)
+
+    view.observe(Copies(own=frozenset("ab"), passive=frozenset(old)), zones, 0)
+
+    assert len(view.targets(zones, 0)) == 1

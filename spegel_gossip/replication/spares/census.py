@@ -48,7 +48,7 @@ class Census:
             if passive:
                 passive &= await self._holders(blob)
         own |= passive
-        return Copies(own=own, spare=spare - own, users=users | own, related=related)
+        return Copies(own=own, spare=spare - own, users=users | own, related=related, passive=passive)
 
     async def is_available(self, image: Image) -> bool:
         """Whether every blob is on some node, so that a complete copy can be assembled."""

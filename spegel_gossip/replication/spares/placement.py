@@ -37,6 +37,9 @@ class Copies:
     related: frozenset[str] = frozenset()
     """Nodes that store the manifest, under any name. A spare there costs little or nothing."""
 
+    passive: frozenset[str] = frozenset()
+    """The nodes in `own` that never request spares: older releases, and nodes without `--min-copies`."""
+
     @property
     def complete(self) -> frozenset[str]:
         return self.own | self.spare
@@ -105,8 +108,14 @@ class Placement:
         return self._surplus_since is not None and now - self._surplus_since >= self.delay
 
     def is_coordinator(self, now: float) -> bool:
-        """Whether this node is the one to request and report missing copies."""
-        first = ranked(self.key, self.copies.complete or self.copies.users)[:1]
+        """Whether this node is responsible for requesting and reporting the image's missing copies.
+
+        Nodes with their own copy come first. Otherwise a new spare's holder would take over without knowing
+        which other copies are in progress, and could request them again elsewhere.
+        """
+        copies = self.copies
+        eligible = (copies.own - copies.passive) or copies.spare or (copies.users - copies.passive)
+        first = ranked(self.key, eligible)[:1]
         return first == [self.node] and now - self.created_at >= self.delay
 
     def targets(
@@ -125,8 +134,11 @@ class Placement:
             pending: members that have already accepted, and are preferred
             is_excluded: whether a member cannot take a spare
         """
-        is_spread = len(set(self._holders.values()) - {""}) >= self.wanted
-        if is_spread or len(self.copies.own) >= ABUNDANT or not self.is_coordinator(now):
+        if len(self.copies.own) >= ABUNDANT or not self.is_coordinator(now):
+            return []
+        covered = set(self._holders.values()) - {""}
+        is_spread = len(covered) >= self.wanted or set(zones.values()) <= covered | {""}
+        if is_spread and len(self._holders) >= self.wanted:
             return []
         free = {name for name in zones if name not in self._holders and not is_excluded(name)}
         groups = free & set(pending), free & self.copies.related, free
