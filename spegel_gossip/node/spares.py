@@ -35,7 +35,7 @@ log = structlog.get_logger(__name__)
 def start_spares(
     parts: Parts, retention: LayerRetention, inventory: ImageInventory, nursery: trio.Nursery
 ) -> list[Emit]:
-    """Start replication, and return its listeners for content events."""
+    """Start the tasks that maintain spare copies. Return the callbacks that need the store's events."""
     config, store = parts.config, retention.store
     if config.min_copies == 1:
         nursery.start_soon(_remove_leftovers, store)
@@ -48,7 +48,7 @@ def start_spares(
         on_evicted=lambda image: receiver.refuse(image),
     )
     inventory.other_versions = lambda: [
-        (one.image.name, one.image.root.digest) for one in spares.images.values()
+        (local.image.name, local.image.root.digest) for local in spares.images.values()
     ]
     # A fetcher outside the swarm: it takes no fetch lease, and its transfers are not reported as pulls.
     fetcher = PeerBlobFetcher(
@@ -122,7 +122,7 @@ class _Cluster:
 
 
 async def _remove_leftovers(store: ContainerdStore) -> None:
-    """Delete the spares of an earlier run with `--min-copies`."""
+    """Delete the spare copies left by an earlier run with `--min-copies`, once containerd is reachable."""
     while True:
         reconnected = store.link.connected
         with suppress(ContentStoreUnavailableError):

@@ -1,5 +1,5 @@
-"""Pulls an image onto nodes ahead of use, each through its own store and mirror.
+"""Pulls an image onto selected nodes before a pod needs it.
 
-`campaign` selects and polls the nodes, and `jobs` runs the pull on each. The swarm treats these pulls like
-any others.
+`campaign` selects the nodes and polls their progress. `jobs` runs the pull on each node, through that node's
+own store and mirror, so the nodes share the download as in any other pull.
 """

@@ -33,22 +33,22 @@ ALL_NODES = "all"
 OWN_ZONE = "zone"
 
 MAX_CAMPAIGNS: Final = 8
-"""Campaigns kept, including finished ones. The oldest finished one is evicted first."""
+"""Maximum number of prefetches that a node remembers. The oldest finished prefetch is evicted first."""
 
 MAX_AT_ONCE: Final = 256
-"""Nodes that pull concurrently."""
+"""Maximum number of nodes that pull an image concurrently."""
 
 POLL_INTERVAL: Final = 0.5
 """Minimum seconds between two polls of one node."""
 
 POLLS_PER_SECOND: Final = 64
-"""Limit on polls across all nodes."""
+"""Maximum rate of progress requests for one prefetch, summed over all its nodes."""
 
 SILENCE_TIMEOUT: Final = 20.0
 """Seconds without a response before a node counts as unreachable."""
 
 WATCHER_TIMEOUT: Final = 60.0
-"""Seconds without a status request from the CLI before a campaign is cancelled."""
+"""Seconds without a status request from the CLI before a prefetch is cancelled."""
 
 
 @dataclass(slots=True)
@@ -60,17 +60,17 @@ class Campaign:
     nodes: dict[str, PullStatus]
     zones: dict[str, str]
     scope: trio.CancelScope
-    """Each status request extends its deadline."""
+    """Cancels the prefetch at a deadline, which each status request from the CLI extends."""
 
     @property
     def has_ended(self) -> bool:
-        """Whether every node has succeeded or failed."""
+        """Whether the pull has succeeded or failed on every selected node."""
         return all(status.has_ended for status in self.nodes.values())
 
 
 @dataclass(eq=False)
 class Campaigns:
-    """The campaigns started on this node."""
+    """Runs and tracks the multi-node prefetches (campaigns) that were started on this node."""
 
     jobs: Jobs
     client: PeerClient
@@ -84,7 +84,7 @@ class Campaigns:
         self._new_send, self._new = trio.open_memory_channel[Campaign](MAX_CAMPAIGNS)
 
     def begin(self, image: Reference, nodes: Sequence[Peer], *, at_once: int) -> bytes:
-        """Start a campaign and return its id."""
+        """Start prefetching an image onto `nodes`, at most `at_once` at a time. Return the prefetch's id."""
         ended = [id_ for id_, campaign in self._campaigns.items() if campaign.has_ended]
         if len(self._campaigns) >= MAX_CAMPAIGNS and not ended:
             raise TooManyCampaignsError(
@@ -104,20 +104,20 @@ class Campaigns:
         return campaign.request.id
 
     def get(self, id_: bytes) -> Campaign | None:
-        """Return a campaign, and extend its deadline."""
+        """Return the prefetch with this id, or None. Each call postpones the prefetch's idle timeout."""
         campaign = self._campaigns.get(id_)
         if campaign is not None:
             campaign.scope.deadline = trio.current_time() + WATCHER_TIMEOUT
         return campaign
 
     def stop(self, id_: bytes) -> None:
-        """Cancel a campaign. Running pulls time out once they are no longer polled."""
+        """Cancel a prefetch. Pulls that have already started time out once this node stops polling them."""
         campaign = self._campaigns.get(id_)
         if campaign is not None:
             campaign.scope.cancel()
 
     async def run(self) -> None:
-        """Run campaigns until cancelled."""
+        """Run each prefetch that `begin` queues, until cancelled."""
         async with trio.open_nursery() as nursery:
             async for campaign in self._new:
                 nursery.start_soon(self._run, campaign)
@@ -127,18 +127,18 @@ class Campaigns:
         with campaign.scope:
             async with trio.open_nursery() as nursery:
                 for name in campaign.nodes:
-                    nursery.start_soon(self._follow, campaign, name, limiter)
+                    nursery.start_soon(self._poll_until_done, campaign, name, limiter)
         for name, status in campaign.nodes.items():
             if not status.has_ended:
                 campaign.nodes[name] = PullStatus.failed(PullProblem.STOPPED, "the prefetch was stopped")
 
-    async def _follow(self, campaign: Campaign, name: str, limiter: trio.CapacityLimiter) -> None:
+    async def _poll_until_done(self, campaign: Campaign, name: str, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
-            heard_at = trio.current_time()
+            responded_at = trio.current_time()
             while True:
                 status, now = await self._poll(campaign.request, name), trio.current_time()
-                if status.problem is not PullProblem.UNREACHABLE or now >= heard_at + SILENCE_TIMEOUT:
-                    heard_at, campaign.nodes[name] = now, status
+                if status.problem is not PullProblem.UNREACHABLE or now >= responded_at + SILENCE_TIMEOUT:
+                    responded_at, campaign.nodes[name] = now, status
                     if status.has_ended:
                         return
                 await trio.sleep(max(POLL_INTERVAL, len(campaign.nodes) / POLLS_PER_SECOND))
@@ -166,11 +166,11 @@ class Campaigns:
         try:
             return decode_status_untrusted(response.body)
         except DecodeError as exc:
-            return PullStatus.failed(PullProblem.FAILED, f"invalid response: {exc}")
+            return PullStatus.failed(PullProblem.FAILED, f"the node sent an invalid prefetch status: {exc}")
 
 
 class TooManyCampaignsError(SpegelGossipError):
-    """The limit on concurrent campaigns is reached."""
+    """This node is already coordinating the maximum number of prefetches."""
 
 
 class SelectionError(SpegelGossipError, ValueError):
@@ -178,7 +178,10 @@ class SelectionError(SpegelGossipError, ValueError):
 
 
 def choose(candidates: Sequence[Peer], selection: str, *, own_zone: str, rng: random.Random) -> list[Peer]:
-    """Select `all` members, those in this node's `zone`, or a number of them spread over the zones.
+    """Return the members that the value of `--nodes` selects, sorted by name.
+
+    `all` selects every candidate, and `zone` selects the candidates in this node's zone. A number selects
+    that many at random, spread evenly over the zones.
 
     Raises:
         SelectionError: the selection is invalid.
@@ -189,15 +192,15 @@ def choose(candidates: Sequence[Peer], selection: str, *, own_zone: str, rng: ra
     if selection == OWN_ZONE:
         if not own_zone:
             raise SelectionError("this node has no zone (--zone): give --nodes all, or a number")
-        return sorted((one for one in candidates if one.zone == own_zone), key=by_name)
+        return sorted((peer for peer in candidates if peer.zone == own_zone), key=by_name)
     if not (selection.isascii() and selection.isdigit()) or int(selection) < 1:
         raise SelectionError(f"--nodes {selection[:40]}: give all, zone, or a positive number")
     zones: dict[str, list[Peer]] = {}
-    for one in sorted(candidates, key=by_name):
-        zones.setdefault(one.zone, []).append(one)
+    for peer in sorted(candidates, key=by_name):
+        zones.setdefault(peer.zone, []).append(peer)
     for members in zones.values():
         rng.shuffle(members)
     # Round-robin over the zones.
-    ranked = [(rank, zone, one) for zone, members in zones.items() for rank, one in enumerate(members)]
+    ranked = [(rank, zone, peer) for zone, members in zones.items() for rank, peer in enumerate(members)]
     ranked.sort(key=lambda entry: entry[:2])
-    return sorted((one for _, _, one in ranked[: int(selection)]), key=by_name)
+    return sorted((peer for _, _, peer in ranked[: int(selection)]), key=by_name)

@@ -35,13 +35,13 @@ PULLS = Counter(
 log = structlog.get_logger(__name__)
 
 MAX_JOBS: Final = 32
-"""Jobs kept. The oldest finished one is evicted; if none has finished, new jobs are refused."""
+"""Maximum number of pulls that a node remembers. New pulls are refused while this many are unfinished."""
 
 POLL_TIMEOUT: Final = 30.0
-"""Seconds without a poll from the coordinator before a pull is cancelled."""
+"""Seconds without a progress request from the coordinating node before a pull is cancelled."""
 
 MAX_PARTS: Final = 4_096
-"""Blobs tracked per image."""
+"""Maximum number of blobs per image that count towards the reported progress."""
 
 
 @dataclass(slots=True)
@@ -56,24 +56,24 @@ class _Job:
     """Sizes of the blobs to download, from the manifests received so far."""
 
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Each poll extends its deadline."""
+    """Cancels the pull at a deadline, which each progress request extends."""
 
 
 @dataclass(eq=False)
 class Jobs:
-    """The queue of pulls requested by campaigns on any node."""
+    """The queue of prefetch pulls that this node has been asked to run."""
 
     puller: ImagePuller
     store: ContentStore
     _: KW_ONLY
     read: Callable[[Digest], Awaitable[Manifest | None]]
-    """Reads a local manifest."""
+    """Returns a manifest from the local store, or None if the blob is missing or is not a manifest."""
 
     count_origins: Callable[[Iterable[Digest]], tuple[int, int]]
     """Returns how many bytes of the blobs came from the registry and from peers."""
 
     may_pull: Callable[[Reference], bool]
-    """Whether the filters allow an image."""
+    """Returns whether this node's registry filters allow an image to be mirrored."""
 
     def __post_init__(self) -> None:
         self._jobs: OrderedDict[bytes, _Job] = OrderedDict()
@@ -82,7 +82,7 @@ class Jobs:
         self._held_before: frozenset[Digest] = frozenset()
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Handle a poll from another member."""
+        """Handle a peer's request to start a pull or to report the pull's progress."""
         if request.method != "POST":
             await exchange.answer(405, headers={"Allow": "POST"})
             return
@@ -100,21 +100,23 @@ class Jobs:
                     f"a filter excludes {request.image} from the mirror, so each node would use the registry",
                 )
             if len(self._jobs) >= MAX_JOBS:
-                over = [
-                    id_ for id_, one in self._jobs.items() if min(one.ended_at, one.scope.deadline) <= now
+                finished = [
+                    id_
+                    for id_, queued in self._jobs.items()
+                    if min(queued.ended_at, queued.scope.deadline) <= now
                 ]
-                if not over:
+                if not finished:
                     return PullStatus.failed(
                         PullProblem.BUSY, f"{MAX_JOBS} prefetches are queued on this node: try again later"
                     )
-                del self._jobs[over[0]]
+                del self._jobs[finished[0]]
             job = self._jobs[request.id] = _Job(request)
             self._has_work.set()
         job.scope.deadline = now + POLL_TIMEOUT
         return self._status(job, now)
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Learn the size of the current pull from its manifests."""
+        """When a manifest is stored, add its missing blobs to the expected size of the current pull."""
         job = self._current
         if job is None or not isinstance(event, BlobAdded) or event.size > MAX_MANIFEST_BYTES:
             return
@@ -130,7 +132,7 @@ class Jobs:
     async def run(self) -> None:
         """Pull one image after another, until cancelled."""
         while True:
-            job = next((one for one in self._jobs.values() if one.state is PullState.WAITING), None)
+            job = next((queued for queued in self._jobs.values() if queued.state is PullState.WAITING), None)
             if job is None:
                 self._has_work = trio.Event()
                 await self._has_work.wait()
@@ -142,7 +144,10 @@ class Jobs:
         self._current, self._held_before = job, frozenset(self.store.blobs())
         job.state, job.started_at = PullState.PULLING, trio.current_time()
         log.info("prefetch started", image=str(image))
-        problem, detail = PullProblem.STOPPED, "the coordinating node stopped polling"
+        problem, detail = (
+            PullProblem.STOPPED,
+            "the pull was cancelled because the node that started the prefetch stopped polling",
+        )
         try:
             with job.scope:
                 # The deadline may have passed while the job was queued.

@@ -1,7 +1,7 @@
-"""Prefetch wire messages: MessagePack arrays whose fields are only ever appended.
+"""Encodes and decodes prefetch messages: MessagePack arrays whose fields are only ever appended.
 
-The same request starts a pull and polls it. Its id makes it idempotent, because a peer request can be
-delivered twice.
+One request type both starts a pull and polls its progress. A request can be delivered twice, so it carries an
+id that prevents a second pull.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ PULL_PATH: Final = "/prefetch/pull"
 
 ID_BYTES: Final = 16
 MAX_IMAGE: Final = 1_024
-"""Bytes in an image name."""
+"""Maximum length of an image name, in bytes."""
 
 MAX_DETAIL: Final = 1_000
-"""Characters in an error message."""
+"""Maximum length of an error message, in characters. Longer messages are truncated."""
 
 _MAX_COUNT: Final = 2**63
 
 
 class PullState(IntEnum):
-    """Sent on the wire: only append values."""
+    """The stage of a pull on one node. The values are part of the wire format, so only append new ones."""
 
     WAITING = 1
     PULLING = 2
@@ -41,7 +41,7 @@ class PullState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class PrefetchRequest:
-    """Starts the pull of an image, or polls its progress."""
+    """A request that a node start pulling an image or, if the id is known, report its progress."""
 
     id: bytes
     image: Reference
@@ -90,7 +90,7 @@ def encode_status(status: PullStatus) -> bytes:
 def decode_request_untrusted(body: bytes) -> PrefetchRequest:
     id_, image = _fields(body, 2)
     if len(binary(id_)) != ID_BYTES:
-        raise DecodeError("invalid prefetch id")
+        raise DecodeError("the prefetch id is not {ID_BYTES} bytes long")
     try:
         return PrefetchRequest(binary(id_), Reference.parse(text(image, MAX_IMAGE)))
     except InvalidReferenceError as exc:
@@ -101,8 +101,10 @@ def decode_status_untrusted(body: bytes) -> PullStatus:
     """Parse a response. An unknown state from a newer release counts as still pulling."""
     *numbers, detail = _fields(body, 8)
     if not isinstance(detail, str):
-        raise DecodeError("the error detail is not a string")
-    state, here, total, upstream, peers, milliseconds, problem = (integer(one, _MAX_COUNT) for one in numbers)
+        raise DecodeError("the error detail in a prefetch status is not a string")
+    state, here, total, upstream, peers, milliseconds, problem = (
+        integer(number, _MAX_COUNT) for number in numbers
+    )
     return PullStatus(
         state=PullState(state) if state in set(PullState) else PullState.PULLING,
         here=here,

@@ -1,4 +1,4 @@
-"""Publishes this node's copies as facts in the directory, and finds the cluster's."""
+"""Advertises this node's image copies in the cluster's directory, and looks up the other nodes' copies."""
 
 from __future__ import annotations
 
@@ -37,7 +37,11 @@ class Census:
         self._published = keys
 
     async def count(self, image: Image, is_passive: Callable[[str], bool]) -> Copies:
-        """Find an image's copies. Passive nodes publish no facts, and count if they advertise every blob."""
+        """Look up which nodes have a copy of an image.
+
+        Nodes that do not replicate (`is_passive`) do not advertise whole copies. Such a node counts as a
+        holder if it advertises every blob of the image.
+        """
         own, spare, users = [
             await self.advertisers(FactKey(kind, image.key).packed())
             for kind in (FactKind.COMPLETE, FactKind.SPARE, FactKind.USED)
@@ -51,16 +55,17 @@ class Census:
         return Copies(own=own, spare=spare - own, users=users | own, related=related, passive=passive)
 
     async def is_available(self, image: Image) -> bool:
-        """Whether every blob is on some node, so that a complete copy can be assembled."""
+        """Return whether each blob of the image is on some node, so that a copy can be assembled."""
         for blob in image.parts:
             if not await self._holders(blob):
                 return False
         return True
 
     async def unused_for(self, image: Image, copies: Copies) -> float:
-        """Return the seconds since any node last held a spare's image for its own use.
+        """Return the seconds for which the cluster has held only spare copies of an image.
 
-        The holders of the spares share the start of that period, so it survives restarts and new holders.
+        Each node with a spare publishes the start of that period in the directory, so the start time is not
+        lost when one of those nodes restarts or is replaced.
         """
         key, now_ms = FactKey(FactKind.SPARE, image.key), int(self.wall_clock() * 1000)
         since_ms = 0

@@ -1,6 +1,7 @@
-"""The one message of replication: "please keep a spare of this image". Fields may only be appended.
+"""Encodes and decodes an offer: the request that asks a peer to store a spare copy of an image.
 
-An offer is idempotent. Its sender repeats it until the copy appears in the directory.
+An offer is idempotent, and the sender repeats it until the copy appears in the directory. For compatibility
+between releases, fields may only be appended.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ _MAX_NAME: Final = 1_024
 
 
 class Reply(IntEnum):
-    """The HTTP status of the response."""
+    """A peer's response to a request to store a spare copy, as an HTTP status."""
 
     ACCEPTED = 202
     DECLINED = 409
 
     UNSUPPORTED = 404
-    """An older release, or a node without `--min-copies`."""
+    """The peer runs an older release, or runs without `--min-copies`."""
 
 
 def encode_offer(image: Image) -> bytes:
     manifests, parts = (
-        [[str(one.digest), one.size, one.media_type] for one in blobs]
+        [[str(blob.digest), blob.size, blob.media_type] for blob in blobs]
         for blobs in (image.manifests, image.parts)
     )
     return cast(
@@ -60,12 +61,12 @@ def decode_offer_untrusted(body: bytes) -> Image:
         InvalidDigestError,
         InvalidReferenceError,
     ) as exc:
-        raise DecodeError(f"invalid offer: {exc}") from exc
+        raise DecodeError(f"cannot decode a spare offer: {exc}") from exc
 
 
 def _descriptors(raw: object) -> tuple[Descriptor, ...]:
     if not 0 < len(rows := listed(raw)) <= MAX_DESCRIPTORS + 1:
-        raise DecodeError(f"{len(rows)} descriptors")
+        raise DecodeError(f"a spare offer lists {len(rows)} blobs; expected 1 to {MAX_DESCRIPTORS + 1}")
     return tuple(
         Descriptor(
             Digest.parse(text(digest, _MAX_NAME)), integer(size, MAX_SIZE), text(kind, MAX_MEDIA_TYPE_LENGTH)

@@ -13,10 +13,14 @@ from functools import lru_cache
 from typing import Final
 
 Zones = Mapping[str, str]
-"""The zone of each member; empty if unknown."""
+"""Maps each member's name to its zone, or to an empty string if the zone is unknown."""
 
 ABUNDANT: Final = 64
-"""Copies from which zones are ignored. A lookup names no more holders, and prefers those in its own zone."""
+"""The number of copies at which an image needs no spares, regardless of zones.
+
+A directory lookup returns at most this many holders and prefers the caller's zone, so holders in other zones
+could be missing from the result.
+"""
 
 _MIXER: Final = 0x9E3779B97F4A7C15
 """An odd constant for multiplicative hashing."""
@@ -27,7 +31,7 @@ class Copies:
     """The nodes that have an image, or part of it."""
 
     own: frozenset[str] = frozenset()
-    """Complete copies that the nodes hold anyway."""
+    """Nodes that hold the complete image for their own use, rather than as a spare."""
 
     spare: frozenset[str] = frozenset()
 
@@ -46,13 +50,16 @@ class Copies:
 
 
 def ranked(key: str, names: Iterable[str]) -> list[str]:
-    """Return members in the image's order of preference."""
+    """Sort member names by their rendezvous hash for `key`. Every node computes the same order."""
     seed = _hash(key)
     return sorted(names, key=lambda name: (_hash(name) ^ seed) * _MIXER % 2**64)
 
 
 def choose(wanted: int, holders: Zones, candidates: Sequence[str], zones: Zones) -> list[str]:
-    """Return the first candidates that bring the holders to `wanted` zones, and then to `wanted` nodes."""
+    """Return the candidates that need a copy for an image to be on `wanted` nodes and in `wanted` zones.
+
+    Candidates in a zone without a copy are chosen first. Otherwise, earlier candidates are preferred.
+    """
     chosen: list[str] = []
     covered = set(holders.values()) - {""}
     for name in candidates:
@@ -67,7 +74,10 @@ def choose(wanted: int, holders: Zones, candidates: Sequence[str], zones: Zones)
 
 @dataclass(slots=True, kw_only=True)
 class Placement:
-    """One node's view of one image over time. It acts only on conditions that last for `delay` seconds."""
+    """Tracks the copies of one image, and decides when this node should request or drop a spare.
+
+    A copy must be missing or surplus for `delay` seconds first, so a brief restart changes nothing.
+    """
 
     node: str
     key: str
@@ -100,7 +110,7 @@ class Placement:
             self._surplus_since = now
 
     def is_settled(self, now: float) -> bool:
-        """Whether no delay is running."""
+        """Whether no decision to request or drop a spare is waiting for `delay` to pass."""
         return now - self.created_at >= self.delay and not self._missing_since and self._surplus_since is None
 
     def is_surplus(self, now: float) -> bool:

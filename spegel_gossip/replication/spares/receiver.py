@@ -1,4 +1,4 @@
-"""Accepts offers, and copies one image at a time from peers. It never contacts a registry."""
+"""Handles requests to store spare copies. Images are copied one at a time, and only from peers."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ COPIES = Counter("spegel_gossip_spare_copies", "Attempts to copy a spare to this
 COPIED_BYTES = Counter("spegel_gossip_spare_copied_bytes", "Bytes received from peers for spare copies.")
 
 CHUNK_BYTES: Final = 4 * 1024 * 1024
-"""Size of one range request. Between two of them a copy can pause without holding a peer's upload slot."""
+"""Bytes per range request. A copy can pause between requests without occupying a peer's upload slot."""
 
 QUIET_INTERVAL: Final = 1.0
-"""Seconds after a pull's last progress until copying resumes."""
+"""Seconds for which this node's pulls must be idle before the copying of spares resumes."""
 
 OFFER_LIFETIME: Final = 30.0
 """Seconds after which a queued offer is dropped, unless its sender repeats it."""
@@ -61,7 +61,7 @@ class Receiver:
 
     def __post_init__(self) -> None:
         self._queue: dict[str, tuple[Image, float]] = {}
-        """Accepted offers and their expiry. The first is being copied."""
+        """The accepted images and when each offer expires, by image key. The first is being copied."""
         self._has_offers = trio.Event()
         self._refused_until: BoundedTable[Digest, float] = BoundedTable(MAX_REFUSALS)
         self._pulled_at = -math.inf
@@ -79,7 +79,7 @@ class Receiver:
         return Reply.ACCEPTED
 
     def refuse(self, image: Image, seconds: float = REMOVAL_BACKOFF) -> None:
-        """Decline an image, under any name, for some time."""
+        """Decline offers of this image, under any of its names, for the next `seconds`."""
         digest, until = image.manifest.digest, trio.current_time() + seconds
         self._refused_until[digest] = max(until, self._refused_until.get(digest, until))
 
@@ -116,7 +116,7 @@ class Receiver:
             if not self._is_stored(image):
                 await self.store.remove(image)
                 raise ContentStoreError(
-                    "the copy was deleted immediately, or does not match the offered image"
+                    "the spare was deleted right after it was stored, or does not match the offered image"
                 )
         except SpegelGossipError as exc:
             if isinstance(exc, ContentMismatchError):
@@ -138,7 +138,9 @@ class Receiver:
         stream = await self.fetcher.open(blob.digest, start=offset, stop=min(offset + CHUNK_BYTES, blob.size))
         try:
             if stream.size != blob.size:
-                raise ContentMismatchError(blob.digest, f"{stream.source} has {stream.size} bytes")
+                raise ContentMismatchError(
+                    blob.digest, f"the blob on {stream.source} has {stream.size} bytes instead of {blob.size}"
+                )
             while offset + len(data) < stream.stop:
                 data += await _read_segment(await stream.next_segment(offset + len(data)))
         finally:
@@ -148,7 +150,7 @@ class Receiver:
 
 
 async def _read_segment(segment: Segment) -> bytearray:
-    """Read until the segment ends or its source fails. The stream then picks the next source."""
+    """Return a segment's bytes. If the peer fails or stalls, return the bytes received so far."""
     data = bytearray(segment.head)
     with suppress(OSError, trio.TooSlowError):
         while len(data) < segment.length:

@@ -1,4 +1,4 @@
-"""Reviews each image on this node: offers its missing copies to peers, and drops unneeded spares."""
+"""Periodically checks each local image, asks peers to store missing copies, and drops unneeded spares."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ log = structlog.get_logger(__name__)
 
 UNDER_REPLICATED = Gauge(
     "spegel_gossip_under_replicated_images",
-    "Images with fewer complete copies than --min-copies. One of its holders reports each image.",
+    "Images with fewer complete copies than --min-copies. Each image is counted by only one node.",
 )
 DROPPED = Counter("spegel_gossip_spares_dropped", "Spare copies that this node deleted.", ["reason"])
 
 TICK_INTERVAL: Final = 1.0
 
 MAX_REVIEWS: Final = 16
-"""Images reviewed concurrently."""
+"""Maximum number of images whose copies are looked up concurrently."""
 
 MAX_TARGETS: Final = 4
-"""Peers that copy at this node's request at the same time. This leaves bandwidth for real pulls."""
+"""Maximum number of peers that copy spares at this node's request at the same time."""
 
 PROBE_INTERVAL: Final = 600.0
-"""Seconds between checks of a registry that is down while its spares have expired."""
+"""Seconds between probes of a registry that is down. Expired spares are kept until the registry is back."""
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class Replicator:
     is_registry_up: Callable[[Reference], Awaitable[bool]]
 
     adopt_name: Callable[[Image], Awaitable[None]]
-    """Copies what the cluster knows about a spare's name, so that this outlives the other holders too."""
+    """Republishes the name resolution records of a spare, so that they outlive the original holder."""
 
     def __post_init__(self) -> None:
         self._tracked: dict[str, _Tracked] = {}
@@ -95,7 +95,7 @@ class Replicator:
     def findings(self) -> Iterator[Finding]:
         if names := self._under_replicated():
             yield Check.COPIES.warn(
-                f"fewer copies than --min-copies: {some_of(sorted(set(names)))}",
+                f"some images have fewer copies than --min-copies: {some_of(sorted(set(names)))}",
                 "if this lasts, check that enough nodes have room within --spare-budget and --min-free-space",
             )
         else:
@@ -104,10 +104,10 @@ class Replicator:
     def _under_replicated(self) -> list[str]:
         now = trio.current_time()
         return [
-            str(one.local.image.name)
-            for one in self._tracked.values()
-            if 0 < len(one.placement.copies.complete) < one.placement.wanted
-            and one.placement.is_coordinator(now)
+            str(tracked.local.image.name)
+            for tracked in self._tracked.values()
+            if 0 < len(tracked.placement.copies.complete) < tracked.placement.wanted
+            and tracked.placement.is_coordinator(now)
         ]
 
     async def _track_images(self) -> None:
@@ -130,24 +130,24 @@ class Replicator:
                 self._tracked[key] = _Tracked(local, placement)
             elif local.is_spare:
                 await self._drop(local.image, "not_wanted")
-        self.census.publish(one.local for one in self._tracked.values())
+        self.census.publish(tracked.local for tracked in self._tracked.values())
 
     async def _enforce_limits(self) -> None:
-        """Drop spares until they fit, starting with those that have the most other copies."""
-        spares = [one for one in self._tracked.values() if one.local.is_spare]
-        for one in sorted(spares, key=lambda one: -len(one.placement.copies.complete)):
+        """Drop spares until the disk limits are met, starting with the images that have the most copies."""
+        spares = [tracked for tracked in self._tracked.values() if tracked.local.is_spare]
+        for tracked in sorted(spares, key=lambda tracked: -len(tracked.placement.copies.complete)):
             if self.store.headroom() >= 0:
                 return
-            self.receiver.refuse(one.local.image)
-            await self._drop(one.local.image, "disk_space")
+            self.receiver.refuse(tracked.local.image)
+            await self._drop(tracked.local.image, "disk_space")
 
     async def _review_due(self) -> None:
         now, live = trio.current_time(), self.zones().keys()
         due = iter(
             [
-                one
-                for one in self._tracked.values()
-                if now >= one.review_at or not live >= one.placement.copies.complete
+                tracked
+                for tracked in self._tracked.values()
+                if now >= tracked.review_at or not live >= tracked.placement.copies.complete
             ]
         )
 
@@ -191,7 +191,7 @@ class Replicator:
         if targets:
             tracked.review_at = now + self._busy_interval
         for name in targets:
-            if len({name}.union(*(one.pending for one in self._tracked.values()))) > MAX_TARGETS:
+            if len({name}.union(*(other.pending for other in self._tracked.values()))) > MAX_TARGETS:
                 continue
             tracked.review_at = now
             tracked.pending.add(name)

@@ -1,4 +1,7 @@
-"""The stored format that marks an image record as a spare copy. Fields may only be appended."""
+"""Encodes and decodes the label that marks a containerd image record as a spare copy.
+
+The label outlives upgrades, so fields may only be appended.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ def encode_spare(name: Reference, root: Descriptor, updated_at: float) -> str:
 
 
 def decode_spare(record_name: str, label: str) -> ImageRecord | None:
-    """Return the image that a record is a spare of; None if it is not a spare."""
+    """Return the original image that a spare's label describes, or None if the record is not a spare."""
     # `ctr images tag` copies labels, so the label alone is not enough.
     if not record_name.startswith(SPARE_PREFIX):
         return None

@@ -1,8 +1,9 @@
 """Stores spare copies in containerd, as image records that are not unpacked.
 
-The kubelet sees a spare as an unused image and may remove it. The record has a name of ours, because under
-the real name a pod would start without a pull, and so without the registry's checks. Its labels hold the real
-name and protect the blobs, so deleting the record undoes everything.
+The kubelet sees a spare as an unused image and may remove it. The record is named `spare.invalid/...`,
+because under the real name a pod would start without a pull, and so without the registry's checks. The
+record's labels hold the real name and protect the blobs from garbage collection, so deleting the record frees
+the space.
 """
 
 from __future__ import annotations
@@ -31,17 +32,20 @@ from spegel_gossip.stores.inventory import ImageRecord
 SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Size of the spare copies on this node.")
 
 LEASE: Final = "spegel-gossip-spare"
-"""Protects the one copy in progress. The name is fixed, so that the next copy cleans up after a crash."""
+"""The containerd lease that protects an unfinished copy from garbage collection.
+
+The name is fixed, so that the next copy cleans up after a crash.
+"""
 
 CLEANUP_TIMEOUT: Final = 2.0
 """Seconds to wait for the lease's deletion, even when cancelled."""
 
 _CRI_MANAGED: Final = {"io.cri-containerd.image": "managed"}
-"""Without this label the CRI plugin adds a second record, by image ID, which would outlive ours."""
+"""A label that stops the CRI plugin from adding a record by image ID, which would outlive the spare."""
 
 
 def remove_all(service: ContainerdService) -> int:
-    """Delete all spares, and return how many there were. Blocks."""
+    """Delete all spare copies from containerd, and return how many there were. This call blocks."""
     names = [record.name for record in service.images() if record.name.startswith(SPARE_PREFIX)]
     for name in names:
         service.delete_image(name)
@@ -50,7 +54,7 @@ def remove_all(service: ContainerdService) -> int:
 
 
 class ContainerdSpares:
-    """Implements `SpareStore`."""
+    """Lists, adds and removes spare copies in containerd. Implements `SpareStore`."""
 
     def __init__(
         self,
@@ -85,23 +89,25 @@ class ContainerdSpares:
                 raise ContentStoreUnavailableError("containerd's content has not been listed yet")
             records = await self._store.link.ask(ContainerdService.images)
             images: dict[str, LocalImage] = {}
-            for record in _without_aliases([one for one in records if one.spare_of is None]):
+            for record in _without_aliases([record for record in records if record.spare_of is None]):
                 for image in await self._platforms(record):
                     images[image.key] = self._local(image, is_spare=False, is_used=True)
-            for record in (one for one in records if one.spare_of is not None):
-                image_of = {_record_name(one): one for one in await self._platforms(record)}
+            for record in (record for record in records if record.spare_of is not None):
+                image_of = {_record_name(image): image for image in await self._platforms(record)}
                 if (spare := image_of.get(record.name)) is None:
                     continue
                 if spare.key in images and await self._is_kept_by_containerd(spare):
                     await self._delete(spare)
                 else:
                     images[spare.key] = self._local(spare, is_spare=True, is_used=spare.key in images)
-            remaining = {one.image.manifest.digest for one in images.values()}
-            for one in self.images.values():
-                if one.image.manifest.digest not in remaining:
-                    self._on_evicted(one.image)
+            remaining = {local.image.manifest.digest for local in images.values()}
+            for local in self.images.values():
+                if local.image.manifest.digest not in remaining:
+                    self._on_evicted(local.image)
             self.images = images
-            self._manifests = {key: one for key, one in self._manifests.items() if key in self._store.blobs()}
+            self._manifests = {
+                key: manifest for key, manifest in self._manifests.items() if key in self._store.blobs()
+            }
             SPARE_BYTES.set(_size(self._spares()))
 
     async def add(self, image: Image, read: ReadChunk) -> None:
@@ -126,24 +132,24 @@ class ContainerdSpares:
     async def remove(self, image: Image) -> None:
         async with self._refreshing:
             await self._delete(image)
-            self.images = {key: one for key, one in self.images.items() if key != image.key}
+            self.images = {key: local for key, local in self.images.items() if key != image.key}
         await self.refresh()
 
     async def _delete(self, image: Image) -> None:
         await self._store.link.ask(lambda service: service.delete_image(_record_name(image)))
 
     async def _write(self, blob: Descriptor, read: ReadChunk) -> None:
-        """Write a blob under the lease. Opening one that already exists only adds it to the lease."""
+        """Write a blob to containerd under `LEASE`. A blob that already exists is only added to the lease."""
         link = self._store.link
         with closing(await link.ask(lambda service: service.writer(blob, lease=LEASE))) as writer:
             await link.run(writer.open)
             while writer.offset < blob.size:
                 await link.run(writer.write, await read(blob, writer.offset))
             await link.run(writer.commit)
-        await self._store.size(blob.digest)  # Adds it to the inventory ahead of its event.
+        await self._store.size(blob.digest)  # Lists the blob without waiting for containerd's event.
 
     def _spares(self) -> list[Image]:
-        return [one.image for one in self.images.values() if one.is_spare]
+        return [local.image for local in self.images.values() if local.is_spare]
 
     def _local(self, image: Image, *, is_spare: bool, is_used: bool) -> LocalImage:
         is_complete = all(blob.digest in self._store.blobs() for blob in image.parts)
@@ -154,7 +160,7 @@ class ContainerdSpares:
         return f"{GC_REFERENCE}l.0" in (labels or {})
 
     async def _platforms(self, record: ImageRecord) -> list[Image]:
-        """Return each platform of an image whose manifest is stored here."""
+        """Return an `Image` for each of the record's platforms whose manifest is stored on this node."""
         images: list[Image] = []
         paths: list[tuple[Descriptor, ...]] = [(record.target,)]
         for _ in range(MAX_MANIFESTS_VISITED):
@@ -173,7 +179,9 @@ class ContainerdSpares:
                     )
                 )
             elif len(path) <= MAX_DEPTH:
-                paths += [(*path, one.descriptor) for one in manifest.manifests if not one.is_attestation]
+                paths += [
+                    (*path, entry.descriptor) for entry in manifest.manifests if not entry.is_attestation
+                ]
         await trio.lowlevel.checkpoint()
         return images
 
@@ -186,17 +194,23 @@ class ContainerdSpares:
 
 
 def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
-    """Drop the `repository@digest` record that CRI adds for each tag. A spare of the tag serves both."""
+    """Return the records without the `repository@digest` alias that CRI adds for each tag.
+
+    The spare of a tag also serves pulls by digest, so the alias needs no spare of its own.
+    """
     aliases = {
-        replace(one.reference, tag=None, digest=one.target.digest)
-        for one in records
-        if one.reference and one.tag
+        replace(record.reference, tag=None, digest=record.target.digest)
+        for record in records
+        if record.reference and record.tag
     }
-    return [one for one in records if one.reference not in aliases]
+    return [record for record in records if record.reference not in aliases]
 
 
 def _record_name(image: Image) -> str:
-    """Return a name that shows the repository in `crictl images`, within the 255 characters allowed."""
+    """Return the name of a spare's record in containerd.
+
+    The name includes the repository for readers of `crictl images`, truncated to fit 255 characters.
+    """
     repository = image.name.repository[:200].rstrip("/._-")
     return f"{SPARE_PREFIX}{repository}:{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
 

@@ -1,4 +1,4 @@
-"""Nodes as far as prefetching goes: real sockets, a store in memory, a puller that does as it is told."""
+"""Minimal nodes for prefetch tests: real sockets, an in-memory store and a scripted puller."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ from spegel_gossip.swim.address import Address
 
 
 @dataclass
-class Counted:
-    """Where bytes came from, by hand."""
+class OriginCounts:
+    """The bytes received from the registry and from peers, as set by the test."""
 
     upstream: int = 0
     peers: int = 0
 
-    def so_far(self, digests: Iterable[Digest]) -> tuple[int, int]:
+    def totals(self, digests: Iterable[Digest]) -> tuple[int, int]:
         return self.upstream, self.peers
 
 
 @dataclass
 class ScriptedPuller:
-    """A `pulling.ImagePuller` that waits for leave, and then does as it was told."""
+    """A `pulling.ImagePuller` that waits for `may_end`, and then succeeds or raises `failure`."""
 
     may_end: trio.Event = field(default_factory=trio.Event)
     failure: PullFailedError | None = None
@@ -59,20 +59,18 @@ class ScriptedPuller:
 
 @dataclass
 class PrefetchNode:
-    """One node."""
-
     name: str
     store: MemoryStore
     manifests: dict[Digest, Manifest]
     puller: ScriptedPuller
-    counted: Counted
+    origins: OriginCounts
     jobs: Jobs
     peer: Peer
     client: PeerClient
 
 
 class Nodes:
-    """A cluster of them."""
+    """Starts test nodes that share a cluster key."""
 
     def __init__(self, nursery: trio.Nursery, stack: ExitStack) -> None:
         self._nursery = nursery
@@ -80,8 +78,8 @@ class Nodes:
         self._keyring = make_keyring()
         self.peers: dict[str, Peer] = {}
 
-    async def start(self, name: str, *, knows_prefetch: bool = True) -> PrefetchNode:
-        store, puller, counted = MemoryStore(), ScriptedPuller(), Counted()
+    async def start(self, name: str, *, supports_prefetch: bool = True) -> PrefetchNode:
+        store, puller, origins = MemoryStore(), ScriptedPuller(), OriginCounts()
         manifests: dict[Digest, Manifest] = {}
 
         async def read(digest: Digest) -> Manifest | None:
@@ -91,23 +89,25 @@ class Nodes:
             puller,
             store,
             read=read,
-            count_origins=counted.so_far,
+            count_origins=origins.totals,
             may_pull=lambda image: image.registry != "private.example.com",
         )
         credentials = Credentials(name=name, boot=1, cluster="test", keyring=self._keyring)
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
         server = PeerServer(sockets.tcp, credentials, clock=time.time)
-        if knows_prefetch:
+        if supports_prefetch:
             server.route(PULL_PATH, jobs.serve)
         self._nursery.start_soon(jobs.run)
         await self._nursery.start(server.run)
         client = PeerClient(credentials, clock=time.time)
         self._stack.callback(client.close)
         peer = self.peers[name] = Peer(name, "", (Address("127.0.0.1", sockets.port),))
-        return PrefetchNode(name, store, manifests, puller, counted, jobs, peer, client)
+        return PrefetchNode(name, store, manifests, puller, origins, jobs, peer, client)
 
-    def campaigns(self, asker: PrefetchNode) -> Campaigns:
-        campaigns = Campaigns(asker.jobs, asker.client, own_name=asker.name, peer=self.peers.get)
+    def campaigns(self, coordinator: PrefetchNode) -> Campaigns:
+        campaigns = Campaigns(
+            coordinator.jobs, coordinator.client, own_name=coordinator.name, peer=self.peers.get
+        )
         self._nursery.start_soon(campaigns.run)
         return campaigns

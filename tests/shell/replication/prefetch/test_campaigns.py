@@ -36,7 +36,7 @@ def begun(nodes: Sequence[PrefetchNode]) -> int:
     return sum(bool(node.puller.begun) for node in nodes)
 
 
-async def test_every_node_pulls_and_is_followed_to_its_end(nodes: Nodes) -> None:
+async def test_every_node_pulls_and_is_polled_until_it_finishes(nodes: Nodes) -> None:
     started = [await nodes.start(name) for name in "abc"]
     campaign = begin(nodes.campaigns(started[0]), "a", "b", "c")
     await until_true(lambda: begun(started) == 3)
@@ -53,7 +53,7 @@ async def test_every_node_pulls_and_is_followed_to_its_end(nodes: Nodes) -> None
     assert [node.puller.begun for node in started] == [[str(APP)]] * 3
 
 
-async def test_no_more_than_wanted_pull_at_once(nodes: Nodes) -> None:
+async def test_concurrent_pulls_are_limited(nodes: Nodes) -> None:
     started = [await nodes.start(name) for name in "abcd"]
     campaign = begin(nodes.campaigns(started[0]), "a", "b", "c", "d", at_once=2)
     await until_true(lambda: begun(started) >= 2)
@@ -67,17 +67,17 @@ async def test_no_more_than_wanted_pull_at_once(nodes: Nodes) -> None:
     assert {status.state for status in campaign.nodes.values()} == {PullState.DONE}
 
 
-async def test_a_node_of_an_older_release_is_named_as_that(nodes: Nodes) -> None:
-    asker, _ = await nodes.start("a"), await nodes.start("old", knows_prefetch=False)
+async def test_a_node_on_an_older_release_is_reported_as_unsupported(nodes: Nodes) -> None:
+    coordinator, _ = await nodes.start("a"), await nodes.start("old", supports_prefetch=False)
 
-    campaign = begin(nodes.campaigns(asker), "old")
+    campaign = begin(nodes.campaigns(coordinator), "old")
     await until_ended(campaign)
 
     assert campaign.nodes["old"].problem is PullProblem.UNSUPPORTED
     assert "release" in campaign.nodes["old"].detail
 
 
-async def test_a_node_that_is_gone_is_waited_for_a_while_and_no_longer(
+async def test_a_missing_node_is_reported_as_unreachable_after_a_timeout(
     nodes: Nodes, autojump_clock: trio.testing.MockClock
 ) -> None:
     campaign = begin(nodes.campaigns(await nodes.start("a")), "gone")
@@ -89,7 +89,7 @@ async def test_a_node_that_is_gone_is_waited_for_a_while_and_no_longer(
     assert campaign.nodes["gone"].problem is PullProblem.UNREACHABLE
 
 
-async def test_a_stopped_one_asks_no_further_node(nodes: Nodes) -> None:
+async def test_a_stopped_prefetch_starts_no_more_pulls(nodes: Nodes) -> None:
     started = [await nodes.start(name) for name in "ab"]
     campaigns = nodes.campaigns(started[0])
     campaign = begin(campaigns, "a", "b", at_once=1)
@@ -102,7 +102,9 @@ async def test_a_stopped_one_asks_no_further_node(nodes: Nodes) -> None:
     assert begun(started) == 1
 
 
-async def test_one_that_nobody_watches_ends(nodes: Nodes, autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_unpolled_prefetch_is_cancelled(
+    nodes: Nodes, autojump_clock: trio.testing.MockClock
+) -> None:
     node = await nodes.start("a")
     campaign = begin(nodes.campaigns(node), "a")
 
@@ -112,7 +114,7 @@ async def test_one_that_nobody_watches_ends(nodes: Nodes, autojump_clock: trio.t
     assert node.puller.cancelled == 1
 
 
-async def test_as_many_as_may_run_and_no_more(nodes: Nodes) -> None:
+async def test_concurrent_prefetches_are_limited(nodes: Nodes) -> None:
     node = await nodes.start("a")
     campaigns = nodes.campaigns(node)
     running = [begin(campaigns, "a") for _ in range(MAX_CAMPAIGNS)]

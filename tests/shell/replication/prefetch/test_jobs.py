@@ -27,7 +27,7 @@ async def ended(node: PrefetchNode, ask: PrefetchRequest) -> PullStatus:
     return node.jobs.poll(ask)
 
 
-async def test_a_question_that_comes_again_begins_no_second_pull(nodes: Nodes) -> None:
+async def test_a_repeated_request_starts_no_second_pull(nodes: Nodes) -> None:
     node, ask = await nodes.start("a"), new_ask()
 
     assert node.jobs.poll(ask).state is PullState.WAITING
@@ -52,7 +52,7 @@ async def test_one_image_is_pulled_after_the_other(nodes: Nodes) -> None:
     assert len(node.puller.begun) == 2
 
 
-async def test_why_it_failed_is_told(nodes: Nodes) -> None:
+async def test_the_reason_for_a_failure_is_reported(nodes: Nodes) -> None:
     node, ask = await nodes.start("a"), new_ask()
     node.puller.failure = PullFailedError(PullProblem.UNAUTHORISED, "401 Unauthorized")
     node.puller.may_end.set()
@@ -66,7 +66,7 @@ async def test_why_it_failed_is_told(nodes: Nodes) -> None:
     assert (await ended(node, new_ask())).state is PullState.DONE
 
 
-async def test_what_a_filter_hides_is_not_prefetched_past_the_mirror(nodes: Nodes) -> None:
+async def test_a_filtered_image_is_not_prefetched(nodes: Nodes) -> None:
     node = await nodes.start("a")
 
     status = node.jobs.poll(new_ask(Reference.parse("private.example.com/app:v1")))
@@ -75,7 +75,7 @@ async def test_what_a_filter_hides_is_not_prefetched_past_the_mirror(nodes: Node
     assert node.puller.begun == []
 
 
-async def test_how_far_it_is_counts_what_was_not_here_before(nodes: Nodes) -> None:
+async def test_progress_counts_only_blobs_that_were_missing(nodes: Nodes) -> None:
     node, ask = await nodes.start("a"), new_ask()
     held = node.store.add_blob(b"x" * 1000)
     layer, config = Digest.of(b"layer"), Digest.of(b"config")
@@ -93,19 +93,17 @@ async def test_how_far_it_is_counts_what_was_not_here_before(nodes: Nodes) -> No
 
     root = node.store.add_blob(manifest)
     node.manifests[root] = parse_manifest_untrusted(manifest)
-    # The config came too, before anybody looked into the manifest.
+    # The config arrives before the manifest is read.
     node.store.add_blob(b"config")
     await node.jobs.on_content(BlobAdded(root, len(manifest)))
-    node.counted.peers = 55
+    node.origins.peers = 55
 
     status = node.jobs.poll(ask)
     assert (status.here, status.total) == (len(manifest) + 5, len(manifest) + 405)
     assert (status.upstream, status.peers) == (0, 55)
 
 
-async def test_a_pull_that_nobody_asks_after_is_given_up(
-    nodes: Nodes, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_an_unpolled_pull_is_cancelled(nodes: Nodes, autojump_clock: trio.testing.MockClock) -> None:
     node, pulling, waiting = await nodes.start("a"), new_ask(), new_ask()
     node.jobs.poll(pulling)
     node.jobs.poll(waiting)
@@ -118,7 +116,7 @@ async def test_a_pull_that_nobody_asks_after_is_given_up(
         assert node.jobs.poll(ask).problem is PullProblem.STOPPED
 
 
-async def test_jobs_are_bounded_and_ended_ones_are_forgotten(
+async def test_the_queue_is_bounded_and_finished_jobs_are_evicted(
     nodes: Nodes, autojump_clock: trio.testing.MockClock
 ) -> None:
     node = await nodes.start("a")

@@ -12,11 +12,11 @@ def names(selection: str, *, own_zone: str = "x", seed: int = 1) -> list[str]:
     return [one.name for one in choose(NODES, selection, own_zone=own_zone, rng=random.Random(seed))]
 
 
-def test_all_are_all() -> None:
+def test_all_selects_every_node() -> None:
     assert names("all") == sorted(one.name for one in NODES)
 
 
-def test_the_zone_is_this_nodes() -> None:
+def test_zone_selects_the_nodes_in_the_local_zone() -> None:
     assert names("zone", own_zone="y") == ["y0", "y1", "y2", "y3"]
 
 
@@ -26,16 +26,16 @@ def test_a_number_is_spread_over_the_zones(seed: int) -> None:
     assert len(set(names("5", seed=seed))) == 5
 
 
-def test_more_than_there_are_is_all() -> None:
+def test_a_number_above_the_cluster_size_selects_every_node() -> None:
     assert names("99") == names("all")
 
 
 @pytest.mark.parametrize("selection", ["", "0", "-1", "some", "1.5", "²"])
-def test_anything_else_is_refused(selection: str) -> None:
+def test_an_invalid_selection_is_rejected(selection: str) -> None:
     with pytest.raises(SelectionError, match="give all, zone, or a positive number"):
         names(selection)
 
 
-def test_a_node_without_a_zone_has_no_zone_to_mean() -> None:
+def test_zone_is_rejected_on_a_node_without_a_zone() -> None:
     with pytest.raises(SelectionError, match="no zone"):
         names("zone", own_zone="")

@@ -36,12 +36,12 @@ values = st.recursive(
 )
 
 
-def test_messages_arrive_as_they_were_sent() -> None:
+def test_messages_round_trip() -> None:
     assert decode_request_untrusted(encode_request(ASK)) == ASK
     assert decode_status_untrusted(encode_status(STATUS)) == STATUS
 
 
-def test_bytes_on_the_wire_stay_what_they_are() -> None:
+def test_the_wire_format_is_stable() -> None:
     assert encode_request(ASK).hex() == (
         "92c410000102030405060708090a0b0c0d0e0fd925"
         "72656769737472792e6578616d706c652e636f6d3a353030302f7465616d2f6170703a7631"
@@ -49,27 +49,27 @@ def test_bytes_on_the_wire_stay_what_they_are() -> None:
     assert encode_status(STATUS).hex() == "980401020304cd05dc03a3343031"
 
 
-def test_what_a_later_release_adds_is_skipped() -> None:
+def test_unknown_trailing_fields_are_ignored() -> None:
     later = msgpack.packb([*msgpack.unpackb(encode_status(STATUS)), {"more": [1]}])
     assert decode_status_untrusted(later) == STATUS
     later = msgpack.packb([*msgpack.unpackb(encode_request(ASK)), "more"])
     assert decode_request_untrusted(later) == ASK
 
 
-def test_a_later_releases_state_goes_on_and_its_problem_is_a_failure() -> None:
+def test_an_unknown_state_means_pulling_and_an_unknown_problem_means_failed() -> None:
     later = decode_status_untrusted(msgpack.packb([9, 0, 0, 0, 0, 0, 99, "so it is"]))
 
     assert (later.state, later.problem) == (PullState.PULLING, PullProblem.FAILED)
 
 
-def test_a_long_text_is_cut() -> None:
+def test_a_long_error_detail_is_truncated() -> None:
     long = PullStatus(state=PullState.FAILED, detail="x" * 5000)
 
     assert len(decode_status_untrusted(encode_status(long)).detail) == MAX_DETAIL
 
 
 @given(st.binary() | values.map(msgpack.packb) | st.lists(values, min_size=2, max_size=9).map(msgpack.packb))
-def test_whatever_comes_is_a_message_or_refused(body: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_decode_error(body: bytes) -> None:
     for decode in (decode_request_untrusted, decode_status_untrusted):
         try:
             decode(body)
@@ -78,6 +78,6 @@ def test_whatever_comes_is_a_message_or_refused(body: bytes) -> None:
 
 
 @pytest.mark.parametrize("image", ["", "UPPER", "a" * 2000, "x@sha256:1"])
-def test_what_is_no_image_is_refused(image: str) -> None:
+def test_an_invalid_image_name_is_rejected(image: str) -> None:
     with pytest.raises(DecodeError):
         decode_request_untrusted(msgpack.packb([bytes(16), image]))
