@@ -24,7 +24,7 @@ def spares(node):
 
 
 def wait_spares(nodes, count):
-    """Wait for so many spares in all, and return the nodes that have them."""
+    """Wait until the nodes hold `count` spares in total, and return the nodes that have them."""
     logs = [node.log for node in nodes]
     wait_until(lambda: sum(len(spares(node)) for node in nodes) == count, what=f"{count} spares", logs=logs)
     return [node for node in nodes if spares(node)]
@@ -45,7 +45,7 @@ def wait_metric(node, name):
     wait_until(lambda: node.metrics().get(f"spegel_gossip_{name}", 0) > 0, what=name, logs=[node.log])
 
 
-def test_a_spare_needs_the_registrys_consent_like_any_copy_and_goes_when_surplus(lab, nodes):
+def test_a_spare_requires_authorization_like_any_copy_and_is_dropped_when_surplus(lab, nodes):
     a, b, c = nodes
     image = images.image(3610, [5 * MIB])
     name = lab.registry.push(image, "team/private", "v1")
@@ -186,3 +186,31 @@ def test_spares_preserve_a_moved_tag_its_old_digest_and_an_import(lab, nodes, tm
     lab.registry.stop()
     assert kubelet.pull(c, name).image_id == new.blobs[0].digest
     assert kubelet.pull(c, name.replace(":latest", f"@{old.root.digest}")).image_id == old.blobs[0].digest
+
+
+@pytest.mark.matrix
+def test_a_spare_goes_to_another_zone_and_a_missing_zone_raises_no_alarm(lab, nodes):
+    a, b, c = nodes
+    name = lab.registry.push(images.image(3619), "team/zoned")
+    lab.start_nodes(*FLAGS, "--zone=east", nodes=[a, b])
+    assert kubelet.pull(a, name).image_id
+    wait_spares([b], 1)
+
+    def wait_two_copies_in(*zones):
+        def listed():
+            return [(row["copies"], row["zones"], row["risk"]) for row in a.cli_json("images")["images"]]
+
+        wait_until(lambda: listed() == [(2, list(zones), "")], what=f"two copies in {zones}")
+        wait_until(
+            lambda: not any(node.metrics()["spegel_gossip_under_replicated_images"] for node in nodes),
+            what="the metric to be 0",
+        )
+
+    c.start(*FLAGS, "--zone=west", seeds=[a.address])
+    wait_spares([c], 1)
+    wait_spares([b], 0)
+    wait_two_copies_in("east", "west")
+
+    remove(c, spares(c)[0])
+    wait_spares([b], 1)
+    wait_two_copies_in("east")
