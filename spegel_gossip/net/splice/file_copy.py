@@ -7,6 +7,7 @@ import os
 import select
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -45,6 +46,9 @@ FAST_CLIENT_TIMEOUT: Final = 0.002
 MAX_SENDFILE_BYTES: Final = 1 << 20
 """Maximum bytes per sendfile call, so that a turn ends on time even with a fast client."""
 
+MAX_INLINE_BYTES: Final = 2 << 20
+"""Newly written bytes up to which the event loop sends them itself. A thread switch would cost more."""
+
 
 class FileSender:
     """Schedules the file transfers of one pump on its worker threads."""
@@ -55,8 +59,12 @@ class FileSender:
         self._ready = 0
         """Transfers that are using or waiting for a thread."""
 
-    async def send(self, outlet: Outlet, fd: int, offset: int, available: int) -> int:
+    async def send(
+        self, outlet: Outlet, fd: int, offset: int, available: int, *, is_fresh: bool = False
+    ) -> int:
         """Send up to `available` bytes from `offset`, and return the number sent.
+
+        `is_fresh` means that the bytes were just written, so reading them is unlikely to wait for the disk.
 
         Raises:
             SourceFailedError: the file is unreadable or too short.
@@ -66,17 +74,23 @@ class FileSender:
         count = outlet.turn(available)
         await outlet.permit(count)
         while True:
-            sent, is_full = await self._take_turn(outlet, fd, offset, count)
+            sent, is_full = await self._take_turn(outlet, fd, offset, count, is_fresh=is_fresh)
             outlet.record_sent(sent)
             if is_full:
                 await outlet.wait_writable()
             if sent:
                 return sent
 
-    async def _take_turn(self, outlet: Outlet, fd: int, offset: int, count: int) -> tuple[int, bool]:
+    async def _take_turn(
+        self, outlet: Outlet, fd: int, offset: int, count: int, *, is_fresh: bool
+    ) -> tuple[int, bool]:
         self._ready += 1
         seconds = ROUND_SECONDS * min(1, THREADS / self._ready)
         try:
+            if is_fresh and count <= MAX_INLINE_BYTES and self._ready <= THREADS:
+                await trio.lowlevel.checkpoint()
+                if sent := _send_cached(outlet.fileno(), fd, offset, count):
+                    return sent, sent < count
             return await trio.to_thread.run_sync(
                 _send, outlet.fileno(), fd, self._pipes, offset, count, seconds, limiter=self._threads
             )
@@ -105,6 +119,14 @@ def _send(out: int, fd: int, pipes: PipePool, offset: int, count: int, seconds: 
                     break  # report the progress first; the next call hits the error again
                 raise
     return sent, False
+
+
+def _send_cached(out: int, fd: int, offset: int, count: int) -> int:
+    """Send a file range if both of its ends are in the page cache, and return the number of bytes sent."""
+    if read_first(fd, offset, 1) and read_first(fd, offset + count - 1, 1):
+        with suppress(BlockingIOError):
+            return os.sendfile(out, fd, offset, count)
+    return 0
 
 
 def _becomes_writable(out: int) -> bool:
@@ -174,5 +196,5 @@ async def push_growing(
             with trio.move_on_after(POLL_INTERVAL):
                 await growing.change()
             continue
-        offset += await files.send(outlet, growing.fileno(), offset, available)
+        offset += await files.send(outlet, growing.fileno(), offset, available, is_fresh=True)
         deadline = trio.current_time() + GROWTH_TIMEOUT

@@ -197,7 +197,9 @@ class SocketCopier:
         has_more = True
         while outlet.moved < stop and inlet.should_continue():
             room = min(stop - outlet.moved, outlet.queue_limit)
-            if not has_more and not await inlet.wait(room, until=outlet.deadline):
+            # containerd writes whole MiBs. Waiting beyond the next one would delay every node below this one.
+            batch = min(room, MAX_GATHERED - outlet.moved % MAX_GATHERED)
+            if not has_more and not await inlet.wait(batch, until=outlet.deadline):
                 return
             turn = BYTES_PER_ITERATION // min(self._active, RELAYS_PER_ITERATION)
             wanted = min(turn, pipe.capacity, room)
