@@ -41,6 +41,9 @@ from spegel_gossip.util.bounded import BoundedTable
 MAX_MISSING = 256
 """Missing children reported per manifest. An image has at most 127 layers and a config."""
 
+MAX_UNSERVED_MANIFESTS = 16
+"""Maximum number of manifests to watch for after containerd was sent to the registry for them."""
+
 MAX_CACHED_RESPONSES = 256
 """Entries in the cache of complete manifest responses."""
 
@@ -81,6 +84,7 @@ class Mirror:
         self._blobs = Blobs(store=store, fetcher=fetcher)
         self._manifests = Manifests(store=store, fetcher=fetcher)
         self._sticky = StickyPulls(self._manifests, self._blobs)
+        self._unserved_manifests: BoundedTable[Digest, None] = BoundedTable(MAX_UNSERVED_MANIFESTS)
         self._tags = Tags(store=store, router=router)
         self._responses: BoundedTable[str, tuple[VerifiedManifest, RegistryResponse]] = BoundedTable(
             MAX_CACHED_RESPONSES
@@ -132,6 +136,9 @@ class Mirror:
         if isinstance(request, BlobRequest):
             response = await self._blob(request, client, is_head=is_head, range_header=range_header)
             return response.because(_BY_DIGEST[response.outcome])
+        starts_pull = not is_head and not client.is_sticky
+        if starts_pull and isinstance(reference, Digest):
+            self._unserved_manifests[reference] = None
         if resolver is None:
             manifest, why = await self._manifest(request.reference, is_head=is_head)
         elif client.is_sticky:
@@ -139,7 +146,8 @@ class Mirror:
         else:
             manifest, why = await self._manifest_for_runtime(request, resolver, is_head=is_head)
         self._note_reach(request, (manifest.digest, *manifest.children))
-        if not is_head and not client.is_sticky:
+        if starts_pull:
+            self._unserved_manifests.pop(manifest.digest, None)
             self._report_missing(manifest)
         return _manifest_response(manifest).because(why)
 
@@ -199,6 +207,7 @@ class Mirror:
             await resolver.admit_blob(name, digest, is_head=is_head)
         if is_head:
             return await self._blobs.head(digest)
+        await self._report_unserved_manifests()
         try:
             return await self._blobs.get(digest, requested)
         except RoutingError:
@@ -239,6 +248,15 @@ class Mirror:
                 self._tags.report(name, observation)
                 return manifest, policy.reason(observation.observed_at, now)
         raise failures[-1]
+
+    async def _report_unserved_manifests(self) -> None:
+        """Tell the router about pulls whose manifest containerd has since fetched from the registry."""
+        for digest in [digest for digest in self._unserved_manifests if digest in self._store.blobs()]:
+            with suppress(SpegelGossipError):
+                manifest = await self._manifests.get(digest, may_lease=False)
+                if digest in self._unserved_manifests:  # a concurrent request may have reported it
+                    self._report_missing(manifest)
+            self._unserved_manifests.pop(digest, None)
 
     def _report_missing(self, manifest: VerifiedManifest) -> None:
         held = self._store.blobs()
