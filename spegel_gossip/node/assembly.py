@@ -31,7 +31,7 @@ from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import Advertising
 from spegel_gossip.node.listeners import listen, listen_for_status
-from spegel_gossip.node.resolution import make_prober, make_resolver
+from spegel_gossip.node.resolution import is_legacy, make_prober, make_resolver
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.rules import RegistryConfig
@@ -58,6 +58,7 @@ from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.server import TransferServer
+from spegel_gossip.transfer.speed_test import PeerSpeedTester
 from spegel_gossip.util.findings import Diagnosis
 from spegel_gossip.version import __version__
 
@@ -179,6 +180,12 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         place_of=lookup.fetches.node.downloads.place_of if config.swarm else None,
         is_given_up=lookup.fetches.node.downloads.is_given_up,
         measuring=lookup.fetches.measuring,
+    )
+    lookup.fetches.speed_tester = PeerSpeedTester(
+        peer_client,
+        peer_server,
+        find_peer=lambda name: None if is_legacy(gossip, name) else lookup.peer(name),
+        upload_limit=config.upload_limit,
     )
     reports = Reports(partial(local_manifest, store), store.blobs().__contains__)
     swarm = SwarmSessions(

@@ -22,28 +22,30 @@ from spegel_gossip.stores.containerd.config_toml import environment_of
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.content import ContentStore
 
-_RELEASES_WITHOUT_FACTS: Final = ("0.1.", "0.2.")
+_LEGACY_RELEASES: Final = ("0.1.", "0.2.")
 
 
 def make_resolver(
     config: NodeConfig, registry: RegistryConfig, store: ContentStore, lookup: Lookup, gossip: Gossip
 ) -> Resolver:
-    def is_legacy(name: str) -> bool:
-        member = gossip.get(name)
-        return member is not None and member.record.version.startswith(_RELEASES_WITHOUT_FACTS)
-
     return Resolver(
         store=store,
         router=lookup,
         facts=lookup.facts,
         probe=make_prober(config).probe,
         pull_sources=store.pull_sources if isinstance(store, ContainerdStore) else None,
-        is_legacy=is_legacy,
+        is_legacy=partial(is_legacy, gossip),
         platform=_own_platform(),
         filters=config.content_filter,
         config=registry,
         wall_clock=time.time,
     )
+
+
+def is_legacy(gossip: Gossip, name: str) -> bool:
+    """Return whether a member runs a release before 0.3.0."""
+    member = gossip.get(name)
+    return member is not None and member.record.version.startswith(_LEGACY_RELEASES)
 
 
 def make_prober(config: NodeConfig) -> Prober:

@@ -18,6 +18,7 @@ from spegel_gossip.swim.address import Address
 if TYPE_CHECKING:  # commands parse keys here, and need no engine
     from spegel_gossip.routing.swarm.node import SwarmNode
     from spegel_gossip.routing.swarm.request import Drip, Fault, Source, SwarmRequest
+    from spegel_gossip.routing.swarm.speed_tests import SpeedTest
 
 OPEN_PORTS = "see `spegel-gossip members`, and open the peer port for UDP and TCP to those that do not answer"
 
@@ -201,6 +202,16 @@ class Facts(Protocol):
 
     async def lookup(self, key: FactKey) -> Fact | None:
         """Return the highest version that a live node publishes; this node's if no owner responds."""
+
+
+class SpeedTester(Protocol):
+    """Performs the transfers of speed tests. Implemented by `PeerSpeedTester`."""
+
+    def can_test_with(self, name: str) -> bool:
+        """Return whether a member runs a release that supports speed tests."""
+
+    async def passes(self, test: SpeedTest) -> bool:
+        """Run a test, and return whether both of its transfers completed in time."""
 
 
 class FetchRouter(Protocol):

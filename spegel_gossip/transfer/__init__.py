@@ -10,6 +10,7 @@ In the order of a pull:
     manifests   verified and coalesced manifest fetches
     server      serves this node's content to peers
     priority    delays background uploads while pulls are served
+    speed_test  the transfers of the swarm's speed tests
     history     bans and rates, shared by all requests
     arrivals    where each image's bytes came from
     config      timeouts and upload limits

@@ -24,6 +24,7 @@ from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.swarm.messages import FetchMessage, Progress
 from spegel_gossip.routing.swarm.node import SwarmNode
 from spegel_gossip.routing.swarm.request import SwarmRequest
+from spegel_gossip.routing.swarm.speed_tests import SpeedTest
 from spegel_gossip.swim.names import name_hash
 
 STEP: Final = 1 << 20
@@ -89,7 +90,9 @@ class VirtualSwarm:
         self.zones = dict.fromkeys(names, "z")
         self.nodes: dict[str, VirtualNode] = {}
         for number, name in enumerate(names):
-            part = SwarmNode(VirtualDirectory(self, name), first_id=number << 32)
+            part = SwarmNode(
+                VirtualDirectory(self, name), first_id=number << 32, can_test_with=lambda _name: True
+            )
             self.nodes[name] = VirtualNode(name, node_rate, part)
         self.owners = {name: node.swarm.owner for name, node in self.nodes.items()}
         self.keys = [pack_key(Digest("sha256", f"{self.rng.getrandbits(256):064x}")) for _ in self.sizes]
@@ -233,10 +236,26 @@ class VirtualSwarm:
             self.after(LATENCY, partial(self._deliver, node.name, to, message))
         for request in node.swarm.decided():
             self.mirror.go_on(node, request)
+        for test in node.swarm.speed_tests.drain():
+            self._run_speed_test(node, test, test.size, self.now + test.timeout)
         timer_at = node.swarm.next_timer_at()
         if timer_at is not None and max(timer_at, self.now) < node.wakes_at:
             node.wakes_at = max(timer_at, self.now)
             self._at(node.wakes_at, partial(self._wake, node, node.wakes_at))
+
+    def _run_speed_test(self, node: VirtualNode, test: SpeedTest, remaining: int, deadline: float) -> None:
+        """Move a test's bytes in both directions, taking turns with the other transfers on the links."""
+        if self.is_cut(node.name, test.peer) or self.now > deadline:
+            return
+        if not remaining:
+            node.swarm.speed_tests.completed(test, self.now)
+            self.flush(node)
+            return
+        peer = self.nodes[test.peer]
+        links = (node.uplink, node.downlink, peer.uplink, peer.downlink)
+        piece = min(remaining, int(min(link.rate for link in links) * TURN_SECONDS))
+        done_at = max(link.send(piece, self.now) for link in links)
+        self._at(done_at, partial(self._run_speed_test, node, test, remaining - piece, deadline))
 
     def _wake(self, node: VirtualNode, at: float) -> None:
         if node.wakes_at == at and node.is_alive:

@@ -10,6 +10,7 @@ from spegel_gossip.routing.swarm.messages import (
     MAX_FAILED_SOURCES,
     MAX_PROGRESS_ITEMS,
     MAX_SOURCES,
+    DownloadReport,
     FetchMessage,
     FetchNeed,
     FetchRequest,
@@ -33,6 +34,7 @@ needs = st.builds(
     missing_bytes=u64,
     slow=st.lists(u64, max_size=MAX_FAILED_SOURCES).map(tuple),
     slower_than_registry=st.lists(u64, max_size=MAX_FAILED_SOURCES).map(tuple),
+    is_untested=st.booleans(),
     is_slow=st.booleans(),
     role=st.sampled_from(Role),
     is_lease_only=st.booleans(),
@@ -43,7 +45,11 @@ told = st.builds(
     *(u64, st.integers(0, 255), st.lists(u64, max_size=MAX_SOURCES).map(tuple), u64, u64, u64, u64),
 )
 items = st.builds(ProgressItem, keys, u64, u64, u64, st.integers(0, 255))
-rates = st.builds(LinkReport, *[u64] * 8) | st.builds(SlowNotice, u64, u64, u64)
+rates = (
+    st.builds(LinkReport, *[u64] * 8)
+    | st.builds(SlowNotice, u64, u64, u64)
+    | st.builds(DownloadReport, u64, u64)
+)
 reports = st.builds(
     Progress,
     *(u64, st.integers(0, 65_535), st.booleans(), st.lists(items, max_size=MAX_PROGRESS_ITEMS).map(tuple)),

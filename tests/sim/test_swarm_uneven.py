@@ -29,12 +29,51 @@ def finish(swarm, names=None):
 
 @pytest.mark.parametrize("position", [0, 1, 3, 5])
 @pytest.mark.parametrize("sizes", [LAYERS, [SIZE]])
-@pytest.mark.parametrize(("upload", "download"), [(40, 40), (20, 400)])
+@pytest.mark.parametrize(("upload", "download"), [(40, 40), (20, 400), (400, 40)])
 def test_one_slow_node_leaves_the_others_no_slower_than_without_a_mirror(upload, download, sizes, position):
     swarm = cluster(upload=upload, download=download, sizes=sizes)
     others = list(swarm.nodes)[1:]
     assert finish(swarm, [*others[:position], "n0", *others[position:]]) < 6 * SIZE / GBIT
-    assert swarm.egress <= (1 if position else 2), "a second copy only if the slow node got the leases"
+    assert swarm.egress == 1
+
+
+@pytest.mark.parametrize("scale", [1, 3])
+@pytest.mark.parametrize(("upload", "download"), [(40, 40), (20, 400), (400, 40)])
+def test_a_slow_node_that_already_holds_the_leases_is_replaced(upload, download, scale):
+    swarm = VirtualSwarm(6, [scale * SIZE], node_rate=scale * 400 * MBIT, registry_rate=scale * GBIT)
+    slow = swarm.nodes["n0"]
+    slow.uplink.rate, slow.downlink.rate = scale * upload * MBIT, scale * download * MBIT
+    swarm.pull(["n0"])
+    swarm.run(1.5)
+    assert fetching(swarm) == ["n0"]
+    assert finish(swarm) - 1.5 < 5 * SIZE / GBIT
+    assert swarm.egress <= 2
+
+
+@pytest.mark.parametrize("megabits", [10, 40, 100])
+def test_a_slow_registry_is_not_mistaken_for_a_slow_lease_holder(megabits):
+    swarm = cluster(registry=megabits)
+    finish(swarm, list(swarm.nodes))
+    assert swarm.egress == 1
+
+
+def test_no_node_changes_its_source_when_all_links_are_equally_slow():
+    swarm = VirtualSwarm(6, LAYERS, node_rate=40 * MBIT, registry_rate=GBIT)
+    finish(swarm, list(swarm.nodes))
+    assert (swarm.moves, swarm.egress) == (0, 1)
+
+
+@pytest.mark.parametrize("upload", [40, 400])
+def test_a_slow_first_reader_does_not_hold_back_a_warm_rollout(upload):
+    swarm = cluster(upload=upload, download=40)
+    swarm.give("n5")
+    assert finish(swarm, list(swarm.nodes)[:5]) < 6 * SIZE / GBIT
+    assert swarm.registry.sent == 0
+
+
+def test_a_node_whose_peers_fail_its_speed_test_takes_the_lease_after_half_a_second():
+    swarm = cluster(2, upload=1, download=1)
+    assert finish(swarm) < SIZE / (400 * MBIT) + 0.6
 
 
 def test_a_slow_holder_is_bypassed_by_one_node_and_the_others_follow():

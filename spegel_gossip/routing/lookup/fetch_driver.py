@@ -23,7 +23,13 @@ from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.keys import PackedKey, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import Outgoing, PurgeItem
-from spegel_gossip.routing.interface import FetchLeasedError, Holders, NoHolderError, OwnersUnreachableError
+from spegel_gossip.routing.interface import (
+    FetchLeasedError,
+    Holders,
+    NoHolderError,
+    OwnersUnreachableError,
+    SpeedTester,
+)
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.pending import PendingRequests
@@ -32,6 +38,7 @@ from spegel_gossip.routing.lookup.transport import MAX_STREAMS, Transport
 from spegel_gossip.routing.swarm.codec import decode_fetch_untrusted, encode_fetch, is_fetch_message
 from spegel_gossip.routing.swarm.node import SwarmNode
 from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
+from spegel_gossip.routing.swarm.speed_tests import SpeedTest
 from spegel_gossip.routing.swarm.uplink import Upload
 from spegel_gossip.stores.content import BlobAdded, ContentEvent, PartialChanged, PartialLeft, PartialRemoved
 from spegel_gossip.transfer.interface import SlotYieldedError
@@ -77,7 +84,14 @@ class FetchDriver:
         self._on_purged = on_purged
         self._pending = PendingRequests(self.wake_if_due)
         self.asker = DirectoryClient(directory, transport, self._pending)
-        self.node = SwarmNode(directory, first_id=first_id, can_yield=can_yield, can_reach=self.can_reach)
+        self.speed_tester: SpeedTester | None = None
+        self.node = SwarmNode(
+            directory,
+            first_id=first_id,
+            can_yield=can_yield,
+            can_reach=self.can_reach,
+            can_test_with=self._can_test_with,
+        )
         directory.attach_swarm(self.node.describe, self.node.holder_added)
         self._rechecks: deque[PackedKey] = deque()
         self._streaming = 0
@@ -116,7 +130,8 @@ class FetchDriver:
 
     def wake_if_due(self) -> None:
         """Wake `run` only if work is queued or a deadline moved forward. Frequent events use this."""
-        if self._transport.streams or self._rechecks or self._next_timer_at() < self._sleeps_until:
+        has_work = self._transport.streams or self._rechecks or self.node.speed_tests.has_unstarted
+        if has_work or self._next_timer_at() < self._sleeps_until:
             self.wake()
 
     # -- swarm requests -------------------------------------------------------------------------
@@ -297,6 +312,18 @@ class FetchDriver:
             nursery.start_soon(self._stream, self._transport.streams.popleft())
         while self._rechecks:
             nursery.start_soon(self._recheck, self._rechecks.popleft())
+        for test in self.node.speed_tests.drain():
+            nursery.start_soon(self._run_speed_test, test)
+
+    def _can_test_with(self, name: str) -> bool:
+        return self.speed_tester is not None and self.speed_tester.can_test_with(name)
+
+    async def _run_speed_test(self, test: SpeedTest) -> None:
+        has_passed = self.speed_tester is not None and await self.speed_tester.passes(test)
+        log.debug("speed test ended", peer=test.peer, bytes_per_second=round(test.rate), passed=has_passed)
+        if has_passed:
+            self.node.speed_tests.completed(test, trio.current_time())
+            self.wake()
 
     async def _recheck(self, key: PackedKey) -> None:
         digest = unpack_key_untrusted(key)  # one of our own keys

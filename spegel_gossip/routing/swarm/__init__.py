@@ -23,6 +23,7 @@ Rates:
 
     uplink         finds saturated links, using the meters in `rates`
     bottleneck     decides which end of a link is slow
+    speed_tests    short transfers that measure a link; `link_checks` decides when they run
     upstream       the registry as a source
     steering       acts on these conclusions
 """

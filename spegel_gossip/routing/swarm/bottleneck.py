@@ -56,6 +56,8 @@ class ReaderState:
     """The reader's own best upload rate; 0 if unknown."""
     is_remote: bool = False
     """Whether the source is in another zone."""
+    can_test_speed: bool = False
+    """Whether the reader has a peer, other than the source, to run a speed test with."""
 
 
 class Bottlenecks:
@@ -74,7 +76,10 @@ class Bottlenecks:
     def received(self, count: int, now: float) -> None:
         """Count bytes that containerd wrote, from any source."""
         self.download.add(count, now)
-        rate = self.download.rate(now)
+        self.reached(self.download.rate(now), now)
+
+    def reached(self, rate: float, now: float) -> None:
+        """Record a download rate that this node achieved, in a pull or in a speed test."""
         self.recent_download.add(rate, now)
         self._best_download.add(rate, now)
         if rate > SLOW_RATIO * self._slow_download[1]:
@@ -89,10 +94,13 @@ class Bottlenecks:
         """Return and remember the bottleneck of a slow link; None if there is nothing to do."""
         total = max(self.download.rate(now), link.rate, 1.0)
         rate = max(min(total, link.rate / reader.share), 1.0)
+        is_from_root = reader.is_from_holder or link.registry_rate
+        # A relay that moves on a wrong assumption delays its whole subtree, so it waits for a speed test.
+        may_assume = is_from_root and not (reader.is_relaying and reader.can_test_speed)
         expected = max(
             link.download_rate,
             link.peak_upload_rate,
-            ASSUMED_RATE if reader.is_from_holder or link.registry_rate else 0.0,
+            ASSUMED_RATE if may_assume else 0.0,
             0.0 if reader.is_blocked else self._best_download.rate(now),
         )
         if reader.is_remote and not 0 < reader.upload_capacity < SIMILAR_RATIO * total:

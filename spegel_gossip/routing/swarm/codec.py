@@ -11,6 +11,7 @@ from spegel_gossip.routing.swarm.messages import (
     MAX_FAILED_SOURCES,
     MAX_PROGRESS_ITEMS,
     MAX_SOURCES,
+    DownloadReport,
     FetchKind,
     FetchMessage,
     FetchNeed,
@@ -33,6 +34,7 @@ _FLAG_NO_PARTIAL = 8
 _FLAG_LEASE_ONLY = 16
 _FLAG_SLOW = 32
 _ROLE_FLAGS: Final = {Role.RELAY: 64, Role.LEAF: 128}
+_FLAG_UNTESTED = 256
 _SHORT_ARRAY = 0x90
 """msgpack's fixarray marker; the low four bits hold the length."""
 
@@ -74,6 +76,8 @@ def encode_fetch(message: FetchMessage) -> bytes:
             return pack(FetchKind.LINK_REPORT, message.id, [*sent, *rest])
         case SlowNotice():
             return pack(FetchKind.SLOW_NOTICE, message.id, [message.node, message.upload_rate])
+        case DownloadReport():
+            return pack(FetchKind.DOWNLOAD_REPORT, message.id, [message.rate])
 
 
 def _flags(request: FetchRequest) -> int:
@@ -83,6 +87,7 @@ def _flags(request: FetchRequest) -> int:
         | _FLAG_NO_PARTIAL * (not need.can_serve_partial)
         | _FLAG_LEASE_ONLY * need.is_lease_only
         | _FLAG_SLOW * need.is_slow
+        | _FLAG_UNTESTED * need.is_untested
         | _ROLE_FLAGS.get(need.role, 0)
     )
 
@@ -113,6 +118,7 @@ def _decode_request(id_: int, fields: Sequence[object]) -> FetchMessage:
         slow=_numbers(more[4], MAX_FAILED_SOURCES) if len(more) > 4 else (),
         slower_than_registry=_numbers(more[5], MAX_FAILED_SOURCES) if len(more) > 5 else (),
         is_slow=bool(bits & _FLAG_SLOW),
+        is_untested=bool(bits & _FLAG_UNTESTED),
         role=next((role for role, flag in _ROLE_FLAGS.items() if bits & flag), Role.ANY),
     )
     return FetchRequest(id_, packed_key(key), integer(view, U64), need, bool(bits & _FLAG_MUST_DECIDE))
@@ -164,12 +170,18 @@ def _decode_slow_notice(id_: int, fields: Sequence[object]) -> FetchMessage:
     return SlowNotice(id_, integer(node, U64), integer(upload_rate, U64))
 
 
+def _decode_download_report(id_: int, fields: Sequence[object]) -> FetchMessage:
+    rate, *_ = array(fields, at_least=1, at_most=_MAX_FIELDS)
+    return DownloadReport(id_, integer(rate, U64))
+
+
 _DECODERS: Final[dict[int, Callable[[int, Sequence[object]], FetchMessage]]] = {
     FetchKind.REQUEST: _decode_request,
     FetchKind.RESPONSE: _decode_response,
     FetchKind.PROGRESS: _decode_progress,
     FetchKind.LINK_REPORT: _decode_link_report,
     FetchKind.SLOW_NOTICE: _decode_slow_notice,
+    FetchKind.DOWNLOAD_REPORT: _decode_download_report,
 }
 
 

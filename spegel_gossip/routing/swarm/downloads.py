@@ -13,6 +13,9 @@ from spegel_gossip.routing.swarm.messages import ProgressItem, ProgressState
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
+STEP_BYTES: Final = 1 << 20
+"""containerd writes a growing blob in steps of this size."""
+
 REPORT_INTERVAL: Final = 0.5
 """Seconds between progress reports. First bytes, leases and ends are reported at once."""
 

@@ -26,6 +26,7 @@ class FetchKind(IntEnum):
     PROGRESS = 34
     LINK_REPORT = 35
     SLOW_NOTICE = 36
+    DOWNLOAD_REPORT = 37
 
 
 class Verdict(IntEnum):
@@ -48,6 +49,9 @@ class Verdict(IntEnum):
 
     YOUNG = 6
     """Ask another owner: this one may not know all holders yet."""
+
+    TEST = 7
+    """The lease is free: run a speed test, then ask again. Sent only for a request with `is_untested`."""
 
 
 class Role(Enum):
@@ -93,6 +97,9 @@ class FetchNeed:
     """Whether the requester is slow itself, and should be a leaf."""
 
     role: Role = Role.ANY
+
+    is_untested: bool = False
+    """Whether the requester wants to test its link before it takes a lease. Owners before 0.3.0 ignore it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,4 +204,13 @@ class SlowNotice:
     """Its upload rate in bytes per second; 0 if only its downloads are slow."""
 
 
-FetchMessage = FetchRequest | FetchResponse | Progress | LinkReport | SlowNotice
+@dataclass(frozen=True, slots=True)
+class DownloadReport:
+    """Sent to its readers by a node that downloads directly from the registry or from a complete copy."""
+
+    id: int
+    rate: int
+    """The sender's total download rate in bytes per second."""
+
+
+FetchMessage = FetchRequest | FetchResponse | Progress | LinkReport | SlowNotice | DownloadReport

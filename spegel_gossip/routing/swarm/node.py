@@ -18,9 +18,11 @@ from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.directory.messages import Spreading
 from spegel_gossip.routing.swarm.downloads import Downloads
 from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL, LeaseRequest
+from spegel_gossip.routing.swarm.link_checks import LinkChecks
 from spegel_gossip.routing.swarm.messages import (
     MAX_FAILED_SOURCES,
     MAX_PROGRESS_ITEMS,
+    DownloadReport,
     FetchMessage,
     FetchRequest,
     FetchResponse,
@@ -51,6 +53,7 @@ class SwarmNode:
         first_id: int,
         can_yield: bool = True,
         can_reach: Callable[[str], bool] = lambda _name: True,
+        can_test_with: Callable[[str], bool] = lambda _name: False,
     ) -> None:
         """Take the collaborators.
 
@@ -59,6 +62,7 @@ class SwarmNode:
             first_id: ids and tokens count up from here; it must differ between boots
             can_yield: whether the client retries an empty response, as containerd does
             can_reach: whether a member is believed to be reachable
+            can_test_with: whether the driver can run a speed test with a member
         """
         self._directory = directory
         self._can_reach = can_reach
@@ -71,8 +75,17 @@ class SwarmNode:
         self._outbox: list[tuple[str, FetchMessage]] = []
         self.downloads = Downloads()
         self.slots = Slots(self.downloads, can_yield=can_yield)
+        self._checks = LinkChecks(
+            directory.name, directory.members, lambda name: can_test_with(name) and can_reach(name)
+        )
+        self.speed_tests = self._checks.tests
         self.steering = Steering(
-            directory.name, self.downloads, zones=directory.members, ids=self._ids, send=self._send
+            directory.name,
+            self.downloads,
+            self._checks,
+            zones=directory.members,
+            ids=self._ids,
+            send=self._send,
         )
         self.owner = Owner(self._known, directory.members, first_id, directory.name_of)
         self.verdicts: Counter[str] = Counter()
@@ -117,10 +130,10 @@ class SwarmNode:
             return
         if not request.is_lease_only:
             self._follow(request)
-        key = request.key
+        key, need = request.key, self.steering.prepare(request, now)
         exchange = self._exchanges[request] = request.lease_request = LeaseRequest(
             key,
-            self.steering.prepare(request, now),
+            need,
             self._directory.live_owners(key),
             former=self._directory.former_owner(key, now),
             silent_until=self._silent_until,
@@ -179,6 +192,8 @@ class SwarmNode:
                 self.owner.progress(sender, message, now, unix_ms)
             case LinkReport():
                 self.steering.link_reported(sender, message, now)
+            case DownloadReport():
+                self.steering.download_reported(sender, message.rate, now)
             case SlowNotice():
                 self.steering.notice_received(sender, message, now)
             case _:
@@ -213,6 +228,7 @@ class SwarmNode:
             self.owner.next_timer_at(),
             self.downloads.next_report_at(),
             self.steering.uplink.next_sample_at(),
+            self.speed_tests.deadline,
         ]
         timers += [exchange.next_timer_at for exchange in self._exchanges.values()]
         return min((at for at in timers if at is not None and at < math.inf), default=None)
@@ -221,6 +237,7 @@ class SwarmNode:
         """Run the timers that are due."""
         self._set_time(now, unix_ms)
         self.owner.handle_timer(now)
+        self.speed_tests.handle_timer(now)
         self.steering.handle_timer(now)
         for request, exchange in list(self._exchanges.items()):
             self._advance(request, exchange)
@@ -268,6 +285,9 @@ class SwarmNode:
     ) -> NextAction | None:
         if response is None:
             return NextAction.SEARCH
+        if response.verdict == Verdict.TEST and not request.awaits_speed_test:
+            self._test_own_link(request)
+            return None
         gave_way, request.is_lease_only = request.is_lease_only, False
         if response.verdict == Verdict.WAIT:
             return NextAction.YIELD_SLOT if self.slots.may_yield(request.digest, self._now) else None
@@ -289,6 +309,17 @@ class SwarmNode:
         request.drip.begin()
         self.downloads.attached(request.digest, response.stamp, owner, name)
         return NextAction.READ
+
+    def _test_own_link(self, request: SwarmRequest) -> None:
+        """Hold a request back until this node's speed test passes, or other nodes have had their chance."""
+        pull = self.steering.pulls.of(request.digest)
+        request.may_ask_at = self._checks.check_before_lease(request, pull, self._now, on_pass=self._resume)
+        request.awaits_speed_test = True
+
+    def _resume(self) -> None:
+        for request, exchange in self._exchanges.items():
+            if request.awaits_speed_test:
+                exchange.next_timer_at = request.may_ask_at = self._now
 
     def _count(self, response: FetchResponse | None) -> None:
         names = {int(one): one.name.lower() for one in Verdict}

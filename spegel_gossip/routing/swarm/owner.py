@@ -13,7 +13,7 @@ from typing import Final
 
 from spegel_gossip.routing.directory.keys import PackedKey, token_of
 from spegel_gossip.routing.directory.messages import MAX_ARRIVALS_TOLD, Advice, Arrival, Spreading
-from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
+from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, STEP_BYTES
 from spegel_gossip.routing.swarm.messages import (
     FetchNeed,
     FetchRequest,
@@ -29,9 +29,6 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
-STEP_BYTES: Final = 1 << 20
-"""containerd writes a growing blob in steps of this size."""
-
 FAILED_PAUSE: Final = 1.0
 """Seconds before the next lease after a pull failed without a byte; it doubles twice.
 
@@ -40,6 +37,12 @@ A registry that is down refuses at once, and each node that is sent there loses 
 
 TURN_COST: Final = 0.000_1
 """Seconds between passes over the pending requests, per receiver. It bounds the owner's CPU use."""
+
+MAX_UNBATCHED: Final = 64
+"""Receivers of a blob above which requests are decided in batches.
+
+Each decision needs a snapshot of all receivers. One snapshot per request would take quadratic time.
+"""
 
 MAX_ROLLOUTS: Final = 4_096
 """Blobs tracked at once; the least recently active is evicted."""
@@ -98,6 +101,8 @@ class Owner:
         stalled: Sequence[str],
         now: float,
         unix_ms: int,
+        *,
+        may_batch: bool = True,
     ) -> FetchResponse:
         """Respond to a request. After WAIT, the decision follows through `drain_responses`.
 
@@ -121,9 +126,15 @@ class Owner:
         me.failed.update(dict.fromkeys(failed))
         me.failed.update(dict.fromkeys(one for one in stalled if _had_more(rollout, one, me, known.holders)))
         me.is_slow, me.role, me.asked_at = need.is_slow, need.role, now
+        me.is_untested = need.is_untested and not token
         me.slow, me.slower_than_registry = self._names(need.slow), self._names(need.slower_than_registry)
         # A member that joined after a ring change cannot know the former owner, and tries each in turn.
         may_grant = ask.must_decide or known.is_former or (known.is_first and not known.is_young)
+        is_crowded = may_batch and len(rollout.receivers) > MAX_UNBATCHED
+        if is_crowded and may_grant and not (token or need.is_lease_only):
+            me.pending_id = ask.id
+            rollout.turn_at = min(rollout.turn_at, max(now, rollout.next_turn_at))
+            return FetchResponse(ask.id, Verdict.WAIT)
         placements = Placements(rollout, known, self._zones, now)
         response = self._decide(
             placements, me, ask.id, token, may_grant=may_grant, is_lease_only=need.is_lease_only
@@ -165,6 +176,8 @@ class Owner:
             return FetchResponse(id_, Verdict.WAIT, why="the last fetch failed; retrying in a few seconds")
         if source is not None or _will_have_source(placements, sources, me, had_lease=bool(token)):
             return FetchResponse(id_, Verdict.WAIT, why="other nodes are downloading it; waiting for one")
+        if me.is_untested:
+            return FetchResponse(id_, Verdict.TEST)
         return self._grant(placements, me, id_, token, why="no node has it; this node gets the fetch lease")
 
     def _grant(
@@ -345,7 +358,13 @@ class Owner:
         offset = receivers[requester].offset if requester in receivers else 0
         need = FetchNeed(offset, max((one.total for one in receivers.values()), default=0))
         return trial.ask(
-            requester, FetchRequest(0, rollout.key, 0, need, must_decide=True), (), (), now, unix_ms
+            requester,
+            FetchRequest(0, rollout.key, 0, need, must_decide=True),
+            (),
+            (),
+            now,
+            unix_ms,
+            may_batch=False,
         )
 
     def waiting(self) -> int:
@@ -362,9 +381,10 @@ class Owner:
     def _answer_waiting(self, rollout: Rollout, now: float) -> None:
         rollout.turn_at = math.inf
         waiting = rollout.waiting
+        if waiting or len(rollout.receivers) > MAX_UNBATCHED:
+            rollout.next_turn_at = now + len(rollout.receivers) * TURN_COST
         if not waiting:
             return
-        rollout.next_turn_at = now + len(rollout.receivers) * TURN_COST
         placements = Placements(rollout, self._record_of(rollout), self._zones, now)
         for one in waiting:
             response = self._decide(placements, one, one.pending_id or 0)

@@ -39,6 +39,24 @@ class Meter:
             self._bytes -= self._samples.popleft()[1]
 
 
+class StepMeter:
+    """The rate of a download that grows in large steps, timed from one step to a later one."""
+
+    def __init__(self) -> None:
+        self.rate = 0.0
+        """The rate over the last interval of at least `RATE_WINDOW`; 0 before the first has ended."""
+        self._since: float | None = None
+        self._bytes = 0
+
+    def add(self, count: int, now: float) -> None:
+        if self._since is None:
+            self._since = now
+            return
+        self._bytes += count
+        if now >= self._since + RATE_WINDOW:
+            self.rate, self._since, self._bytes = self._bytes / (now - self._since), now, 0
+
+
 class Peak:
     """The highest rate seen lately. A sample counts for between half of `lifetime` and all of it."""
 

@@ -102,6 +102,7 @@ class SwarmRequest:
         self.check_at = math.inf
         """When to check next whether a request without bytes must yield its slot."""
 
+        self.awaits_speed_test = False
         self.has_bytes = False
         self.registry: str | None = None
         """The registry that confirmed the pull, if it may replace slow sources."""

@@ -50,6 +50,7 @@ class ReceivingNode:
     grew_at: float = -math.inf
     can_serve_partial: bool = True
     is_slow: bool = False
+    is_untested: bool = False
     role: Role = Role.ANY
     is_done: bool = False
     token: int = 0

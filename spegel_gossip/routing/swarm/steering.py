@@ -5,14 +5,23 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.bottleneck import SLOW_RATIO, Bottleneck, Bottlenecks, ReaderState
-from spegel_gossip.routing.swarm.downloads import Downloads
-from spegel_gossip.routing.swarm.messages import FetchMessage, FetchNeed, LinkReport, Role, SlowNotice
+from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, Downloads
+from spegel_gossip.routing.swarm.link_checks import LinkChecks, Transfer
+from spegel_gossip.routing.swarm.messages import (
+    DownloadReport,
+    FetchMessage,
+    FetchNeed,
+    LinkReport,
+    Role,
+    SlowNotice,
+)
 from spegel_gossip.routing.swarm.pulls import Pulls
-from spegel_gossip.routing.swarm.rates import RECENT
+from spegel_gossip.routing.swarm.rates import RECENT, Peak, StepMeter
 from spegel_gossip.routing.swarm.request import Source, SwarmRequest
 from spegel_gossip.routing.swarm.uplink import Uplink
 from spegel_gossip.swim.names import name_hash
@@ -42,6 +51,7 @@ class Steering:
         self,
         name: str,
         downloads: Downloads,
+        checks: LinkChecks,
         *,
         zones: Mapping[str, str],
         ids: Iterator[int],
@@ -49,12 +59,16 @@ class Steering:
     ) -> None:
         self._name = name
         self._downloads = downloads
+        self._checks = checks
         self._zones = zones
         self._ids = ids
         self._send = send
         self._reading: dict[SwarmRequest, Source] = {}
         self._stepped_aside_at = -math.inf
         self._notify_at = -math.inf
+        self._download = StepMeter()
+        self._report_download_at = -math.inf
+        self._tested = Peak(RECENT)
         self.pulls = Pulls()
         self.uplink = Uplink()
         self.bottlenecks = Bottlenecks()
@@ -67,6 +81,9 @@ class Steering:
         digest, pull = request.digest, self.pulls.of(request.digest)
         if pull.started_at is None:
             pull.started_at = now
+            if not (self._reading or self._downloads.leases()):
+                self._download = StepMeter()
+                self._checks.forget_sources()
         if request.registry is not None:
             pull.upstream = self.pulls.upstream(request.registry)
         is_slow = self.bottlenecks.is_slow(now)
@@ -81,6 +98,7 @@ class Steering:
             slower_than_registry=tuple(map(name_hash, beaten)),
             is_slow=is_slow,
             role=pull.roles.get(digest, Role.ANY),
+            is_untested=self._checks.must_test_first(request, pull, now),
         )
 
     def attached(self, request: SwarmRequest, source: Source, now: float) -> None:
@@ -108,19 +126,25 @@ class Steering:
         self.bottlenecks.received(count, now)
         if is_leased and digest in pull.fetched:
             pull.upstream.received(count, now)
+        self._download.add(count, now)
 
     def _slower_than_registry(self, request: SwarmRequest, now: float) -> list[str]:
         pull = self.pulls.of(request.digest)
         if request.registry is None or request.digest in pull.fetched:
             return []
-        rate = pull.upstream.expected_rate(request.digest, now)
+        rate = pull.upstream.expected_rate(request.digest, now, tested_rate=self._tested.rate(now))
+        proven = set() if pull.upstream.has_failed(now) else pull.failed_speed_test
         capacity = self.uplink.capacity.rate(now)
         is_trial = not pull.upstream.known_rate(now) and bool(capacity or self.uplink.readers())
         if is_trial or self.uplink.saturated_readers(now):
             # Where all links are equally slow, a second copy from the registry helps nobody.
             rate = min(rate, capacity)
         slow = self.bottlenecks.slow_sources(now)
-        return [name for name in slow if SLOW_RATIO * self.bottlenecks.measured_rate(name, now) < rate]
+        return [
+            name
+            for name in slow
+            if name in proven or SLOW_RATIO * self.bottlenecks.measured_rate(name, now) < rate
+        ]
 
     # -- as a source --------------------------------------------------------------------------
 
@@ -145,6 +169,20 @@ class Steering:
                 registry_rate=round(min(rates, default=0.0)),
             )
             self._send(reader, report)
+        if now >= self._report_download_at and self._download.rate:
+            self._report_download(now)
+
+    def _report_download(self, now: float) -> None:
+        """Let the readers check this node's downlink, when it has no faster relay above it."""
+        self._report_download_at = now + REPORT_INTERVAL
+        reads_complete_copy = any(source.patience is None for source in self._reading.values())
+        rate = self._download.rate
+        is_widely_shared = (
+            self.uplink.saturated_readers(now) and self.uplink.total.rate(now) > SLOW_RATIO * rate
+        )
+        if (reads_complete_copy or self._downloads.leases()) and not is_widely_shared:
+            for reader in self.uplink.readers():
+                self._send(reader, DownloadReport(next(self._ids), round(rate)))
 
     def _step_aside(self, now: float) -> None:
         """Send this node's readers elsewhere, then rejoin behind them."""
@@ -172,9 +210,16 @@ class Steering:
         is_remote = self._zones.get(source) != self._zones.get(self._name)
         if is_remote and all(now < one.attached_at + REMOTE_WARMUP for one in requests):
             return
-        reader = replace(self._reader_state(requests, now), is_remote=is_remote)
+        reader = replace(
+            self._reader_state(requests, now),
+            is_remote=is_remote,
+            can_test_speed=self._checks.has_neighbour(but=source),
+        )
         found = self.bottlenecks.judge(source, link, reader, now)
-        if found is Bottleneck.READER:
+        if found is None and (reader.is_from_holder or link.registry_rate) and not reader.is_blocked:
+            transfer = Transfer(source, max(link.upload_rate, link.rate, 1), reader.remaining_bytes)
+            self._checks.check_reader(transfer, now, if_fast=self._passed_speed_test)
+        elif found is Bottleneck.READER:
             self._step_aside(now)
         elif found is not None:
             if found is Bottleneck.SOURCE:
@@ -191,6 +236,13 @@ class Steering:
                     upstream.measured(link.registry_rate, now)
                 self._leave(request, source, now)
 
+    def download_reported(self, source: str, rate: float, now: float) -> None:
+        """Check whether a relay's own link is what limits its download to the reported rate."""
+        requests = [request for request in self._requests_from(source) if self._reading[request].patience]
+        if requests and rate and not (reader := self._reader_state(requests, now)).is_blocked:
+            transfer = Transfer(source, rate, reader.remaining_bytes)
+            self._checks.check_source(transfer, now, if_slow=partial(self._replace, source, rate))
+
     def notice_received(self, sender: str, notice: SlowNotice, now: float) -> None:
         """Handle a reader's complaint, or a source's announcement that it is slow."""
         if notice.node == name_hash(self._name):
@@ -200,6 +252,19 @@ class Steering:
             self.bottlenecks.source_stepped_aside(sender, notice.upload_rate, now)
             for request in self._requests_from(sender):
                 self._leave(request, sender, now)
+
+    def _passed_speed_test(self, rate: float, now: float) -> None:
+        self.bottlenecks.reached(rate, now)
+        self.uplink.capacity.add(rate, now)
+        self._tested.add(rate, now)
+
+    def _replace(self, name: str, rate: float, now: float) -> None:
+        """Leave a source that failed its speed tests, and have it send its other readers away."""
+        self._send(name, SlowNotice(next(self._ids), name_hash(name), round(rate)))
+        self.bottlenecks.source_stepped_aside(name, rate, now)
+        for request in self._requests_from(name):
+            self.pulls.of(request.digest).failed_speed_test.add(name)
+            self._leave(request, name, now)
 
     def _requests_from(self, name: str) -> list[SwarmRequest]:
         return [request for request, source in self._reading.items() if source.name == name]

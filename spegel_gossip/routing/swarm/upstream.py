@@ -50,16 +50,19 @@ class Upstream:
         """Record that a fetch failed, so that retries stay with the peers."""
         self._failed_at = now
 
+    def has_failed(self, now: float) -> bool:
+        return now < self._failed_at + MEMORY
+
     def known_rate(self, now: float) -> float:
         """Return the last measured rate, or 0 if there is none."""
         return self._rate if now < self._measured_at + MEMORY else 0.0
 
-    def expected_rate(self, digest: Digest, now: float) -> float:
+    def expected_rate(self, digest: Digest, now: float, *, tested_rate: float = 0.0) -> float:
         """Return the rate to count on for a blob. An unmeasured registry gets one blob as a trial."""
-        if now < self._failed_at + MEMORY:
+        if self.has_failed(now):
             return 0.0
         may_try = self._trial == digest or now >= self._trial_at + MEMORY
-        return self.known_rate(now) or (ASSUMED_RATE if may_try else 0.0)
+        return self.known_rate(now) or (max(ASSUMED_RATE, tested_rate) if may_try else 0.0)
 
     def reserve_trial(self, digest: Digest, now: float) -> None:
         """Reserve the trial for a blob whose request offers to use the registry."""

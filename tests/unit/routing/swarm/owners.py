@@ -46,6 +46,7 @@ class ScriptedOwner:
         can_serve_partial: bool = True,
         missing_bytes: int = 0,
         is_lease_only: bool = False,
+        is_untested: bool = False,
     ) -> FetchResponse:
         self._ids += 1
         need = FetchNeed(
@@ -54,6 +55,7 @@ class ScriptedOwner:
             can_serve_partial=can_serve_partial,
             missing_bytes=missing_bytes,
             is_lease_only=is_lease_only,
+            is_untested=is_untested,
         )
         ask = FetchRequest(self._ids, KEY, 0, need, must_decide)
         return self.owner.ask(name, ask, failed, stalled, self.now, 1_000)

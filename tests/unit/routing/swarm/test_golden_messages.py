@@ -11,6 +11,7 @@ import lab
 from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.swarm.codec import decode_fetch_untrusted, encode_fetch
 from spegel_gossip.routing.swarm.messages import (
+    DownloadReport,
     FetchNeed,
     FetchRequest,
     FetchResponse,
@@ -74,6 +75,11 @@ def test_the_encoder_only_appends_fields(name):
             [35, 1, 2, 3, 4, 5, 6, 7, 8],
         ),
         (SlowNotice(1, node=2, upload_rate=3), [36, 1, 2, 3]),
+        (DownloadReport(1, rate=2), [37, 1, 2]),
+        (
+            replace(REQUEST, need=FetchNeed(3, 4, is_untested=True)),
+            [32, 1, KEY, 2, 3, 4, 256, [], [], 0, [], 0, [], [], []],
+        ),
         (
             replace(
                 REQUEST,

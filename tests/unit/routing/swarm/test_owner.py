@@ -5,6 +5,7 @@ from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, Progre
 from spegel_gossip.routing.swarm.owner import (
     FAILED_PAUSE,
     MAX_RECEIVERS,
+    MAX_UNBATCHED,
 )
 from spegel_gossip.routing.swarm.rollout import SILENCE_TIMEOUT, BlobRecord
 from spegel_gossip.swim.names import name_hash
@@ -290,3 +291,22 @@ def test_a_slow_node_does_not_wait_for_a_place_that_only_its_suspects_have():
         owner.ask(name)
     need = FetchNeed(0, TOTAL, slow=(name_hash("n1"),), is_slow=True)
     assert source(owner.owner.ask("n3", FetchRequest(99, KEY, 0, need), (), (), owner.now, 1_000)) == "n2"
+
+
+def test_an_untested_node_gets_no_lease_but_may_read():
+    owner = ScriptedOwner()
+    assert owner.ask("n0", is_untested=True).verdict == Verdict.TEST
+    assert owner.ask("n1").verdict == Verdict.LEASE
+    assert source(owner.ask("n0", is_untested=True)) == "n1"
+
+
+def test_the_requests_of_a_large_herd_are_decided_in_one_batch():
+    names = [f"n{number}" for number in range(MAX_UNBATCHED + 100)]
+    owner = ScriptedOwner(zones=dict.fromkeys(names, "z"))
+    waiting = [name for name in names if owner.ask(name).verdict == Verdict.WAIT]
+    assert waiting == names[MAX_UNBATCHED:]
+
+    owner.owner.handle_timer(owner.now)
+
+    verdicts = {name: response.verdict for name, response in owner.drain_responses().items()}
+    assert verdicts == dict.fromkeys(waiting, Verdict.ATTACH)

@@ -1,0 +1,129 @@
+"""Decides when to run speed tests: before this node takes a lease, and during long downloads from peers."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, NamedTuple
+
+from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE, MIN_GAIN, RECHECK_INTERVAL, SIMILAR_RATIO
+from spegel_gossip.routing.swarm.downloads import STEP_BYTES
+from spegel_gossip.routing.swarm.pulls import Pull
+from spegel_gossip.routing.swarm.rates import RECENT
+from spegel_gossip.routing.swarm.request import SwarmRequest
+from spegel_gossip.routing.swarm.speed_tests import (
+    PEERS_PER_CHECK,
+    REQUIRED_SPEEDUP,
+    SpeedTests,
+    is_own_link_fast,
+    is_source_slow,
+)
+from spegel_gossip.swim.names import name_hash
+from spegel_gossip.util.bounded import BoundedTable
+
+MIN_TESTED_BYTES: Final = 32_000_000
+"""The smallest pull that is worth a speed test."""
+
+DELAY_FRACTION: Final = 0.125
+"""A node that fails its speed test leaves the lease to others for this part of the assumed download time."""
+
+MAX_DELAY: Final = 1.0
+"""The longest that a failed speed test delays a pull, in seconds."""
+
+MAX_REMEMBERED: Final = 256
+
+
+class Transfer(NamedTuple):
+    """This node's downloads from one peer."""
+
+    source: str
+    rate: float
+    remaining_bytes: int
+
+
+class LinkChecks:
+    """Schedules this node's speed tests. They stay within its zone, where traffic is cheap."""
+
+    def __init__(self, name: str, zones: Mapping[str, str], can_test_with: Callable[[str], bool]) -> None:
+        self.tests = SpeedTests()
+        self._name = name
+        self._zones = zones
+        self._can_test_with = can_test_with
+        self._may_lease_at = -math.inf
+        self._checked: BoundedTable[tuple[str, str], tuple[float, float]] = BoundedTable(MAX_REMEMBERED)
+        """The time and the transfer rate of each recent check, by source and tested node."""
+
+    def must_test_first(self, request: SwarmRequest, pull: Pull, now: float) -> bool:
+        """Return whether this node must test its link before it accepts a lease for the request."""
+        is_starting = not (request.offset or request.awaits_speed_test) and pull.received_bytes < STEP_BYTES
+        is_large = request.total >= STEP_BYTES and _size(request, pull) >= MIN_TESTED_BYTES
+        is_tested = self._may_lease_at <= now < self._may_lease_at + RECENT
+        return is_starting and is_large and not is_tested and self.has_neighbour()
+
+    def check_before_lease(
+        self, request: SwarmRequest, pull: Pull, now: float, *, on_pass: Callable[[], None]
+    ) -> float:
+        """Start to test this node's link, and return when the request may take a lease even if it fails."""
+
+        def passed(at: float) -> None:
+            self._may_lease_at = min(self._may_lease_at, at)
+            on_pass()
+
+        if now >= self._may_lease_at + RECENT and (peers := self._peers()):
+            self._may_lease_at = now + min(DELAY_FRACTION * _size(request, pull) / ASSUMED_RATE, MAX_DELAY)
+            self.tests.start(is_own_link_fast(peers), now, if_true=passed)
+        return self._may_lease_at
+
+    def check_source(self, transfer: Transfer, now: float, *, if_slow: Callable[[float], None]) -> None:
+        """Start to test whether the link of a transfer's source is its bottleneck."""
+        if self._is_neighbour(transfer.source) and self._claim(transfer, transfer.source, now):
+            check = is_source_slow(transfer.source, transfer.rate, self._peers(but=transfer.source))
+            self.tests.start(check, now, if_true=if_slow)
+
+    def check_reader(
+        self, transfer: Transfer, now: float, *, if_fast: Callable[[float, float], None]
+    ) -> None:
+        """Start to test whether this node could download much faster. `if_fast` gets the rate and time."""
+        if self._claim(transfer, self._name, now):
+            rate = REQUIRED_SPEEDUP * transfer.rate
+            check = is_own_link_fast(self._peers(but=transfer.source), rate)
+            self.tests.start(check, now, if_true=partial(if_fast, rate))
+
+    def forget_sources(self) -> None:
+        """Allow every source to be checked again."""
+        self._checked.clear()
+
+    def has_neighbour(self, *, but: str = "") -> bool:
+        """Return whether this node's zone has a peer to test with."""
+        return any(name != but and self._is_neighbour(name) for name in self._zones)
+
+    def _claim(self, transfer: Transfer, tested: str, now: float) -> bool:
+        """Return whether a check is due, and record it. It is repeated early only if the rate has dropped."""
+        checked_at, rate = self._checked.get((transfer.source, tested), (-math.inf, 0.0))
+        is_due = now >= checked_at + RECHECK_INTERVAL or SIMILAR_RATIO * transfer.rate < rate
+        gain = transfer.remaining_bytes / transfer.rate * (1 - 1 / REQUIRED_SPEEDUP)
+        if (
+            not is_due
+            or gain < MIN_GAIN
+            or self.tests.is_running
+            or not self.has_neighbour(but=transfer.source)
+        ):
+            return False
+        self._checked[transfer.source, tested] = (now, transfer.rate)
+        return True
+
+    def _peers(self, *, but: str = "") -> list[str]:
+        """Return the neighbours to test with. Each node picks different ones, which spreads the load."""
+        own = name_hash(self._name)
+        neighbours = (name for name in self._zones if name != but and self._is_neighbour(name))
+        return heapq.nsmallest(PEERS_PER_CHECK, neighbours, key=lambda name: (name_hash(name) - own) % 2**64)
+
+    def _is_neighbour(self, name: str) -> bool:
+        is_near = name != self._name and self._zones.get(name) == self._zones.get(self._name)
+        return is_near and self._can_test_with(name)
+
+
+def _size(request: SwarmRequest, pull: Pull) -> int:
+    return max(request.total, pull.missing_bytes)

@@ -1,0 +1,128 @@
+"""Short transfers between two nodes that measure what real transfers cannot.
+
+The mirror cannot cancel a download from the registry, so a slow node must be found before it starts one. And
+a node that has only seen slow transfers cannot tell whether its source, the registry or every link is slow.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE, SIMILAR_RATIO, SLOW_RATIO
+
+TEST_DURATION: Final = 0.125
+"""Seconds that a test is sized to take at the required rate."""
+
+MAX_TEST_DURATION: Final = 0.5
+
+MIN_TEST_BYTES: Final = 1 << 20
+"""The smallest test, time permitting. Traffic shapers let a shorter burst through at full speed."""
+
+MAX_TEST_BYTES: Final = 4 << 20
+
+PEERS_PER_CHECK: Final = 2
+"""Peers against which a node tests its own link before it gives up, because one peer may be slow itself."""
+
+LIVENESS_FRACTION: Final = 1 / 64
+"""The part of a source's rate that a test asks for when it only checks that the source responds."""
+
+REQUIRED_SPEEDUP: Final = SLOW_RATIO + 1
+"""How many times its current rate a reader must reach with another peer before it blames its source."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SpeedTest:
+    """Tests whether the link to a peer carries `rate` bytes per second in both directions at once."""
+
+    peer: str
+    rate: float
+
+    @property
+    def size(self) -> int:
+        """The number of bytes to transfer in each direction."""
+        size = max(self.rate * TEST_DURATION, MIN_TEST_BYTES)
+        return math.ceil(min(size, MAX_TEST_BYTES, self.rate * MAX_TEST_DURATION))
+
+    @property
+    def timeout(self) -> float:
+        """Seconds after which the test has failed and its transfers are cancelled."""
+        return self.size / self.rate
+
+
+Check = Generator[SpeedTest, bool, bool]
+"""A series of speed tests. The generator yields each test, is sent its result, and returns a conclusion."""
+
+
+def is_own_link_fast(peers: Sequence[str], rate: float = ASSUMED_RATE / SLOW_RATIO) -> Check:
+    """Check whether this node reaches `rate` with at least one of the peers."""
+    for peer in peers:
+        if (yield SpeedTest(peer, rate)):
+            return True
+    return False
+
+
+def is_source_slow(source: str, rate: float, peers: Sequence[str]) -> Check:
+    """Check whether a source's own link limits it to `rate`, while this node's link is much faster.
+
+    The source must fail twice, because a wrong conclusion can cost a second copy from the registry. It must
+    also respond in between, so that one pause of its process cannot cause both failures.
+    """
+    return (
+        not (yield SpeedTest(source, SIMILAR_RATIO * rate))
+        and (yield from is_own_link_fast(peers, REQUIRED_SPEEDUP * rate))
+        and (yield SpeedTest(source, LIVENESS_FRACTION * rate))
+        and not (yield SpeedTest(source, SIMILAR_RATIO * rate))
+    )
+
+
+class SpeedTests:
+    """Runs one check at a time. The driver performs the transfers, and reports those that complete."""
+
+    def __init__(self) -> None:
+        self.deadline = math.inf
+        """The time at which the current test fails."""
+        self._running: tuple[Check, SpeedTest, Callable[[float], None]] | None = None
+        self._unstarted: list[SpeedTest] = []
+
+    @property
+    def is_running(self) -> bool:
+        return self._running is not None
+
+    @property
+    def has_unstarted(self) -> bool:
+        return bool(self._unstarted)
+
+    def start(self, check: Check, now: float, *, if_true: Callable[[float], None]) -> None:
+        """Replace the current check. If the new one concludes True, `if_true` is called with the time."""
+        self._begin(check, next(check), if_true, now)
+
+    def drain(self) -> list[SpeedTest]:
+        """Return the tests that the driver has not started yet."""
+        tests, self._unstarted = self._unstarted, []
+        return tests
+
+    def completed(self, test: SpeedTest, now: float) -> None:
+        """Record that both transfers of a test have finished. A test that has timed out is ignored."""
+        if self._running is not None and self._running[1] is test:
+            self._conclude(now, has_passed=True)
+
+    def handle_timer(self, now: float) -> None:
+        if now >= self.deadline:
+            self._conclude(now, has_passed=False)
+
+    def _begin(self, check: Check, test: SpeedTest, if_true: Callable[[float], None], now: float) -> None:
+        self._running, self.deadline = (check, test, if_true), now + test.timeout
+        self._unstarted.append(test)
+
+    def _conclude(self, now: float, *, has_passed: bool) -> None:
+        if self._running is None:
+            return
+        (check, _, if_true), self._running, self.deadline = self._running, None, math.inf
+        try:
+            self._begin(check, check.send(has_passed), if_true, now)
+        except StopIteration as conclusion:
+            if conclusion.value:
+                if_true(now)

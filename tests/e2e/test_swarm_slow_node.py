@@ -1,0 +1,27 @@
+"""A node with a slow downlink starts a new image before its peers, which must not inherit its rate."""
+
+from e2e import herds
+from e2e.herds import Herd
+from lab import images
+
+NODES = 3
+SIZE = 80_000_000
+
+
+def test_the_peers_replace_a_lease_holder_whose_downlink_is_slow(lab):
+    herds.start(lab)
+    slow, *others = lab.nodes
+    image = images.image(985, [SIZE])
+    reference = lab.registry.push(image, "slow/downlink")
+    slow.namespace.limit_bandwidth(12, upload=400)
+    with Herd(lab, image, reference) as herd:
+        herd.begin(slow)
+        herd.wait_for(1 << 20)
+        herd.begin(*others)
+        herd.wait_ended(others)
+        assert herd.arrived(slow) < SIZE
+        herds.lift(lab)
+        herd.wait_ended()
+    assert herd.result().failed == []
+    assert herd.result().egress <= 2
+    assert sum(leases["counts"]["bypassed"] for leases in lab.leases()) == 1
