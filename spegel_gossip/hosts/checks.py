@@ -1,6 +1,7 @@
-"""Finds the reason in the `hosts.toml` files why containerd bypasses the mirror. All functions block.
+"""Checks `hosts.toml` files for mistakes that make containerd bypass the mirror.
 
-`directories` are those that containerd reads, in its order. Without a `registry`, all files are considered.
+All functions block. `directories` lists the entries of containerd's `config_path`, in order. If `registry` is
+empty, the files of all registries are checked.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _TYPES: Final[dict[str, tuple[type | tuple[type, ...], str]]] = {
 
 
 def check_syntax(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
-    """Report a file that mentions the mirror and has an error, for which containerd ignores all of it."""
+    """Return a failed check if a hosts.toml that lists the mirror is invalid, so containerd ignores it."""
     for file, folder in (_deciding_files(directories, registry) or {}).items():
         if folder.content and f":{mirror.port}".encode() in folder.content.replace(b"\0", b""):
             for error, remedy in _errors(folder.content):
@@ -50,7 +51,7 @@ def _errors(content: bytes) -> Iterator[tuple[str, str]]:
     for host, table in [("the server", document), *document.get("host", {}).items()]:
         where = f"for {host.rpartition('@')[2]}, so the whole file is ignored"
         if not isinstance(table, dict):
-            yield f"has a plain value {where}", "write the host as a [host.'URL'] table"
+            yield f"has a plain value instead of a table {where}", "write the host as a [host.'URL'] table"
             return
         for key, (kind, expected) in _TYPES.items():
             if key in table and not isinstance(table[key], kind):
@@ -58,15 +59,18 @@ def _errors(content: bytes) -> Iterator[tuple[str, str]]:
                 return
         for name in table.get("capabilities", []):
             if str(name).lower() not in _CAPABILITIES:
-                yield f"has the unknown capability {name!r} {where}", "change it to pull, resolve or push"
+                yield (
+                    f"has the unknown capability {name!r} {where}",
+                    "change the capability to pull, resolve or push",
+                )
 
 
 def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
-    """Report that no file lists the mirror as its first host. None if the files cannot be read."""
+    """Return a failed check if no hosts.toml lists the mirror first. Unreadable files pass the check."""
     files, url = _deciding_files(directories, registry), mirror_url(mirror)
     if files is None:
         return None
-    usual_remedy = remedy = "give --write-hosts, or add the mirror there as the first host"
+    usual_remedy = remedy = "give --write-hosts, or add the mirror to hosts.toml as the first host"
     why = f"there is no hosts.toml for {registry or 'any registry'} in {some_of([*map(str, directories)])}"
     for file, folder in files.items():
         try:
@@ -78,18 +82,25 @@ def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry
         # Unreadable files get the benefit of the doubt. Compare ports, since addresses have many forms.
         if folder.obstacle or re.search(rf":{mirror.port}(?:/|\Z)", first):
             return None
-        why = f"{file} names {first} first, and not {url}" if first else f"{file} does not name {url}"
+        why = (
+            f"{file} lists {first} first, instead of the mirror {url}"
+            if first
+            else f"{file} does not list the mirror {url}"
+        )
         remedy = usual_remedy
     return Check.HOSTS_READ.fail(f"{BYPASSED}: {why}", remedy, cause=BYPASSED)
 
 
 def _split(error: UneditableFileError) -> tuple[str, str]:
     reason, _, remedy = str(error).rpartition(": ")
-    return reason.removeprefix("it "), remedy
+    return reason.removeprefix("the file "), remedy
 
 
 def _deciding_files(directories: Sequence[Path], registry: str) -> dict[Path, Folder] | None:
-    """Return the file that applies to a registry, or all files; None if they cannot be read."""
+    """Return the hosts.toml that containerd uses for `registry`, or all of them if `registry` is empty.
+
+    Returns None if the directories are missing or cannot be read.
+    """
     try:
         existing = [directory for directory in directories if directory.is_dir()]
         seen = {path: folder for directory in existing for path, folder in observe(directory).items()}

@@ -22,10 +22,10 @@ from spegel_gossip.util.durable import sync_directory
 HOSTS_FILE: Final = "hosts.toml"
 
 MAX_READ_BYTES: Final = 16 * MAX_FILE_BYTES
-"""Far above the size that we write, so that our block can still be removed from a file that has grown."""
+"""The read limit for a hosts.toml. It is generous, so the mirror can be removed from a file that grew."""
 
 MAX_FOLDERS: Final = 65_536
-"""One folder per registry. A directory with more is assumed to be the wrong one, and is not modified."""
+"""The maximum number of registry folders. A directory with more is assumed to be the wrong path."""
 
 _TEMPORARY_FILE: Final = ".hosts.toml.spegel-gossip"
 _TEMPORARY_FOLDER: Final = ".spegel-gossip."
@@ -40,7 +40,7 @@ class ConcurrentChangeError(SpegelGossipError):
 
 
 def observe(hosts_dir: Path) -> dict[Path, Folder]:
-    """Read all folders, sorted by name.
+    """Read the hosts.toml and certificate names of each folder in `hosts_dir`, sorted by folder name.
 
     Raises:
         OSError: the directory cannot be read.
@@ -49,8 +49,8 @@ def observe(hosts_dir: Path) -> dict[Path, Folder]:
     folders = [entry for entry in sorted(hosts_dir.iterdir()) if entry.is_dir() and not _is_temporary(entry)]
     if len(folders) > MAX_FOLDERS:
         raise ConfigError(
-            f"--hosts-dir: {hosts_dir} has {len(folders)} folders, more than {MAX_FOLDERS}: "
-            "give the directory that containerd has as config_path"
+            f"--hosts-dir: {hosts_dir} has {len(folders)} folders, more than {MAX_FOLDERS}: give the "
+            "directory that is set as containerd's config_path"
         )
     return {folder: _observe_folder(folder) for folder in folders}
 
@@ -71,7 +71,7 @@ def recover(hosts_dir: Path) -> None:
 
 
 def apply(step: Step) -> None:
-    """Write or remove one file.
+    """Carry out one planned step, which writes or removes a hosts.toml.
 
     Raises:
         OSError: the write failed.
@@ -99,18 +99,18 @@ def _observe_folder(folder: Path) -> Folder:
         content = _read(folder)
     except OSError as exc:
         return Folder(
-            obstacle=f"it cannot be read ({(exc.strerror or str(exc)).lower()}): grant this user read access"
+            obstacle=f"the folder cannot be read ({(exc.strerror or str(exc)).lower()}): grant read access"
         )
     if content is not None and len(content) > MAX_READ_BYTES:
         return Folder(obstacle=TOO_LARGE)
     if content is None and os.path.lexists(folder / HOSTS_FILE):
         # Do not replace an operator's symlink with a regular file.
-        return Folder(obstacle=f"its {HOSTS_FILE} is not a regular file: add the mirror by hand")
+        return Folder(obstacle=f"{HOSTS_FILE} is not a regular file: add the mirror by hand")
     return Folder(content, _certificates(names))
 
 
 def _certificates(names: list[str]) -> dict[str, object]:
-    """Return the `ca` and `client` keys for the certificates that containerd uses by default."""
+    """Build the hosts.toml `ca` and `client` settings from the certificate file names in a folder."""
     authorities = [name for name in names if name.endswith(".crt")]
     clients = [name.removesuffix(".cert") for name in names if name.endswith(".cert")]
     pairs = [
@@ -188,7 +188,7 @@ def _remove(folder: Path, was: bytes, *, with_folder: bool) -> None:
 
 
 def _clear(temporary: Path, folder: Path) -> None:
-    """Delete a temporary folder, or restore its name if it holds files that are not ours."""
+    """Delete a temporary folder. If another program added files to it, rename it back to `folder`."""
     names = {entry.name for entry in temporary.iterdir()} - {_TEMPORARY_FILE}
     if names <= {HOSTS_FILE} and _is_leftover(_read(temporary)):
         shutil.rmtree(temporary)

@@ -27,17 +27,20 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import TextFileError, byte_order_mark, parse_toml
 
 _DIAL_TIMEOUT: Final = "200ms"
-"""The mirror is local, so it either accepts immediately or is not running."""
+"""containerd's connect timeout for the mirror. It is short because the mirror is on the same node."""
 
 _TABLE: Final = {"capabilities": ["pull", "resolve"], "dial_timeout": _DIAL_TIMEOUT}
 
 _UNSPECIFIED: Final = {"0.0.0.0": "127.0.0.1", "::": "127.0.0.1"}  # noqa: S104 - replaced, not bound
-"""A listener on `::` also accepts IPv4. containerd 1.x rejects an IPv6 address, because its parser ends a
-table header at the first `]`, even inside quotes."""
+"""Maps wildcard listen addresses to the loopback address to write in hosts.toml.
+
+A listener on `::` also accepts IPv4. containerd 1.x rejects an IPv6 address, because its parser ends a table
+header at the first `]`, even inside quotes.
+"""
 
 
 class CreatedFor(StrEnum):
-    """What was created to hold our block, and is removed with it."""
+    """Records whether adding the mirror created a folder, a file or only a table, so removal can undo it."""
 
     FOLDER = "folder"
     FILE = "file"
@@ -70,22 +73,22 @@ class UneditableFileError(SpegelGossipError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WantedMirror:
-    """The desired configuration of one folder."""
+    """The mirror URL, and optionally the upstream registry, that one hosts.toml should list."""
 
     mirror: str
     registry: RegistryUrl | None = None
-    """None if the file needs no `server` key."""
+    """The upstream registry to write as the `server` key, or None if the file needs no such key."""
 
 
 def mirror_url(listen: Address) -> str:
-    """Return the URL of our registry for a client on this machine."""
+    """Return the URL at which a client on this machine reaches the mirror."""
     return f"http://{Address(_UNSPECIFIED.get(listen.host, listen.host), listen.port)}"
 
 
 def add_mirror(
     content: bytes | None, desired: WantedMirror, certificates: Mapping[str, object], *, is_new_folder: bool
 ) -> bytes:
-    """Return the file with our block added or updated. Idempotent.
+    """Return the content of a hosts.toml with the mirror's block added or updated. Idempotent.
 
     Args:
         content: the current file; None if it does not exist
@@ -116,11 +119,16 @@ def add_mirror(
         if next(iter(_hosts_in(_parsed(whole))), "") == desired.mirror:
             return whole.encode()
     # A table cannot be inserted before an inline table or dotted keys.
-    raise UneditableFileError("its hosts are inline tables or dotted keys: write each as [host.'URL']")
+    raise UneditableFileError(
+        "the file defines its hosts as inline tables or dotted keys: write each as [host.'URL']"
+    )
 
 
 def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None]:
-    """Return the file without our block, and what we had created (None if it has no block).
+    """Remove the mirror's block from the content of a hosts.toml.
+
+    Returns the remaining content, and whether a folder, file or table was created for the block. The second
+    value is None if the file has no block.
 
     Raises:
         UneditableFileError: the file cannot be parsed.
@@ -135,7 +143,7 @@ def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None
 
 
 def is_all_ours(content: bytes) -> bool:
-    """Return whether we created the file and its folder, and the file holds only our block."""
+    """Return whether the mirror created this hosts.toml and its folder, and nothing else was added."""
     with suppress(UneditableFileError):
         text, made = _strip_block(_text(content))
         return made is CreatedFor.FOLDER and not text.strip()
@@ -143,23 +151,24 @@ def is_all_ours(content: bytes) -> bool:
 
 
 def hosts_of(content: bytes) -> list[str]:
-    """Return the hosts in a file, in the order that containerd tries them.
+    """Return the hosts in a hosts.toml, in the order that containerd tries them.
 
     Raises:
-        UneditableFileError: containerd cannot read it either.
+        UneditableFileError: the file is invalid, so containerd cannot read it either.
     """
     return list(_hosts_in(_parsed(_text(content))))
 
 
 def names_mirror(content: bytes, mirror: str) -> bool:
-    """Return whether the file lists the mirror outside our block."""
+    """Return whether a hosts.toml lists the mirror outside the block that this program manages."""
     return mirror in _hosts_in(_parsed(_strip_block(_text(content), mirror)[0]))
 
 
 def is_spegels(content: bytes) -> bool:
-    """Return whether Spegel wrote the file: its mirrors come first, each with a dial timeout.
+    """Return whether a hosts.toml appears to be written by Spegel, judging by its first host's settings.
 
-    With Spegel's `prependExisting`, the original hosts follow them.
+    Spegel lists its mirrors first, each with a dial timeout. With `prependExisting`, the original hosts
+    follow them.
     """
     try:
         document = _parsed(_strip_block(_text(content))[0])
@@ -175,9 +184,10 @@ def is_spegels(content: bytes) -> bool:
 
 
 def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
-    """Return the text without our block, and what we had created (None if it has no markers).
+    """Remove the mirror's marked block from the text of a hosts.toml.
 
-    If the block was edited, only our table is removed.
+    Returns the remaining text and the block's `CreatedFor` value, which is None if there are no markers. If
+    the block was edited by hand, only the markers and the mirror's table are removed.
     """
     block = _BLOCK.search(text)
     if block is not None and _digest(block["body"]) == block["digest"]:
@@ -208,7 +218,7 @@ def _without_host(text: str, url: str) -> str:
 
 
 def _first_table(text: str) -> int:
-    """Return where the first table begins, with the comment above it; the end, if there is none."""
+    """Return the offset of the first TOML table and its leading comment, or `len(text)` if there is none."""
     for found in _COMMENTS_AND_HEADER.finditer(text):
         if found[1]:
             # A line of a nested array can look like a header. The text before it is then invalid TOML.
@@ -242,12 +252,12 @@ def _text(content: bytes) -> str:
     mark, encoding = byte_order_mark(content)
     if encoding != "utf-8" or b"\0" in content:
         raise UneditableFileError(
-            "it is UTF-16 or a similar encoding, which containerd cannot read: save it as UTF-8"
+            "the file is UTF-16 or a similar encoding, which containerd cannot read: save it as UTF-8"
         )
     if mark:
         raise UneditableFileError(
-            "it begins with a byte-order mark, which containerd 2.x does not read: "
-            "save it as UTF-8 without the mark"
+            "the file begins with a byte-order mark, which containerd 2.x does not read: save it as UTF-8 "
+            "without the mark"
         )
     return _decoded(content, "utf-8")
 
@@ -257,7 +267,7 @@ def _decoded(content: bytes, encoding: str) -> str:
         return content.decode(encoding)
     except UnicodeDecodeError as exc:
         raise UneditableFileError(
-            "it is not UTF-8, so containerd cannot read it either: save it as UTF-8"
+            "the file is not UTF-8, so containerd cannot read it: save it as UTF-8"
         ) from exc
 
 
@@ -265,11 +275,14 @@ def _parsed(text: str) -> dict[str, Any]:
     try:
         return parse_toml(text)
     except TextFileError as exc:
-        raise UneditableFileError(f"it {exc}") from exc
+        raise UneditableFileError(f"the file {exc}") from exc
 
 
 def _hosts_in(document: dict[str, Any]) -> dict[str, Any]:
     hosts = document.get("host", {})
     if not isinstance(hosts, dict):
-        raise UneditableFileError("it has a `host` that is not a table, which containerd rejects: correct it")
+        raise UneditableFileError(
+            "the file has a `host` that is not a table, which containerd rejects: write each host as "
+            "[host.'URL']"
+        )
     return hosts

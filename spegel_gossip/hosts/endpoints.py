@@ -1,4 +1,4 @@
-"""The servers that containerd contacts for a registry, read from `hosts.toml` as containerd reads it."""
+"""Reads `hosts.toml` to determine which servers containerd contacts for a registry."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ MAX_HOSTS_BYTES = 4 * 1024 * 1024
 
 
 def registry_endpoints(directories: Sequence[Path], mirror: Address, registry: str) -> list[RegistryEndpoint]:
-    """Return the endpoints in containerd's order, without this mirror. The registry is last. Blocks."""
+    """Return the servers that containerd tries for a registry, in order, excluding this mirror.
+
+    The registry itself comes last. This call blocks.
+    """
     folder = deciding_folder(registry, directories, _ExistingFolders())
     try:
         document = _read(folder / HOSTS_FILE)
@@ -52,7 +55,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def _server(registry: str) -> str:
-    """Return the default server. containerd allows plain HTTP for a registry on the node itself."""
+    """Return a registry's default URL: HTTPS, or plain HTTP on port 80 and for loopback addresses."""
     address = urlsplit(f"//{registry}")
     is_plain = address.port == 80 or (is_loopback(address.hostname or "") and address.port != 443)
     return RegistryUrl("http" if is_plain else "https", registry).server

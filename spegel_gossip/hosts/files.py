@@ -34,12 +34,12 @@ FIRST_PAUSE = 0.05
 """Seconds to wait before repairing a file, because other programs rewrite several files in a row."""
 
 MAX_ATTEMPTS = 3
-"""Attempts when files are modified concurrently."""
+"""The maximum number of attempts to update files that another program is modifying."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostsConfig:
-    """The desired `hosts.toml` files and their location."""
+    """Settings for writing `hosts.toml`: the directory, the mirror's address and the registries to mirror."""
 
     hosts_dir: ConfigPath
     """containerd's `config_path`."""
@@ -72,11 +72,12 @@ class Change:
 
 
 def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
-    """Update the files; return the changes and the resulting state. Idempotent and blocking.
+    """Add the mirror to the hosts.toml files, and return the changes and each file's resulting state.
+
+    This call blocks and is idempotent.
 
     Raises:
-        ConfigError: there is no such directory, or something in it cannot be written to. The other
-            files are still updated.
+        ConfigError: the directory is missing or a file is not writable. Other files are still updated.
     """
     with _locked(config.hosts_dir) as directories:
         changes = _take_steps(
@@ -86,10 +87,12 @@ def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
 
 
 def remove_hosts(config: HostsConfig) -> tuple[list[Change], dict[Path, str]]:
-    """Remove our blocks; return the changes, and the files that were skipped with the reason. Blocks.
+    """Remove the mirror from all hosts.toml files.
+
+    This call blocks. It returns the changes, and the reason for each file that could not be edited.
 
     Raises:
-        ConfigError: there is no such directory, or something in it cannot be written to.
+        ConfigError: the directory is missing or a file is not writable.
     """
     with _locked(config.hosts_dir) as directories:
         changes = _take_steps(directories, lambda seen: plan_remove(config.mirror_url, seen))
@@ -98,7 +101,7 @@ def remove_hosts(config: HostsConfig) -> tuple[list[Change], dict[Path, str]]:
 
 
 def show_hosts(config: HostsConfig) -> list[HostsEntry]:
-    """Return the state of the files without changing them. Blocks.
+    """Return the state of each hosts.toml without changing it. This call blocks.
 
     Raises:
         ConfigError: there is no such directory, or it cannot be read.
@@ -112,7 +115,7 @@ def _observed(directories: Sequence[Path]) -> dict[Path, Folder]:
 
 
 def _existing(config_path: ConfigPath) -> list[Path]:
-    """Return the directories that exist. containerd skips missing entries of a list."""
+    """Return the `config_path` directories that exist, or the first directory if none exists."""
     found = [directory for directory in config_path.directories if directory.exists()]
     return found or [config_path.first]
 
@@ -159,7 +162,7 @@ def _take_steps(
 
 @contextlib.contextmanager
 def _locked(config_path: ConfigPath) -> Iterator[list[Path]]:
-    """Lock the directories: `hosts write` and the running node use the same temporary names."""
+    """Lock the hosts directories, so that `hosts write` and a running node cannot edit them at once."""
     with _translated(config_path.first), contextlib.ExitStack() as stack:
         directories = _existing(config_path)
         # A fixed order prevents deadlock.
@@ -177,10 +180,10 @@ def _translated(hosts_dir: Path) -> Iterator[None]:
     except OSError as exc:
         where = exc.filename if isinstance(exc.filename, str) else hosts_dir
         remedy = {
-            errno.ENOENT: "create or mount it, and set it as config_path in containerd's own configuration",
-            errno.EROFS: "mount it writable",
-            errno.EACCES: "run as root, or let this user write to it",
-            errno.EPERM: "run as root, or let this user write to it",
+            errno.ENOENT: "create or mount the directory, and set it as containerd's config_path",
+            errno.EROFS: "mount the directory read-write",
+            errno.EACCES: "run as root, or give this user write access",
+            errno.EPERM: "run as root, or give this user write access",
             errno.ENOSPC: "free up space on that disk",
         }.get(exc.errno or 0, "give another directory")
         raise ConfigError(f"--hosts-dir: {where}: {(exc.strerror or str(exc)).lower()}: {remedy}") from exc

@@ -45,7 +45,7 @@ CONFLICT_REPAIRS: Final = 5
 
 
 class HostsKeeper:
-    """Adds the mirror back whenever it is missing from a file.
+    """Watches the hosts.toml files, and adds the mirror back when another program removes it.
 
     Two programs that undo each other's changes would loop forever. Repairs therefore back off
     exponentially, until the files stay unchanged for a full interval.
@@ -82,7 +82,7 @@ class HostsKeeper:
                     self._repairs = 0
 
     async def _repair(self, watch: Watch) -> bool:
-        """Update the files; return whether any needed a change."""
+        """Add the mirror to every hosts.toml that lacks it, and return whether any file changed."""
         # Watch before reading, so that no change is missed.
         await trio.to_thread.run_sync(watch.renew, self._config.hosts_dir.directories)
         if watch.error and not self._watch_error:
@@ -111,7 +111,9 @@ class HostsKeeper:
 
     def _log_conflict(self) -> None:
         if self._repairs == CONFLICT_REPAIRS and self._changed is not None:
-            log.warning("another program keeps removing the mirror", file=str(self._changed.file))
+            log.warning(
+                "another program keeps removing the mirror from hosts.toml", file=str(self._changed.file)
+            )
 
     def _blocked(self) -> list[HostsEntry]:
         return [entry for entry in self._entries if entry.is_wanted and entry.state is HostsState.FOREIGN]
@@ -128,7 +130,7 @@ class HostsKeeper:
                 "stop that program, or give --no-write-hosts",
             )
         elif blocked:
-            others = f" ({len(blocked) - 1} others too: `spegel-gossip hosts show`)" if blocked[1:] else ""
+            others = f" (and {len(blocked) - 1} more: see `spegel-gossip hosts show`)" if blocked[1:] else ""
             why, _, remedy = blocked[0].note.rpartition(": ")
             yield Check.HOSTS_WRITTEN.warn(
                 f"{blocked[0].directory}/{blocked[0].folder} is {why}{others}", remedy
@@ -150,7 +152,7 @@ class Watch:
     def __init__(self) -> None:
         self._inotify: Inotify | None = None
         self.error = ""
-        """Why changes may go unnoticed; empty while inotify works."""
+        """The error that prevents the use of inotify, or an empty string while inotify works."""
 
     def renew(self, directories: Sequence[Path]) -> None:
         """Add watches for these directories and their current folders. Blocks."""

@@ -18,18 +18,20 @@ from spegel_gossip.util.findings import some_of
 
 
 class LinkError(SpegelGossipError):
-    """The link cannot be created or removed safely."""
+    """The `config_path` symlink cannot be created or removed safely."""
 
 
 def create_link(config_path: str, root: Path) -> bool:
-    """Create the link for a list of directories; return False if it already exists.
+    """Create a symlink, named after the whole `config_path` list, to the list's first directory.
+
+    Returns False if the link already exists.
 
     Args:
-        config_path: the list, exactly as containerd has it
-        root: where this process sees the node's file system
+        config_path: the colon-separated list, exactly as it is configured in containerd
+        root: the directory under which this process sees the node's file system
 
     Raises:
-        LinkError: the link would activate other people's configuration, or cannot be written.
+        LinkError: the link would activate existing registry configuration, or cannot be written.
     """
     link = root / config_path.lstrip("/")
     target = root / config_path.partition(":")[0].lstrip("/")
@@ -38,8 +40,9 @@ def create_link(config_path: str, root: Path) -> bool:
             return False
         if dormant := _foreign_folders(target):
             raise LinkError(
-                f"{config_path} was not linked, because that would also activate the unused configuration "
-                f"for {some_of(dormant)}: remove those folders, or set config_path to use them"
+                f"did not create the symlink {config_path}, because containerd would then start using the "
+                f"existing configuration for {some_of(dormant)}: remove those folders, or set config_path "
+                "to their directory to enable them"
             )
         link.parent.mkdir(parents=True, exist_ok=True)
         link.symlink_to(os.path.relpath(target, link.parent))
@@ -52,9 +55,10 @@ def create_link(config_path: str, root: Path) -> bool:
 
 
 def remove_links(hosts_dir: Path, root: Path) -> list[Path]:
-    """Remove our links to a directory, and the directories created for them; return the links.
+    """Remove the symlinks that `create_link` made to `hosts_dir`, and return their paths.
 
-    This needs no containerd, whose list may have changed since.
+    Their empty parent directories are removed too. The links are found on disk, because containerd may be
+    stopped or its `config_path` may have changed.
 
     Raises:
         LinkError: a link cannot be removed.
@@ -69,9 +73,11 @@ def remove_links(hosts_dir: Path, root: Path) -> list[Path]:
                 try:
                     link.unlink()
                 except OSError as exc:
-                    raise LinkError(f"cannot remove {link} ({exc.strerror}): delete it on the node") from exc
+                    raise LinkError(
+                        f"cannot remove the symlink {link} ({exc.strerror}): delete it manually on the node"
+                    ) from exc
                 removed.append(link)
-        with suppress(OSError):  # It holds something else.
+        with suppress(OSError):  # The directory contains other files.
             Path(directory).rmdir()
     return removed
 

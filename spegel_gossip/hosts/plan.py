@@ -33,30 +33,30 @@ SPEGELS_BACKUP: Final = "_backup"
 """Spegel's backup of the original files. containerd ignores it."""
 
 MAX_FILE_BYTES: Final = 256 * 1024
-"""The mirror is not added to a larger file. A file that already has our block is still maintained."""
+"""The size limit for adding the mirror to a hosts.toml. A file that already lists it is still updated."""
 
-TOO_LARGE: Final = f"its hosts.toml is longer than {MAX_FILE_BYTES // 1024} KiB: shorten it"
+TOO_LARGE: Final = f"hosts.toml is larger than {MAX_FILE_BYTES // 1024} KiB: shorten the file"
 
 _PORTABLE: Final = re.compile(r"(?P<host>.+)_(?P<port>[0-9]{1,5})_")
 
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """The observed state of one folder."""
+    """The contents of one registry's folder under `config_path`, as read from disk."""
 
     content: bytes | None = None
-    """Its `hosts.toml`, if it has one that can be changed."""
+    """The content of the folder's `hosts.toml`, or None if the file is missing or cannot be edited."""
 
     certificates: Mapping[str, object] = field(default_factory=dict)
     """`ca` and `client` for the folder's certificates, which containerd uses if there is no file."""
 
     obstacle: str = ""
-    """Why its `hosts.toml` cannot be written; empty if it can."""
+    """The reason why the folder's `hosts.toml` cannot be edited, or an empty string if it can."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriteFile:
-    """Put `content` into the folder's `hosts.toml`."""
+    """A planned step that writes `content` to the folder's `hosts.toml`."""
 
     folder: Path
     content: bytes
@@ -66,7 +66,7 @@ class WriteFile:
 
 @dataclass(frozen=True, slots=True)
 class RemoveFile:
-    """Delete the folder's `hosts.toml`."""
+    """A planned step that deletes the folder's `hosts.toml`."""
 
     folder: Path
     was: bytes
@@ -78,7 +78,7 @@ Step = WriteFile | RemoveFile
 
 
 class HostsState(StrEnum):
-    """How a folder compares with the desired state."""
+    """Whether a folder's hosts.toml is up to date, outdated, missing, or not managed by the mirror."""
 
     CURRENT = "current"
     OUTDATED = "outdated"
@@ -88,12 +88,12 @@ class HostsState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HostsEntry:
-    """One row of `hosts show`."""
+    """The state of one registry folder, shown as one row by `spegel-gossip hosts show`."""
 
     folder: str
     state: HostsState
     is_wanted: bool
-    """Whether our mirror should be in it."""
+    """Whether the folder's hosts.toml should list the mirror."""
 
     note: str
     directory: str
@@ -103,16 +103,16 @@ class HostsEntry:
 def wanted_in(
     mirror: str, registries: Sequence[RegistryUrl], directories: Sequence[Path], seen: Mapping[Path, Folder]
 ) -> dict[Path, WantedMirror]:
-    """Return the folders that should list the mirror.
+    """Return the folders whose hosts.toml should list the mirror.
 
-    containerd uses the first directory that has a folder for the registry, or a `_default`. The mirror
-    goes into that folder. If there is none, a new folder is placed where it overrides no other.
+    containerd uses the first directory that has a folder for the registry, or a `_default`. The mirror goes
+    into that folder. If there is none, a new folder is placed where it overrides no other.
 
     Args:
-        mirror: our URL
+        mirror: the mirror's URL
         registries: the registries to mirror; empty for all
-        directories: of `config_path`, in its order
-        seen: the folders in them
+        directories: the entries of `config_path`, in order
+        seen: the folders that exist in those directories
     """
     existing = [path for path, folder in seen.items() if is_preexisting(folder)]
     if not registries:
@@ -125,12 +125,15 @@ def wanted_in(
 
 
 def is_preexisting(folder: Folder) -> bool:
-    """Return whether a folder has any content or origin other than ours."""
+    """Return whether a folder was created by another program, or has content that the mirror did not add."""
     return bool(folder.certificates) or folder.content is None or not is_all_ours(folder.content)
 
 
 def _deciding_folders(directories: Sequence[Path], existing: Sequence[Path]) -> list[Path]:
-    """Return the `_default` folder, which may not exist yet, and the effective per-registry folders."""
+    """Return the folders that containerd consults: `_default`, and registry folders not overridden.
+
+    The `_default` folder may not exist yet.
+    """
     named = [path for path in existing if is_registry_folder(path.name)]
     for_all = [directory for directory in directories if directory / DEFAULT_FOLDER in existing]
     with_named = [directory for directory in directories if any(path.parent == directory for path in named)]
@@ -183,7 +186,7 @@ def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[P
 
 
 def plan_remove(mirror: str, seen: Mapping[Path, Folder]) -> list[Step]:
-    """Return the steps that remove all our blocks."""
+    """Return the steps that remove the mirror from every hosts.toml."""
     steps: list[Step] = []
     for path, folder in seen.items():
         if folder.content is None:
@@ -204,7 +207,7 @@ def stuck_in(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, str]:
     stuck: dict[Path, str] = {}
     for path, folder in seen.items():
         if folder.obstacle == TOO_LARGE:
-            stuck[path] = "it is too large to check: remove the spegel-gossip block by hand"
+            stuck[path] = "hosts.toml is too large to check: remove the spegel-gossip block by hand"
         elif folder.content is not None and mirror.encode() in folder.content:
             try:
                 remove_mirror(folder.content, mirror)
@@ -222,7 +225,11 @@ def describe(
         if path in wanted:
             continue
         if plan_remove(mirror, {path: folder}):
-            told[path] = False, HostsState.OUTDATED, "no longer mirrored: `hosts write` removes the mirror"
+            told[path] = (
+                False,
+                HostsState.OUTDATED,
+                "this registry is no longer mirrored: run `hosts write` to remove the mirror",
+            )
         else:
             told[path] = False, HostsState.FOREIGN, _foreign_note(path.name)
     return [
@@ -253,22 +260,22 @@ def _describe_wanted(desired: WantedMirror, folder: Folder | None) -> tuple[Host
     if folder is None or folder.content is None:
         return HostsState.MISSING, "run `hosts write` to add the mirror"
     if folder.content != content:
-        return HostsState.OUTDATED, "run `hosts write` to update it"
+        return HostsState.OUTDATED, "run `hosts write` to update the file"
     return HostsState.CURRENT, _current_note(folder.content, desired.mirror)
 
 
 def _current_note(content: bytes, mirror: str) -> str:
     if names_mirror(content, mirror):
-        return "already lists the mirror; not modified"
+        return "the file already lists the mirror and was not modified"
     if is_spegels(content):
-        return "Spegel's mirrors are listed after this one: uninstall Spegel"
+        return "the file still lists Spegel's mirrors after this mirror: uninstall Spegel"
     return ""
 
 
 def _foreign_note(name: str) -> str:
     if name == SPEGELS_BACKUP:
         return (
-            "Spegel's backup of the original files, restored by its uninstall; if Spegel is gone, remove "
-            "the other folders and move these up by hand"
+            "Spegel's backup of the original files, which Spegel restores when it is uninstalled; if "
+            "Spegel is already gone, replace the other folders with the contents of this one"
         )
     return "left unchanged because this registry is not mirrored"

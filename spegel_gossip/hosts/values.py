@@ -16,16 +16,19 @@ _DOCKER_HUB_SERVER = "registry-1.docker.io"
 
 @dataclass(frozen=True, slots=True)
 class ConfigPath:
-    """A list of directories. containerd uses the first with a folder for the registry or a `_default`."""
+    """containerd's `config_path` setting: the directories that it searches for hosts.toml.
+
+    containerd uses the first directory that has a folder for the registry or a `_default` folder.
+    """
 
     directories: tuple[Path, ...]
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse `A` or `A:B`; the result is absolute, so that no later step depends on the working directory.
+        """Parse a colon-separated list of directories, and make each path absolute.
 
         Raises:
-            ConfigError: it names no directory.
+            ConfigError: the text contains no directory.
         """
         found = dict.fromkeys(Path(part).absolute() for part in text.split(":") if part)
         if not found or "\0" in text:
@@ -42,7 +45,7 @@ class ConfigPath:
 
 @dataclass(frozen=True, slots=True, order=True)
 class RegistryUrl:
-    """The scheme and the host, with its port if it has one, of an upstream registry."""
+    """The URL of an upstream registry: a scheme and a host, with an optional port."""
 
     scheme: str
     host: str
@@ -57,15 +60,18 @@ class RegistryUrl:
         try:
             parts = urlsplit(text if "://" in text else f"https://{text}")
             if parts.scheme not in {"http", "https"}:
-                raise ConfigError(f"{text!r} is neither http nor https: write for example https://ghcr.io")
+                raise ConfigError(
+                    f"the registry URL {text!r} is neither http nor https: use a URL such as https://ghcr.io"
+                )
             if parts.path not in {"", "/"} or parts.query or parts.fragment or "@" in parts.netloc:
                 raise ConfigError(
-                    f"{text!r} has more than a host and a port: write for example https://ghcr.io"
+                    f"the registry URL {text!r} must not have a path, query or credentials: use a URL such "
+                    "as https://ghcr.io"
                 )
             return cls(parts.scheme, normalize_registry(parts.netloc))
         except (ValueError, InvalidReferenceError) as exc:
             raise ConfigError(
-                f"{text!r} is not the URL of a registry: write for example https://ghcr.io"
+                f"{text!r} is not the URL of a registry: use a URL such as https://ghcr.io"
             ) from exc
 
     @property

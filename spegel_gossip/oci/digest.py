@@ -13,7 +13,7 @@ _DIGEST = re.compile(r"(sha256):([0-9a-f]{64})|(sha512):([0-9a-f]{128})")
 
 
 class Hasher(Protocol):
-    """The part of hashlib's objects that verification needs."""
+    """The subset of hashlib's hash object interface that digest verification uses."""
 
     def update(self, data: bytes | memoryview, /) -> None:
         """Add bytes to the hash."""
@@ -31,7 +31,7 @@ class Digest:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Return the digest written in `text`, as `algorithm:hex`.
+        """Parse a digest of the form `algorithm:hex`.
 
         Raises:
             InvalidDigestError: if `text` is not a sha256 or sha512 digest.

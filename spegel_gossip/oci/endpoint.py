@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class RegistryEndpoint:
-    """The registry itself, or a mirror or pull-through cache in front of it."""
+    """A server that serves a registry's images: the registry itself, a mirror or a pull-through cache."""
 
     url: str
     """Root of the distribution API, without a trailing slash: `https://registry.example/v2`."""
@@ -16,4 +16,4 @@ class RegistryEndpoint:
     skip_verify: bool = False
 
     can_resolve_tags: bool = True
-    """False for a host without the `resolve` capability, which is still asked for digests."""
+    """Whether the host has the `resolve` capability. Without it, the host gets only requests by digest."""

@@ -4,7 +4,7 @@ from spegel_gossip.errors import SpegelGossipError
 
 
 class InvalidDigestError(SpegelGossipError, ValueError):
-    """The text is not a digest that this mirror serves."""
+    """A string is not a valid sha256 or sha512 digest."""
 
     def __init__(self, text: str) -> None:
         self.text = text[:200]
@@ -12,7 +12,7 @@ class InvalidDigestError(SpegelGossipError, ValueError):
 
 
 class InvalidReferenceError(SpegelGossipError, ValueError):
-    """The text is not an image reference, repository or tag."""
+    """A string is not a valid image reference, repository or tag."""
 
     def __init__(self, text: str, reason: str) -> None:
         self.text = text[:300]
@@ -21,7 +21,7 @@ class InvalidReferenceError(SpegelGossipError, ValueError):
 
 
 class UnknownEndpointError(SpegelGossipError, ValueError):
-    """The path is not a mirror endpoint (HTTP 404)."""
+    """The request path does not match any endpoint that the mirror serves (HTTP 404)."""
 
     def __init__(self, path: str) -> None:
         self.path = path[:300]
@@ -29,7 +29,7 @@ class UnknownEndpointError(SpegelGossipError, ValueError):
 
 
 class InvalidTagError(InvalidReferenceError):
-    """The repository is valid, but the tag is not."""
+    """An image reference has a valid repository but an invalid tag."""
 
 
 class InvalidManifestError(SpegelGossipError, ValueError):
@@ -37,7 +37,7 @@ class InvalidManifestError(SpegelGossipError, ValueError):
 
 
 class InvalidRangeError(SpegelGossipError, ValueError):
-    """The Range header cannot be satisfied for a blob of this size: 416."""
+    """The requested byte range lies outside the blob (HTTP 416)."""
 
     def __init__(self, text: str, size: int) -> None:
         self.text = text[:200]

@@ -40,7 +40,7 @@ class ContentFilter:
 
     @property
     def is_set(self) -> bool:
-        """Whether the filter can exclude anything."""
+        """Whether any exclusion pattern or registry list is configured."""
         return bool(self.patterns or self.registries)
 
     def allows(self, registry: str, repository: str, tag: str | None = None) -> bool:
@@ -70,6 +70,6 @@ def _compile(pattern: str) -> re.Pattern[str]:
         return re.compile(pattern)
     except (re.error, OverflowError, RecursionError) as exc:
         raise ConfigError(
-            f"{pattern!r} is not a regular expression ({exc}): "
-            "correct it; it is searched for in 'registry/repository:tag'"
+            f"{pattern!r} is not a regular expression ({exc}): give a pattern to match against "
+            "'registry/repository:tag'"
         ) from exc

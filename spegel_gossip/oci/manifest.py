@@ -20,13 +20,13 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidManifestError
 
 MAX_MANIFEST_BYTES = 4 * 1024 * 1024
-"""distribution-spec: registries should accept manifests up to 4 MiB; containerd reads no more than 8."""
+"""The maximum manifest size. distribution-spec recommends 4 MiB, and containerd reads at most 8 MiB."""
 
 MAX_DESCRIPTORS = 4_096
 """Maximum descriptors per document. Images have up to 127 layers, and indexes a few hundred entries."""
 
 MAX_MEDIA_TYPE_LENGTH = 255
-"""RFC 6838, section 4.2: 127 characters on each side of the slash."""
+"""The maximum length of a media type: 127 characters on each side of the slash (RFC 6838, 4.2)."""
 
 MAX_SIZE: Final = 2**63 - 1
 """Maximum blob size. The specification defines sizes as int64."""
@@ -36,24 +36,27 @@ MAX_URLS = 16
 
 MAX_URL_LENGTH = 4_096
 
-SCHEMA_1 = "it has schema 1, which is not supported: push the image again with docker 1.10 or later"
-"""The error for images from before 2016, which registries do not convert."""
+SCHEMA_1 = (
+    "the manifest uses Docker schema 1, which is not supported: push the image again with docker 1.10 or "
+    "later"
+)
+"""The error message for Docker's legacy manifest format from before 2016."""
 
 _ATTESTATION_ANNOTATION = "vnd.docker.reference.type"
 _UNKNOWN = "unknown"
 
 
 class ManifestKind(Enum):
-    """What a manifest describes."""
+    """Whether a manifest is an index, a container image or another kind of artifact."""
 
     INDEX = "index"
     """A list of manifests, usually one per platform."""
 
     IMAGE = "image"
-    """A config that a runtime understands, and layers."""
+    """A runnable container image, consisting of a config and layers."""
 
     ARTIFACT = "artifact"
-    """Anything else: a Helm chart, a signature, a model."""
+    """Any other content, such as a Helm chart, a signature or a model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +73,13 @@ class Platform:
 
 @dataclass(frozen=True, slots=True)
 class IndexEntry:
-    """One manifest of an index."""
+    """An entry of an image index: a manifest's descriptor and its platform."""
 
     descriptor: Descriptor
     platform: Platform | None
 
     is_attestation: bool = False
-    """It describes another entry (buildkit's provenance, SBOM); no runtime pulls it."""
+    """Whether the entry is metadata about another entry (provenance or an SBOM), which runtimes skip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +92,7 @@ class Manifest:
     layers: tuple[Descriptor, ...] = ()
     manifests: tuple[IndexEntry, ...] = ()
     subject: Descriptor | None = None
-    """The manifest that this one refers to, such as a signature's image. It is not a child."""
+    """The manifest that this one refers to, such as the image that it signs. Not included in `children`."""
 
     artifact_type: str = ""
 
@@ -110,7 +113,7 @@ def parse_manifest_untrusted(data: bytes, media_type: str | None = None) -> Mani
         InvalidManifestError: the document is malformed or exceeds a limit.
     """
     if len(data) > MAX_MANIFEST_BYTES:
-        raise InvalidManifestError(f"manifest of {len(data)} bytes; the limit is {MAX_MANIFEST_BYTES}")
+        raise InvalidManifestError(f"the manifest has {len(data)} bytes; the limit is {MAX_MANIFEST_BYTES}")
     document = _load(data)
     own_type = document.get("mediaType")
     if own_type is not None:
@@ -161,19 +164,23 @@ def _sniff(document: Mapping[str, Any]) -> str:
     if document.get("schemaVersion") == 1:
         raise InvalidManifestError(SCHEMA_1)
     if "schemaVersion" in document and document["schemaVersion"] != 2:
-        raise InvalidManifestError("only schema version 2 is supported")
+        raise InvalidManifestError(
+            "the manifest has an unsupported schemaVersion: only schema version 2 is supported"
+        )
     if "manifests" in document:
         return types.OCI_INDEX
     if "config" in document and "layers" in document:
         return types.OCI_MANIFEST
-    raise InvalidManifestError("neither a manifest (config, layers) nor an index (manifests)")
+    raise InvalidManifestError(
+        "the document is neither a manifest (with config and layers) nor an index (with manifests)"
+    )
 
 
 def _index(document: Mapping[str, Any], media_type: str) -> Manifest:
     # Clients disagree on a document that is both an index and a manifest (CVE-2021-41190), so the
     # specification says to reject it.
     if "layers" in document or "config" in document:
-        raise InvalidManifestError("an index must not have config or layers")
+        raise InvalidManifestError("an image index must not have config or layers fields")
     entries = _list(document, "manifests")
     return Manifest(
         kind=ManifestKind.INDEX,
@@ -214,7 +221,7 @@ def _artifact(document: Mapping[str, Any]) -> Manifest:
 
 def _entry(value: object) -> IndexEntry:
     if not isinstance(value, dict):
-        raise InvalidManifestError("an entry of the index is not an object")
+        raise InvalidManifestError("an entry of the image index is not a JSON object")
     descriptor = _descriptor(value)
     platform = _platform(value.get("platform"))
     annotations = value.get("annotations")
@@ -227,7 +234,7 @@ def _platform(value: object) -> Platform | None:
     if value is None:
         return None
     if not isinstance(value, dict):
-        raise InvalidManifestError("platform is not an object")
+        raise InvalidManifestError("the platform field of an index entry is not a JSON object")
     platform = Platform(_text(value, "os"), _text(value, "architecture"), _text(value, "variant"))
     # Go's encoder writes an empty object for a missing platform.
     return platform if platform.os or platform.architecture else None
@@ -235,7 +242,7 @@ def _platform(value: object) -> Platform | None:
 
 def _descriptor(value: object) -> Descriptor:
     if not isinstance(value, dict):
-        raise InvalidManifestError("a descriptor is missing or not an object")
+        raise InvalidManifestError("a descriptor in the manifest is missing or not a JSON object")
     size = value.get("size")
     if not isinstance(size, int) or isinstance(size, bool) or not 0 <= size <= MAX_SIZE:
         raise InvalidManifestError("a descriptor's size is missing or out of range")
@@ -267,15 +274,17 @@ def _list(document: Mapping[str, Any], key: str) -> list[Any]:
     if value is None and key in document:
         return []
     if not isinstance(value, list):
-        raise InvalidManifestError(f"{key} is missing or not a list")
+        raise InvalidManifestError(f"the manifest field {key} is missing or not a list")
     if len(value) > MAX_DESCRIPTORS:
-        raise InvalidManifestError(f"{len(value)} descriptors in {key}; the limit is {MAX_DESCRIPTORS}")
+        raise InvalidManifestError(
+            f"the manifest has {len(value)} descriptors in {key}; the limit is {MAX_DESCRIPTORS}"
+        )
     return value
 
 
 def _media_type(value: object) -> str:
     if not isinstance(value, str) or len(value) > MAX_MEDIA_TYPE_LENGTH:
-        raise InvalidManifestError("a media type is not a string, or too long")
+        raise InvalidManifestError("a media type in the manifest is not a string, or is too long")
     return value
 
 
@@ -284,5 +293,5 @@ def _text(document: Mapping[str, Any], key: str) -> str:
     if value is None:
         return ""
     if not isinstance(value, str) or len(value) > MAX_MEDIA_TYPE_LENGTH:
-        raise InvalidManifestError(f"{key} is not a string, or too long")
+        raise InvalidManifestError(f"the manifest field {key} is not a string, or is too long")
     return value

@@ -26,4 +26,4 @@ MANIFESTS = INDEXES | {OCI_MANIFEST, DOCKER_MANIFEST, OCI_ARTIFACT}
 ACCEPTED = (OCI_MANIFEST, DOCKER_MANIFEST, OCI_INDEX, DOCKER_LIST, OCI_ARTIFACT)
 
 IMAGE_CONFIGS = frozenset({OCI_CONFIG, DOCKER_CONFIG})
-"""Configs that make a manifest an image; any other makes it an artifact."""
+"""The config media types of container images. A manifest with any other config is an artifact."""

@@ -1,4 +1,4 @@
-"""Parses and normalises platforms, and selects the best image of an index for one."""
+"""Parses and normalises platform names, and selects the index entry that best matches a platform."""
 
 from __future__ import annotations
 

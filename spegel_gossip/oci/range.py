@@ -29,18 +29,18 @@ class ByteRange:
         return self.stop - self.start
 
     def content_range(self, size: int) -> str:
-        """Return the Content-Range of a 206 that carries this range of a blob of `size` bytes."""
+        """Return the Content-Range header for a 206 response with this range of a blob of `size` bytes."""
         return f"bytes {self.start}-{self.stop - 1}/{size}"
 
 
 def unsatisfied_content_range(size: int) -> str:
-    """Return the Content-Range of a 416 for a blob of `size` bytes."""
+    """Return the Content-Range header for a 416 response about a blob of `size` bytes."""
     return f"bytes */{size}"
 
 
 @dataclass(frozen=True, slots=True)
 class RequestedRange:
-    """What a Range header asks for, before the size of the blob is known."""
+    """A parsed Range header that has not yet been checked against the blob's size."""
 
     header: str
     start: int | None
@@ -87,13 +87,13 @@ def parse_range_header(header: str | None) -> RequestedRange | None:
 
 
 def parse_range(header: str | None, size: int) -> ByteRange | None:
-    """Return the part of a blob of `size` bytes that a Range header asks for.
+    """Parse a Range header and resolve it for a blob of `size` bytes.
 
-    None means the whole blob: no header, or one that is to be ignored. An end past
-    the blob's is cut to it, as is a suffix longer than the blob.
+    Returns None if the header is absent or ignored, in which case the whole blob is served. A range that
+    extends beyond the blob is truncated.
 
     Raises:
-        InvalidRangeError: if the range is well formed but holds no byte of the blob.
+        InvalidRangeError: the range is well formed but lies outside the blob.
     """
     requested = parse_range_header(header)
     return None if requested is None else requested.within(size)

@@ -14,7 +14,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_DIGESTS: Final = 200_000
-"""Maximum digests tracked, twice the advertisement limit. The least recently reached is evicted."""
+"""The maximum number of digests to track, twice the advertisement limit. Eviction is LRU."""
 
 MAX_REPOSITORIES: Final = 64
 """Maximum repositories tracked per digest. A base layer can be in very many."""

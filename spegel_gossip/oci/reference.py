@@ -19,10 +19,10 @@ _DOCKER_HUB_ALIASES = frozenset({"docker.io", "index.docker.io", "registry-1.doc
 DEFAULT_TAG = "latest"
 
 MAX_REPOSITORY_LENGTH = 255
-"""Characters in a repository (distribution/reference, RepositoryNameTotalLengthMax)."""
+"""The maximum length of a repository name (RepositoryNameTotalLengthMax in distribution/reference)."""
 
 MAX_REGISTRY_LENGTH = 259
-"""Characters in a registry: the longest DNS name, 253, and a port."""
+"""The maximum length of a registry name: the longest DNS name (253 characters) plus a port."""
 
 MAX_PORT = 65_535
 
@@ -47,10 +47,11 @@ def normalize_registry(text: str) -> str:
     match = _REGISTRY.fullmatch(text) if len(text) <= MAX_REGISTRY_LENGTH else None
     if match is None:
         raise InvalidReferenceError(
-            text, "a registry is a host name with an optional port, and at most 63 characters per label"
+            text,
+            "the registry must be a host name with an optional port, and at most 63 characters per label",
         )
     if match[1] is not None and not 0 < int(match[1]) <= MAX_PORT:
-        raise InvalidReferenceError(text, f"a port is a number from 1 to {MAX_PORT}")
+        raise InvalidReferenceError(text, f"the port must be a number from 1 to {MAX_PORT}")
     lowered = text.lower()
     return DOCKER_HUB if lowered in _DOCKER_HUB_ALIASES else lowered
 
@@ -64,11 +65,12 @@ def check_repository(text: str) -> str:
     """Validate a repository name and return it.
 
     Raises:
-        InvalidReferenceError: if it breaks the grammar or is too long.
+        InvalidReferenceError: the name is malformed or too long.
     """
     if len(text) > MAX_REPOSITORY_LENGTH or _REPOSITORY.fullmatch(text) is None:
         raise InvalidReferenceError(
-            text, "a repository consists of lowercase letters and digits, separated by '/', '.', '_' or '-'"
+            text,
+            "the repository must consist of lowercase letters and digits, separated by '/', '.', '_' or '-'",
         )
     return text
 
@@ -83,14 +85,16 @@ class TagName:
 
     @classmethod
     def make(cls, registry: str, repository: str, tag: str) -> Self:
-        """Build a tag name from validated parts.
+        """Validate a registry, repository and tag, and combine them into a tag name.
 
         Raises:
-            InvalidReferenceError: if one of them breaks the grammar.
+            InvalidReferenceError: one of the parts is malformed.
         """
         name = cls(normalize_registry(registry), check_repository(repository), tag)
         if _TAG.fullmatch(tag) is None:
-            raise InvalidTagError(str(name), "a tag has up to 128 letters, digits, '_', '.' and '-'")
+            raise InvalidTagError(
+                str(name), "the tag must consist of 1 to 128 letters, digits, '_', '.' and '-'"
+            )
         return name
 
     @classmethod
@@ -121,7 +125,7 @@ class Reference:
 
     @classmethod
     def parse(cls, text: str, *, default_registry: str = DOCKER_HUB) -> Self:
-        """Parse a reference, spelling out docker's short forms.
+        """Parse an image reference, expanding Docker's short forms.
 
         The first component is a registry if it has a dot or a colon, or is
         `localhost` (docker's rule); otherwise `default_registry` is meant. A

@@ -20,12 +20,12 @@ _ABSOLUTE = re.compile(r"https?://[^/]*(?P<path>/.*)?", re.IGNORECASE | re.DOTAL
 
 @dataclass(frozen=True, slots=True)
 class ApiRequest:
-    """The API version check (`/v2/`, end-1 in the distribution specification)."""
+    """A request for `/v2/`, with which a client checks that the server implements the registry API."""
 
 
 @dataclass(frozen=True, slots=True)
 class ManifestRequest:
-    """A request for a manifest by tag or digest (end-3)."""
+    """A request for a manifest by tag or digest: `/v2/<name>/manifests/<reference>`."""
 
     registry: str
     repository: str
@@ -34,7 +34,7 @@ class ManifestRequest:
 
 @dataclass(frozen=True, slots=True)
 class BlobRequest:
-    """A request for a blob (end-2)."""
+    """A request for a blob: `/v2/<name>/blobs/<digest>`."""
 
     registry: str
     repository: str

@@ -14,18 +14,21 @@ from spegel_gossip.oci.reference import Reference
 
 class ResolvePolicy(StrEnum):
     FALLBACK = "fallback"
-    """The registry decides while it responds. The cluster resolves imports, and everything in an outage."""
+    """Use the registry while it responds.
+
+    The cluster resolves imported images, and all names in an outage.
+    """
 
     REGISTRY = "registry"
-    """No pull succeeds without the registry's consent."""
+    """Only the registry resolves names, so every pull needs the registry's authorisation."""
 
     CLUSTER = "cluster"
-    """The cluster resolves what it holds without asking the registry, subject to the tag policies."""
+    """The cluster resolves its stored images without contacting the registry, subject to the tag policies."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResolvePolicies:
-    """Ordered rules; the first match wins."""
+    """An ordered list of rules that map image name patterns to resolve policies. The first match wins."""
 
     rules: tuple[tuple[re.Pattern[str], ResolvePolicy], ...] = ()
 
@@ -52,7 +55,9 @@ def _parse_rule(rule: str) -> tuple[re.Pattern[str], ResolvePolicy]:
     try:
         pattern = re.compile(expression)
     except (re.error, OverflowError, RecursionError, ValueError) as exc:
-        raise ConfigError(f"{expression!r} is not a regular expression ({exc}): '.*' matches all") from exc
+        raise ConfigError(
+            f"{expression!r} is not a regular expression ({exc}): use '.*' to match all images"
+        ) from exc
     try:
         return pattern, ResolvePolicy(policy.strip().lower())
     except ValueError:

@@ -35,20 +35,20 @@ class TagPolicy:
     """Maximum seconds since the registry confirmed the tag. 0 disables caching, and None allows any age."""
 
     def accepts(self, observed_at: float, now: float) -> bool:
-        """Return whether an observation is fresh enough. Both times are Unix seconds.
+        """Return whether a tag that was resolved at `observed_at` is still fresh enough to be served.
 
-        An unknown time (0) is older than any limit.
+        Both times are Unix timestamps. An unknown time (0) is older than any limit.
         """
         return self.max_age is None or (self.max_age > 0 and now - observed_at <= self.max_age)
 
     def reason(self, observed_at: float, now: float) -> str:
-        """Describe the policy and the observation's age, for diagnostics."""
+        """Describe this policy and how long ago the tag was resolved, for diagnostics."""
         age = f"seen {max(0.0, now - observed_at):.0f} s ago" if observed_at else "age unknown"
         return f"tag by {self}, {age}"
 
     @property
     def kind(self) -> str:
-        """`never`, `cluster` or `fresh`."""
+        """The policy's name without its duration: `never`, `cluster` or `fresh`."""
         return "cluster" if self.max_age is None else "fresh" if self.max_age else "never"
 
     def __str__(self) -> str:
@@ -56,7 +56,7 @@ class TagPolicy:
 
     @property
     def is_never(self) -> bool:
-        """Whether only the registry may resolve these tags."""
+        """Whether this policy disables caching, so that only the registry resolves the tag."""
         return self.max_age == 0
 
 
@@ -64,7 +64,7 @@ NEVER = TagPolicy(0.0)
 """Only the registry resolves the tag."""
 
 CLUSTER = TagPolicy(None)
-"""The cluster's newest observation is used, whatever its age."""
+"""The cluster's most recent resolution of the tag is used, whatever its age."""
 
 
 DEFAULT_RULE = ":latest$=fresh:30s"
@@ -77,7 +77,7 @@ registries do not count as a pull, and is long enough for the nodes of one roll-
 
 @dataclass(frozen=True, slots=True)
 class TagPolicies:
-    """Ordered rules. The first match wins."""
+    """An ordered list of rules that map image name patterns to tag policies. The first match wins."""
 
     rules: tuple[tuple[re.Pattern[str], TagPolicy], ...] = ()
 
@@ -86,12 +86,12 @@ class TagPolicies:
         """Parse `REGEX=POLICY` rules and append `DEFAULT_RULE`.
 
         Raises:
-            ConfigError: if one is not of that form.
+            ConfigError: a rule is malformed.
         """
         return cls((*map(_parse_rule, rules), _DEFAULT))
 
     def has_rule_for(self, name: TagName) -> bool:
-        """Whether one of the operator's rules matches, as opposed to a default."""
+        """Return whether a rule that the operator configured matches this tag, ignoring the default rule."""
         return any(rule[0].search(str(name)) for rule in self.rules if rule is not _DEFAULT)
 
     def policy_of(self, name: TagName) -> TagPolicy:
@@ -101,7 +101,7 @@ class TagPolicies:
 
 
 def _parse_rule(rule: str) -> tuple[re.Pattern[str], TagPolicy]:
-    # From the right: an expression may hold an equals sign, a policy does not.
+    # Split at the last equals sign, because the regular expression may contain one.
     expression, equals, policy = rule.rpartition("=")
     if not equals or not expression:
         raise ConfigError(f"{rule!r} is not REGEX=POLICY: write for example ':latest$=fresh:5m'")
@@ -109,8 +109,8 @@ def _parse_rule(rule: str) -> tuple[re.Pattern[str], TagPolicy]:
         return re.compile(expression), _parse_policy(policy)
     except (re.error, OverflowError, RecursionError) as exc:
         raise ConfigError(
-            f"{expression!r} is not a regular expression ({exc}): "
-            "correct it; it is searched for in 'registry/repository:tag'"
+            f"{expression!r} is not a regular expression ({exc}): give a pattern to match against "
+            "'registry/repository:tag'"
         ) from exc
 
 

@@ -15,8 +15,10 @@ from spegel_gossip.oci.manifest import Manifest, ManifestKind
 from spegel_gossip.oci.media_type import MANIFESTS
 
 MAX_MANIFESTS_VISITED = 512
-"""Manifests read for one image. Real indexes have a few dozen entries; a hostile tree of
-indexes must not keep a thread busy for minutes."""
+"""The maximum number of manifests to read for one image.
+
+Real indexes have a few dozen entries. A hostile tree of indexes must not keep a thread busy for minutes.
+"""
 
 MAX_DEPTH = 4
 """Maximum nesting of indexes. No more than two levels have been seen in practice."""
@@ -24,7 +26,7 @@ MAX_DEPTH = 4
 
 @dataclass(frozen=True, slots=True)
 class Wholeness:
-    """The result of a completeness check."""
+    """Whether all of an image's blobs are present, and which digests were checked."""
 
     is_whole: bool
 
@@ -35,16 +37,16 @@ class Wholeness:
 def wholeness(
     root: Digest, *, is_held: Callable[[Digest], bool], manifest: Callable[[Digest], Manifest]
 ) -> Wholeness:
-    """Check whether the image with manifest or index `root` is complete.
+    """Check whether all the blobs of an image are present.
 
     Args:
-        root: what the tag names
-        is_held: whether a blob is here
-        manifest: reads and parses a manifest that is held
+        root: the digest of the image's manifest or index
+        is_held: returns whether a blob is stored on this node
+        manifest: reads and parses a stored manifest
 
     Raises:
-        InvalidManifestError: `root` itself is not a manifest. A bad manifest further
-            down only makes its own branch incomplete.
+        InvalidManifestError: `root` is not a valid manifest. An invalid nested manifest only makes its own
+            branch incomplete.
     """
     visit = _Visit(is_held, manifest)
     visit.looked_at[root] = None

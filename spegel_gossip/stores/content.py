@@ -26,7 +26,7 @@ class ContentStoreError(SpegelGossipError):
 
 
 class ContentNotFoundError(ContentStoreError):
-    """The content is definitely not in the store."""
+    """The requested blob or tag is not in the store."""
 
     def __init__(self, what: Digest | TagName) -> None:
         self.what = what
@@ -34,7 +34,7 @@ class ContentNotFoundError(ContentStoreError):
 
 
 class ContentStoreUnavailableError(ContentStoreError):
-    """The store failed or is unreachable. This must not be treated as a miss."""
+    """The store failed or is unreachable. Callers must not treat this as missing content."""
 
 
 class ContentMismatchError(ContentStoreError):
@@ -47,19 +47,19 @@ class ContentMismatchError(ContentStoreError):
 
 @dataclass(frozen=True, slots=True)
 class Availability:
-    """Whether the store is usable, and why not."""
+    """Whether the content store is usable, with the reason if it is not."""
 
     is_connected: bool
-    """The store's service (containerd) responds, and the initial listing is complete."""
+    """Whether the backend (containerd or the layout) responds and its content has been listed."""
 
     is_readable: bool
-    """Stored blobs can be served, if only directly from disk."""
+    """Whether stored blobs can be served. They can be read from disk even while containerd is down."""
 
     reason: str = ""
     """The problem and its remedy, for logs, `/readyz` and `status`. Empty if healthy."""
 
     version: str = ""
-    """The version of the store's service. Empty if unknown or not applicable."""
+    """The version of containerd. Empty if it is unknown, or if the store is an image layout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,12 +68,12 @@ class PartialStatus:
 
     offset: int
     total: int
-    """The full size; 0 while the store does not know it."""
+    """The blob's full size in bytes, or 0 if the size is not known yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class BlobAdded:
-    """A complete blob was committed to the store."""
+    """Emitted when a complete blob is committed to the store."""
 
     digest: Digest
     size: int
@@ -81,14 +81,14 @@ class BlobAdded:
 
 @dataclass(frozen=True, slots=True)
 class BlobRemoved:
-    """A blob was removed from the store."""
+    """Emitted when a blob is removed from the store."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class TagChanged:
-    """A tag now points to `target`, and its image is complete on this node.
+    """Emitted when a tag is added or changed, provided that its image is complete on this node.
 
     Complete means the manifest, config and all layers of at least one platform, or everything that an
     artifact's manifest references. A tag whose image is incomplete is reported as removed.
@@ -97,31 +97,31 @@ class TagChanged:
     name: TagName
     target: Descriptor
     updated_at: float
-    """When the store last recorded the tag, unix seconds by its own clock."""
+    """When the store last updated the tag, as a Unix timestamp."""
 
 
 @dataclass(frozen=True, slots=True)
 class TagRemoved:
-    """A tag no longer resolves here."""
+    """Emitted when a tag is deleted, or when its image is no longer complete on this node."""
 
     name: TagName
 
 
 @dataclass(frozen=True, slots=True)
 class ImageChanged:
-    """An image record was created or updated. The image may be incomplete."""
+    """Emitted when an image record is created or updated. The image may be incomplete."""
 
     name: Reference
-    """Has either a tag or a digest."""
+    """The image's name, with either a tag or a digest but not both."""
 
     digest: Digest
     updated_at: float
 
     is_imported: bool = False
-    """Whether the record itself shows that it came from an archive."""
+    """Whether the record's annotations show that the image was imported from an archive."""
 
     is_spare: bool = False
-    """Copied from a peer for `--min-copies`: neither pulled nor imported here."""
+    """Whether the image was replicated from a peer for `--min-copies`, rather than pulled or imported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +131,7 @@ class ImageRemoved:
 
 @dataclass(frozen=True, slots=True)
 class PartialChanged:
-    """An ingest was opened or has grown."""
+    """Emitted when a blob's download starts or makes progress."""
 
     digest: Digest
     status: PartialStatus
@@ -139,21 +139,21 @@ class PartialChanged:
 
 @dataclass(frozen=True, slots=True)
 class PartialRemoved:
-    """An ingest ended, by commit or by abort."""
+    """Emitted when a blob's download is committed or aborted."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class PartialLeft:
-    """A writer closed an incomplete ingest. It grows again only if another pull resumes it."""
+    """Emitted when a blob's writer stops before the download is complete. Another pull may resume it."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class AvailabilityChanged:
-    """The store's `Availability` changed."""
+    """Emitted when the store's `Availability` changes."""
 
     availability: Availability
 
@@ -174,31 +174,34 @@ ContentEvent = (
 
 @runtime_checkable
 class BlobReader(Protocol):
-    """An open, committed blob. It stays readable even if the blob is garbage-collected.
+    """A reader for a complete blob. An open file stays readable even if the blob is garbage-collected.
 
     Implemented by `FileReader`, and by `ServiceReader` where there is no file access.
     """
 
     @property
     def size(self) -> int:
-        """Bytes in the whole blob."""
+        """The blob's size in bytes."""
 
     def fileno(self) -> int | None:
         """Return the blob's file descriptor, or None if it can be read only with `read_at`."""
 
     async def read_at(self, offset: int, length: int) -> bytes:
-        """Return up to `length` bytes from `offset`; empty only at the end.
+        """Read up to `length` bytes from `offset`. The result is empty only at the end of the blob.
 
         Raises:
             ContentStoreError: the read failed.
         """
 
     async def aclose(self) -> None:
-        """Release the descriptor. Safe to call twice."""
+        """Close the reader. Calling this twice is safe."""
 
 
 def is_committed(source: object) -> TypeIs[BlobReader]:
-    """Return whether an open source is a `BlobReader`; `isinstance` costs 40 µs more with Python 3.11."""
+    """Return whether `source` is a `BlobReader`, which reads a complete blob.
+
+    This avoids `isinstance`, which takes 40 µs longer for a protocol on Python 3.11.
+    """
     return hasattr(source, "read_at")
 
 
@@ -219,33 +222,33 @@ async def read_whole(reader: BlobReader) -> bytes:
 
 @runtime_checkable
 class PartialBlob(Protocol):
-    """A reader of a blob that is still being downloaded, in order. Implemented by `GrowingFile`."""
+    """A reader for a blob that is still being downloaded. Implemented by `GrowingFile`."""
 
     @property
     def total(self) -> int:
-        """The full size in bytes; 0 if unknown."""
+        """The blob's full size in bytes, or 0 if unknown."""
 
     def fileno(self) -> int:
-        """The descriptor of the growing file; it survives the commit."""
+        """Return the descriptor of the file being downloaded. It stays valid after the commit."""
 
     def poll(self) -> PartialStatus | None:
-        """Return the current progress, or None if the ingest was aborted.
+        """Return the download's progress, or None if the download was aborted.
 
-        After the commit `offset` equals `total` and stays so.
+        Once the blob is committed, `offset` equals `total`.
         """
 
     async def change(self) -> None:
-        """Wait until the ingest grows or ends. Changes can be missed, so callers must also poll."""
+        """Wait until the download advances or ends. Changes can be missed, so callers must also poll."""
 
     async def aclose(self) -> None:
-        """Release the descriptor. Safe to call twice."""
+        """Close the reader. Calling this twice is safe."""
 
 
 Emit = Callable[[ContentEvent], Awaitable[None]]
 
 
 class ContentStore(Protocol):
-    """The content on this node. Implemented by `ContainerdStore` and `LayoutStore`.
+    """Read access to this node's blobs and tags. Implemented by `ContainerdStore` and `LayoutStore`.
 
     `run` maintains an inventory and emits every change to it. The synchronous methods read that inventory and
     never block. The asynchronous ones may also check the disk or the service, so they find content whose
@@ -256,35 +259,35 @@ class ContentStore(Protocol):
         """Return whether the store can be used now."""
 
     def blobs(self) -> Mapping[Digest, int]:
-        """Return the held blobs with their sizes; a live view, do not keep it across an await."""
+        """Return the size of each stored blob. The mapping is a live view, which can change at any await."""
 
     def tags(self) -> Mapping[TagName, TagChanged]:
         """Return a live view of the tags whose images are complete on this node."""
 
     def partials(self) -> Mapping[Digest, PartialStatus]:
-        """Return the open ingests; a live view."""
+        """Return a live view of the progress of each blob that is being downloaded."""
 
     async def size(self, digest: Digest) -> int:
-        """Return the size of a held blob in bytes.
+        """Return the size of a stored blob in bytes.
 
         Raises:
-            ContentNotFoundError: the store lacks the blob.
-            ContentStoreUnavailableError: the store gave no usable answer.
+            ContentNotFoundError: the blob is not in the store.
+            ContentStoreUnavailableError: the store failed or is unreachable.
         """
 
     async def open(self, digest: Digest) -> BlobReader:
-        """Open a held blob.
+        """Open a stored blob for reading.
 
         Raises:
-            ContentNotFoundError: the store lacks the blob.
-            ContentStoreUnavailableError: the store gave no usable answer.
+            ContentNotFoundError: the blob is not in the store.
+            ContentStoreUnavailableError: the store failed or is unreachable.
         """
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
-        """Open the ingest of a blob that is still arriving.
+        """Open a blob that is still being downloaded, for reading.
 
         Raises:
-            ContentNotFoundError: there is no such ingest, or `partials` has it and its bytes cannot be read.
+            ContentNotFoundError: the blob is not being downloaded, or its file is not accessible.
         """
 
     async def resolve(self, name: TagName) -> TagChanged:
@@ -292,7 +295,7 @@ class ContentStore(Protocol):
 
         Raises:
             ContentNotFoundError: the tag is unknown, or its image is incomplete.
-            ContentStoreUnavailableError: the store gave no usable answer.
+            ContentStoreUnavailableError: the store failed or is unreachable.
         """
 
     async def run(self, emit: Emit) -> None:
@@ -312,7 +315,7 @@ class Ingest(Protocol):
 
     @property
     def total(self) -> int:
-        """The full size in bytes; 0 if unknown."""
+        """The blob's full size in bytes, or 0 if unknown."""
 
     async def write(self, data: bytes | memoryview) -> None:
         """Append bytes. A cancelled write either completes or does not start.
@@ -334,7 +337,7 @@ class Ingest(Protocol):
         """Discard the ingest and its data."""
 
     async def keep(self) -> None:
-        """Close the ingest. The next ingest of the same digest resumes at `offset`."""
+        """Close the ingest but keep its data, so that a later download can resume at `offset`."""
 
 
 class ContentWriter(Protocol):

@@ -21,10 +21,10 @@ from spegel_gossip.stores.content import ContentNotFoundError, ContentStoreUnava
 ALGORITHMS = ("sha256", "sha512")
 
 INGEST_DATA = "data"
-"""The growing file in an ingest's directory."""
+"""The name of the file that receives the downloaded bytes, in an ingest's directory."""
 
 MAX_INGESTS = 1_024
-"""Maximum number of ingests tracked, at one inotify watch each.
+"""The maximum number of ingests (downloads in progress) to track. Each needs one inotify watch.
 
 A node pulls a few dozen blobs at a time. containerd removes abandoned ingests within a day, and `gc` removes
 those of a layout.
@@ -35,7 +35,7 @@ MAX_REF_BYTES = 4_096
 
 
 class ContentRoot:
-    """The directory of a content store that this process can read."""
+    """A content store's directory on disk, which contains `blobs/` and `ingest/`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -46,7 +46,7 @@ class ContentRoot:
         self._ingests = os.fspath(self.ingests)
 
     def is_readable(self) -> bool:
-        """Return whether blobs could be opened here now."""
+        """Return whether the directory exists and this process has permission to read its blobs."""
         return os.access(self.path, os.R_OK | os.X_OK) and (
             not self.blobs.exists() or os.access(self.blobs, os.R_OK | os.X_OK)
         )
@@ -54,7 +54,7 @@ class ContentRoot:
     def is_to_come(self) -> bool:
         """Return whether the directory does not exist yet, but its parent is readable.
 
-        containerd 2 makes its content directory with its first ingest.
+        containerd 2 creates its content directory only when the first download starts.
         """
         try:
             return not self.path.exists() and os.access(self.path.parent, os.R_OK | os.X_OK)
@@ -62,7 +62,7 @@ class ContentRoot:
             return False  # an unprivileged user may not be allowed to stat it
 
     def blob_path(self, digest: Digest) -> str:
-        """Return the file of a committed blob, whether it exists or not."""
+        """Return the path of a committed blob's file, without checking that the file exists."""
         return f"{self._blobs}/{digest.algorithm}/{digest.hex}"
 
     def blob_size(self, digest: Digest) -> int | None:
@@ -84,23 +84,25 @@ class ContentRoot:
         except FileNotFoundError as exc:
             if not self.blobs.is_dir():
                 raise ContentStoreUnavailableError(
-                    f"{self.blobs} is gone: mount the content root again"
+                    f"the blob directory {self.blobs} no longer exists: mount the content directory again"
                 ) from exc
-            raise BlobVanishedError(digest, "its file is gone") from exc
+            raise BlobVanishedError(digest, "the blob's file no longer exists") from exc
         except OSError as exc:
-            raise ContentStoreUnavailableError(f"a blob cannot be opened: {exc}") from exc
+            raise ContentStoreUnavailableError(f"cannot open blob {digest}: {exc}") from exc
         actual = os.fstat(reader.fileno()).st_size
         if actual != size:
             reader.close()
-            raise BlobVanishedError(digest, f"its file has {actual} bytes instead of {size}")
+            raise BlobVanishedError(digest, f"the blob's file has {actual} bytes instead of {size}")
         return reader
 
     def read_manifest(self, digest: Digest) -> bytes:
-        """Read a manifest's bytes, up to one byte past the size limit.
+        """Read a manifest's bytes.
+
+        An oversized file is cut one byte past the limit, so parsing rejects it.
 
         Raises:
             ContentNotFoundError: the file does not exist.
-            ContentStoreUnavailableError: it cannot be read.
+            ContentStoreUnavailableError: the file cannot be read.
         """
         try:
             with Path(self.blob_path(digest)).open("rb") as file:
@@ -108,10 +110,10 @@ class ContentRoot:
         except FileNotFoundError as exc:
             raise ContentNotFoundError(digest) from exc
         except OSError as exc:
-            raise ContentStoreUnavailableError(f"{self.path} cannot be read: {exc}") from exc
+            raise ContentStoreUnavailableError(f"cannot read a manifest from {self.path}: {exc}") from exc
 
     def digests(self) -> set[Digest]:
-        """Return the digests of all files in `blobs/`, of every namespace."""
+        """Return the digests of all files in `blobs/`, regardless of their containerd namespace."""
         found = set()
         for algorithm in ALGORITHMS:
             for name in _names(self.blobs / algorithm):
@@ -121,11 +123,11 @@ class ContentRoot:
         return found
 
     def ingest_ids(self) -> list[str]:
-        """Return the ids of the ingests that are open, at most MAX_INGESTS of them."""
+        """Return the names of the directories under `ingest/`, up to `MAX_INGESTS`."""
         return sorted(_names(self.ingests))[:MAX_INGESTS]
 
     def ingest_ref(self, ingest_id: str) -> str | None:
-        """Return an ingest's ref, which ends in `layer-sha256:…`, or None before it is written."""
+        """Return an ingest's name, such as `layer-sha256:…`, or None if its `ref` file is not written yet."""
         return self._ingest_file(ingest_id, "ref") or None
 
     def ingest_total(self, ingest_id: str) -> int:
@@ -135,7 +137,7 @@ class ContentRoot:
         return int(text) if is_size else 0
 
     def ingest_data(self, ingest_id: str) -> Path:
-        """Return the growing file of an ingest."""
+        """Return the path of the file that receives an ingest's downloaded bytes."""
         return self.ingests / ingest_id / INGEST_DATA
 
     def ingest_size(self, ingest_id: str) -> int:
@@ -194,7 +196,7 @@ class OpenFile:
 
 
 class FileReader(OpenFile):
-    """A committed blob's file."""
+    """A `BlobReader` that reads a committed blob from its file."""
 
     def __init__(self, descriptor: int, size: int) -> None:
         super().__init__(descriptor)
@@ -214,7 +216,7 @@ class FileReader(OpenFile):
 
 
 def _read(lent: list[int], offset: int, length: int) -> bytes:
-    """Take ownership of the descriptor in `lent`, read from it and close it."""
+    """Pop the file descriptor from the `handoff` list, read from it and close it."""
     try:
         descriptor = lent.pop()
     except IndexError:

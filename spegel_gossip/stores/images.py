@@ -1,7 +1,7 @@
 """Tracks which tagged images are complete on this node.
 
-An image is checked again whenever one of its blobs is added or removed. Its tag therefore appears with the
-last layer, and disappears when the first one is garbage-collected.
+An image is checked again whenever one of its blobs is added or removed. Its tag is therefore published when
+the last layer is stored, and withdrawn as soon as any layer is garbage-collected.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 MAX_MANIFESTS_CACHED = 8_192
-"""Parsed manifests kept, about 5 kB each. A node with 200 images needs 400, a build host some thousands."""
+"""The size of the manifest cache, at about 5 kB per entry. A node with 200 images needs 400 entries."""
 
 JUDGE_BURST = 64
-"""Images checked before yielding to the event loop, about 3 ms of work."""
+"""The number of images to check before yielding to the event loop, about 3 ms of work."""
 
 
 class Images:
@@ -89,7 +89,10 @@ class Images:
         return list(names)
 
     def judge(self, name: str) -> bool:
-        """Check and publish an image's completeness. Return False if its manifests are not loaded yet."""
+        """Check whether all of an image's blobs are present, and update its tag in the inventory.
+
+        Returns False if the check must be repeated because the image's manifests are not loaded yet.
+        """
         self._unread.pop(name, None)
         record = self._records.get(name)
         if record is None or record.tag is None:
@@ -111,7 +114,7 @@ class Images:
     async def judge_all(
         self, names: Iterable[str], load: Callable[[list[ImageRecord]], Awaitable[None]]
     ) -> None:
-        """Check images in batches, calling `load` for those whose manifests are not cached."""
+        """Check the named images for completeness, calling `load` to read any uncached manifests."""
         remaining = iter(dict.fromkeys(names))
         while batch := list(islice(remaining, JUDGE_BURST)):
             unread = [name for name in batch if not self.judge(name)]
@@ -176,7 +179,10 @@ class Images:
 
 
 def _newest(aliases: Iterable[ImageRecord]) -> ImageRecord:
-    """Choose among records whose names are one reference, such as index.docker.io and docker.io."""
+    """Return the most recently updated of several records for the same image name.
+
+    Such aliases occur because `index.docker.io/…` and `docker.io/…` are the same reference.
+    """
     return max(aliases, key=lambda one: (one.updated_at, one.name))
 
 

@@ -6,7 +6,9 @@ CONNECTED = Gauge("spegel_gossip_store_connected", "1 if the content store is co
 BLOBS = Gauge("spegel_gossip_store_blobs", "Blobs in the content store.")
 BLOB_BYTES = Gauge("spegel_gossip_store_blob_bytes", "Total size of the blobs in the content store.")
 TAGS = Gauge("spegel_gossip_store_tags", "Tags whose image is complete on this node.")
-PARTIALS = Gauge("spegel_gossip_store_partials", "Blobs being downloaded.")
+PARTIALS = Gauge(
+    "spegel_gossip_store_partials", "Blobs that are currently being downloaded into the content store."
+)
 
 IMAGES_SKIPPED = Counter(
     "spegel_gossip_store_images_skipped_total", "Images not shared because of an invalid manifest."
@@ -20,16 +22,21 @@ INOTIFY_OVERFLOWS = Counter(
 )
 
 LOSSES = Counter("spegel_gossip_containerd_losses_total", "Times the connection to containerd was lost.")
-RPC_ERRORS = Counter("spegel_gossip_containerd_rpc_errors_total", "Failed gRPC calls.", ["code"])
-RECONCILES = Counter("spegel_gossip_containerd_reconciles_total", "Full reconciliations with containerd.")
+RPC_ERRORS = Counter(
+    "spegel_gossip_containerd_rpc_errors_total", "Failed gRPC calls to containerd, by status code.", ["code"]
+)
+RECONCILES = Counter(
+    "spegel_gossip_containerd_reconciles_total",
+    "Full resynchronisations of the mirror's content list with containerd.",
+)
 RECONCILE_SECONDS = Histogram(
     "spegel_gossip_containerd_reconcile_seconds",
-    "Duration of a full reconciliation.",
+    "Time taken to resynchronise the mirror's content list with containerd.",
     buckets=(0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30),
 )
 RECONCILE_CORRECTIONS = Counter(
     "spegel_gossip_containerd_reconcile_corrections_total",
-    "Blobs added or removed by a reconciliation because their event was missed.",
+    "Blob additions and removals whose event was missed and that a full resynchronisation found.",
 )
 WRONG_BLOBS = Counter(
     "spegel_gossip_containerd_wrong_blobs_total",

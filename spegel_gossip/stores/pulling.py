@@ -12,7 +12,7 @@ PULL_TIMEOUT: Final = 3_600.0
 """Seconds after which a pull is cancelled."""
 
 MAX_DETAIL: Final = 600
-"""Characters kept from the end of a store's error message, where the cause is."""
+"""The maximum length of a pull's error detail. The end of the message is kept, as it states the cause."""
 
 
 class PullProblem(IntEnum):
@@ -24,13 +24,13 @@ class PullProblem(IntEnum):
 
     UNKNOWN_IMAGE = 2
     UNAUTHORISED = 3
-    """The registry wants credentials that the node's own configuration does not have."""
+    """The registry requires credentials that are not configured on the node."""
 
     UNSUPPORTED = 4
     """The node's store or release does not support pulling."""
 
     UNAVAILABLE = 5
-    """The store is down."""
+    """The node's content store is unavailable."""
 
     FILTERED = 6
     """A filter excludes the image, so every node would fetch it from the registry."""
@@ -39,10 +39,10 @@ class PullProblem(IntEnum):
     """The node's pull queue is full."""
 
     UNREACHABLE = 8
-    """The node does not answer."""
+    """The node did not respond to the pull request."""
 
     STOPPED = 9
-    """The requester cancelled the pull or went away."""
+    """The requester cancelled the pull or disconnected."""
 
     TIMED_OUT = 10
     REGISTRY_DOWN = 11
@@ -50,7 +50,7 @@ class PullProblem(IntEnum):
 
 
 class PullFailedError(SpegelGossipError):
-    """The store did not pull the image."""
+    """The content store failed to pull an image. `problem` classifies the failure."""
 
     def __init__(self, problem: PullProblem, detail: str) -> None:
         self.problem = problem
@@ -59,7 +59,7 @@ class PullFailedError(SpegelGossipError):
 
 
 class ImagePuller(Protocol):
-    """Pulls through this node's mirror with the store's own credentials.
+    """Pulls an image into this node's store through the mirror, using the node's registry credentials.
 
     Implemented by `ContainerdPuller` and `LayoutPuller`.
     """

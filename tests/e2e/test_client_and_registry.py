@@ -400,7 +400,7 @@ def test_two_pulls_of_one_image_share_the_work(registry: LoopbackRegistry, tmp_p
         (("pull", "a", "--auth-file", "/missing"), 2, "--auth-file"),
         (("pull", "localhost:1/a"), 1, "cannot connect"),
         (("pull", f"{'a' * 64}.example/a"), 2, "not an image reference"),
-        (("pull", "127.0.0.1:70636/a"), 2, "a port is a number"),
+        (("pull", "127.0.0.1:70636/a"), 2, "the port must be a number"),
         (("push", "/missing", "localhost:1/a"), 1, "OCI image layout"),
         (("serve", "/missing"), 1, "OCI image layout"),
         (("serve", "/missing", "--listen", "here"), 2, "--listen"),

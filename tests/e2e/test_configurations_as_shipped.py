@@ -151,7 +151,7 @@ def test_hosts_write_warns_before_a_config_path_would_take_the_node_out_of_its_c
     for command in (["hosts", "write"], ["doctor", f"--state-dir={node.directory}/state"]):
         told = told_by(node, *command)
         assert f"first move registry.{setting} from" in told
-        assert "the node is NotReady" in told
+        assert "makes the node NotReady" in told
 
     # Who does it all the same is told what it was.
     node.containerd.more_config += f'[{plugin}.registry]\n  config_path = "{node.directory / "own"}"\n'

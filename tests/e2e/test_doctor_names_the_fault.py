@@ -198,7 +198,7 @@ FAULTS = [
     Fault("another content root", "cannot be read", "--containerd-root", root_elsewhere),
     Fault("config_path is not set", "does not read", "set config_path", config_path_unset),
     Fault(
-        "no hosts.toml names the mirror", "names http://127.0.0.1:5000 first", "give --write-hosts", not_named
+        "no hosts.toml names the mirror", "lists http://127.0.0.1:5000 first", "give --write-hosts", not_named
     ),
     Fault(
         "layers are discarded",

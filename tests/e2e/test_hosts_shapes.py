@@ -197,7 +197,7 @@ def test_a_directory_that_is_mounted_read_only_is_named_with_its_remedy(lab: Lab
     done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30)
 
     assert done.returncode == 2
-    assert "read-only file system: mount it writable" in done.stderr
+    assert "read-only file system: mount the directory read-write" in done.stderr
     assert tree(certs) == before
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from spegel_gossip.errors import ConfigError
 
 CONTENT_PLUGIN = "io.containerd.content.v1.content"
-"""The directory of the content store beneath containerd's root."""
+"""The name of the content store's directory under containerd's root."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,7 +22,7 @@ class ContainerdConfig:
     """The namespace whose images are shared; the kubelet's is k8s.io."""
 
     root: Path = Path("/var/lib/containerd")
-    """containerd's own root; blobs are read from the content store beneath it."""
+    """containerd's root directory. Blobs are read directly from the content store under it."""
 
     call_timeout: float = 5.0
     """Timeout in seconds for a small call, which normally takes 1 ms."""
@@ -51,5 +51,6 @@ class ContainerdConfig:
             raise ConfigError(f"--containerd-root {self.root}: give the absolute path of containerd's root")
         if not self.namespace or not all(c.isalnum() or c in "._-" for c in self.namespace):
             raise ConfigError(
-                f"--containerd-namespace {self.namespace!r}: use letters, digits, '.', '_' and '-' (k8s.io)"
+                f"--containerd-namespace {self.namespace!r} is invalid: use letters, digits, '.', '_' and "
+                "'-', as in k8s.io"
             )

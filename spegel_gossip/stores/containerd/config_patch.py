@@ -1,4 +1,4 @@
-"""Renders a change to containerd's configuration as a diff, and names the command that applies it."""
+"""Renders a suggested change to containerd's configuration as a diff, with restart instructions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _RESTART_COMMANDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """One key to set."""
+    """A suggested change to containerd's configuration file: set `key` to `value` in a TOML table."""
 
     table: str
     """The table's header, without brackets."""
@@ -34,18 +34,18 @@ class Edit:
 
     @property
     def line(self) -> str:
-        """The assignment, in TOML."""
+        """The `key = value` line in TOML syntax."""
         return f"{self.key} = {json.dumps(self.value, ensure_ascii=False)}"
 
 
 def restart_advice(file: str) -> str:
-    """Return how to restart the containerd that reads this file."""
+    """Return instructions for restarting containerd, guessing the platform from its config file's path."""
     commands = (command for part, command in _RESTART_COMMANDS.items() if part in file)
     return f"restart containerd ({next(commands, '`systemctl restart containerd`')})"
 
 
 def render_diff(file: str, text: str, edits: Sequence[Edit], *, preamble: str = "") -> str:
-    """Return a unified diff, or nothing if the edits cannot be made line by line.
+    """Return a unified diff that applies `edits` to a file, or "" if the result would be invalid TOML.
 
     The diff has no context lines, because neighbouring lines may hold registry passwords.
 

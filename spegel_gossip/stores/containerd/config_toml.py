@@ -24,7 +24,7 @@ NODE_ROOT: Final = Path("/host")
 """Prefix under which the chart mounts the node's configuration directory."""
 
 MAX_FILES: Final = 64
-"""Limit on the configuration file plus its imports."""
+"""The maximum number of configuration files to read, including imports."""
 
 MAX_FILE_BYTES: Final = 1024 * 1024
 
@@ -36,7 +36,7 @@ OLDEST_PLUGIN: Final = "cri"
 Release = tuple[int, int]
 _WITH_NEW_PLUGIN: Final = (2, 0)
 WITH_TRANSFER: Final = (2, 1)
-"""From this release, pulls use the transfer service, which treats `config_path` as one directory."""
+"""The first release that pulls with the transfer service, which treats `config_path` as one directory."""
 
 _WITH_DEFAULT_PATH: Final = (2, 2)
 _WITH_FORMAT_4: Final = (2, 3)
@@ -54,7 +54,7 @@ _GENERATED_FROM: Final = re.compile(r"DO NOT EDIT\. Use ([\w.-]+) instead")
 """The notice in the file that k3s and RKE2 regenerate on each start."""
 
 ConfigFiles = Sequence[tuple[Path, Mapping[str, Any]]]
-"""containerd's configuration file, then what it imports, in the order in which containerd reads them."""
+"""The path and parsed content of containerd's configuration file and its imports, in load order."""
 
 
 _Table = tuple[Path, str, dict[str, Any]]
@@ -63,7 +63,7 @@ _Table = tuple[Path, str, dict[str, Any]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Registries:
-    """The settings that decide whether hosts.toml is read."""
+    """The containerd settings that determine whether it reads hosts.toml and whether it keeps layers."""
 
     config_path: str = ""
     conflicts: tuple[str, ...] = ()
@@ -75,17 +75,17 @@ class Registries:
     discards_layers: bool = False
 
     is_linked: bool = False
-    """The list, read as one path, leads to its first directory (see `hosts.link`)."""
+    """Whether a symlink makes the whole `config_path` list resolve to its first entry (`hosts.link`)."""
 
     @property
     def link_target(self) -> Path | None:
-        """The first directory, if `config_path` is a list that containerd treats as one path."""
+        """The first directory of `config_path` if containerd misreads the list as one path, else None."""
         first, colon, _ = self.config_path.partition(":")
         return Path(first) if colon and not self.reads_lists else None
 
     @property
     def directories(self) -> list[Path]:
-        """The directories that containerd actually reads."""
+        """The directories in which containerd actually looks for hosts.toml files."""
         found = [stable_path(Path(part)) for part in self.config_path.split(":") if part]
         if self.link_target is not None:
             return found[:1] if self.is_linked else []
@@ -94,7 +94,7 @@ class Registries:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PluginTable:
-    """The file and plugin table in which registry settings take effect."""
+    """The location of containerd's registry settings: a configuration file and a plugin's TOML table."""
 
     plugin: str
     file: str
@@ -116,13 +116,14 @@ class PluginTable:
 
 
 def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | None:
-    """Return containerd's configuration file and the root it is visible under; None if not found.
+    """Locate containerd's configuration file, or return None if it cannot be found.
 
-    The path comes from containerd's command line. k3s blanks its arguments and a pod cannot see the
+    Returns the file's path on the node, and the directory under which this process sees the node's file
+    system. The path comes from containerd's command line. k3s blanks its arguments and a pod cannot see the
     process, so the fallback is the file next to the hosts directory.
     """
     roots = [NODE_ROOT, Path("/")]
-    # A pod that sees the node's /etc/containerd without a file in it: containerd runs on its defaults.
+    # If the node's /etc/containerd is mounted but has no file, containerd runs on its defaults.
     usual = (DEFAULT_FILE, NODE_ROOT) if node_root(DEFAULT_FILE) == NODE_ROOT else None
     with suppress(OSError):  # the process belongs to another user
         if (process := _listener(address)) is not None:
@@ -140,12 +141,12 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
 
 
 def node_root(path: Path) -> Path:
-    """Return the root under which this process sees the parent directory of a path on the node."""
+    """Return the prefix for accessing a node's path: `/host` if its parent is mounted there, else `/`."""
     return NODE_ROOT if os.access(_under_root(path.parent, NODE_ROOT), os.X_OK) else Path("/")
 
 
 def with_link(registries: Registries) -> Registries:
-    """Return the settings with `is_linked` read from the disk."""
+    """Return a copy of the settings in which `is_linked` says whether the `config_path` symlink exists."""
     if (first := registries.link_target) is not None and first.is_absolute():
         root = node_root(first)
         with suppress(OSError):
@@ -155,7 +156,11 @@ def with_link(registries: Registries) -> Registries:
 
 
 def text_of(target: PluginTable, root: Path) -> str | None:
-    """Return the content of the file to edit; None if it must first be copied from another."""
+    """Return the text of the configuration file to edit.
+
+    A missing default file counts as empty. Any other missing file gives None, because it is a template that
+    the operator must first create as a copy of the generated file.
+    """
     try:
         return _text(Path(target.file), root)
     except FileNotFoundError:
@@ -163,7 +168,7 @@ def text_of(target: PluginTable, root: Path) -> str | None:
 
 
 def version_line(release: Release) -> str:
-    """Return the first line of a new configuration file."""
+    """Return the `version = N` line that a new configuration file needs for this containerd release."""
     return f"version = {2 if release < _WITH_NEW_PLUGIN else 3}"
 
 
@@ -186,13 +191,13 @@ def _listener(address: Path) -> Path | None:
 
 
 def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
-    """Return the file and its imports, in the order that containerd reads them.
+    """Parse containerd's configuration file and its imports, in the order that containerd reads them.
 
     The result is empty if the default file does not exist, because containerd runs without it.
 
     Raises:
-        OSError: one cannot be read.
-        TextFileError: one is not valid TOML.
+        OSError: a file cannot be read.
+        TextFileError: a file is not valid TOML.
     """
     if file == DEFAULT_FILE and not _under_root(file, root).exists():
         return []
@@ -242,7 +247,7 @@ def parse_release(version: str) -> Release | None:
 
 
 def from_status(config: Mapping[str, Any]) -> Registries | None:
-    """Parse the CRI plugin's verbose status; None if it has no registry settings (2.x)."""
+    """Extract the registry settings from the CRI plugin's status. Return None if absent, as in 2.x."""
     registry = _table(config, "registry")
     if "configPath" not in registry:
         return None
@@ -254,7 +259,7 @@ def from_status(config: Mapping[str, Any]) -> Registries | None:
 
 
 def from_exports(exports: Mapping[str, str]) -> Registries | None:
-    """Parse the image plugin's exports; None before 2.4."""
+    """Extract the registry settings that the CRI image plugin exports. Return None before containerd 2.4."""
     if "RegistryConfigPath" not in exports:
         return None
     discards = exports.get("DiscardUnpackedLayers") == "true"
@@ -264,7 +269,7 @@ def from_exports(exports: Mapping[str, str]) -> Registries | None:
 
 
 def from_files(release: Release, files: ConfigFiles) -> Registries:
-    """Return the effective settings of the merged files."""
+    """Return the registry settings that this containerd release derives from its configuration files."""
     settings = _settings(release, files)
     registry = _table(settings, "registry")
     switches = ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")
@@ -282,9 +287,10 @@ def from_files(release: Release, files: ConfigFiles) -> Registries:
 
 
 def table_to_edit(release: Release, files: ConfigFiles, *, file: Path) -> PluginTable:
-    """Return the table to edit: the one with registry settings that takes precedence, or the default.
+    """Return the TOML table in which the operator should change the registry settings.
 
-    `file` is the path to create if containerd runs without a configuration file.
+    This is the highest-precedence table that already has registry settings, or else the release's default
+    table. `file` is the path to create if containerd runs without a configuration file.
     """
     usual = OLD_PLUGIN if release < _WITH_NEW_PLUGIN else NEW_PLUGIN
     if not files:
@@ -297,11 +303,11 @@ def table_to_edit(release: Release, files: ConfigFiles, *, file: Path) -> Plugin
 
 
 def in_template(target: PluginTable, root: Path) -> PluginTable:
-    """If the file is generated, return the same table in its template.
+    """Redirect `target` to the template file if the configuration is generated, as on k3s and MicroK8s.
 
     Raises:
         OSError: the file cannot be read.
-        TextFileError: it cannot be decoded.
+        TextFileError: the file cannot be decoded.
     """
     path = Path(target.file)
     if not _under_root(path, root).exists():
@@ -315,16 +321,16 @@ def in_template(target: PluginTable, root: Path) -> PluginTable:
 
 
 def default_table(release: Release) -> PluginTable:
-    """Return the table to edit when the configuration file is not visible."""
+    """Return the release's default table for registry settings, for when its files cannot be read."""
     file = "containerd's configuration"
     if release < _WITH_NEW_PLUGIN:
         return PluginTable(plugin=OLD_PLUGIN, file=file)
-    note = f' (if that has `version = 2` and a table [plugins."{OLD_PLUGIN}".registry], there)'
+    note = f' (if the file has `version = 2` and a [plugins."{OLD_PLUGIN}".registry] table, use that table)'
     return PluginTable(plugin=NEW_PLUGIN, file=file, note=note)
 
 
 def _settings(release: Release, files: ConfigFiles) -> Mapping[str, Any]:
-    """Return the image settings, merged and migrated as this release does it."""
+    """Return the CRI image settings after merging and migrating the files as this containerd release does."""
     groups = [[[table for _, _, table in kind] for kind in group] for group in _tables(release, files)]
     if release < _WITH_NEW_PLUGIN:
         # The last table replaces all earlier ones.
@@ -333,10 +339,11 @@ def _settings(release: Release, files: ConfigFiles) -> Mapping[str, Any]:
 
 
 def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table], list[_Table]]]:
-    """Yield the new tables, and the old ones that override them, for each group of files.
+    """Yield the 2.x-style and 1.x-style CRI plugin tables of each group of files that is migrated together.
 
-    Up to 2.2 all files are migrated together under one version; from 2.3 each is migrated separately. Old
-    tables apply only if that version is older than the release's own format.
+    Up to containerd 2.2, all files form one group with one format version. From 2.3, each file is its own
+    group. The 1.x tables override the 2.x tables, but apply only if the group's version is older than the
+    release's own format.
     """
     own_format = 3 if release < _WITH_FORMAT_4 else 4
     for group in [files] if release < _WITH_FORMAT_4 else [[one] for one in files]:
@@ -348,7 +355,7 @@ def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table]
 
 
 def _flat(old_table: dict[str, Any]) -> dict[str, Any]:
-    """Convert the old table's layout to the new one."""
+    """Convert a 1.x CRI plugin table to the 2.x layout by hoisting the keys of its `containerd` subtable."""
     return old_table | _table(old_table, "containerd")
 
 

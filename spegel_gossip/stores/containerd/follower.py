@@ -1,8 +1,10 @@
-"""Keeps the inventory in sync with containerd: connects, reconciles, then follows events.
+"""Keeps the inventory in sync with containerd by listing its content and then following its events.
 
-One task owns the connection and reconnects after every failure. A request that arrives before its event
-can trigger the same lookups, `refresh_blobs` and `refresh_image`. Removals come from the disk watch.
-They are recorded during a reconciliation, so that its older listing does not restore them.
+One task owns the connection and reconnects after every failure. A request for content whose event has not
+arrived yet can query containerd through `refresh_blobs` and `refresh_image`.
+
+Blob removals are detected on disk. Removals that happen during a full listing (a reconciliation) are
+recorded, so that the outdated listing does not add those blobs back.
 """
 
 from __future__ import annotations
@@ -37,10 +39,10 @@ from spegel_gossip.stores.inventory import ImageRecord, Inventory, reference_of
 log = structlog.get_logger(__name__)
 
 MAX_PENDING = 4_096
-"""Limit on queued digests and names. Beyond it, one full reconciliation runs instead."""
+"""The maximum number of queued lookups. If it is exceeded, all content is listed again instead."""
 
 DEBOUNCE_INTERVAL = 0.01
-"""Seconds to batch events, so that twenty layers cost one round of calls."""
+"""Seconds to wait for further events, so that a burst of events is handled in one batch."""
 
 BLOB_RETRIES = 8
 """Retries, with exponential backoff over 5 s, for a blob that is on disk but not yet listed.
@@ -50,12 +52,13 @@ still unlisted afterwards belongs to another namespace.
 """
 
 BLOB_BURST = 256
-"""Blobs processed before yielding to other tasks: about 2 ms."""
+"""The number of blobs to process before yielding to other tasks, about 2 ms of work."""
 
 COLLECTION_INTERVAL = 10.0
-"""Seconds from an image's deletion to the next reconciliation, enough for garbage collection.
+"""Seconds to wait for garbage collection after an image is deleted, before listing all content again.
 
-If another namespace keeps the files, only containerd's listing shows that ours has lost them.
+If another namespace uses the same blobs, their files stay on disk. Only containerd's listing then shows that
+they were removed from this namespace.
 """
 
 INGEST_POLL_INTERVAL = 2.0
@@ -104,7 +107,7 @@ class ContainerdFollower:
                 self.queue.examine(name)
 
     async def run(self) -> None:
-        """Follow until cancelled."""
+        """Watch containerd and its content directory until cancelled, reconnecting as needed."""
         configured = ContentRoot(self._config.root / CONTENT_PLUGIN)
         if configured.is_readable() or configured.is_to_come():
             self.disk.follow(configured)
@@ -139,7 +142,7 @@ class ContainerdFollower:
                 await trio.sleep(retry)
                 retry = min(2 * retry, self._config.max_retry_interval)
         finally:
-            self.link.cut("the store is shut down")
+            self.link.cut("the connection to containerd is closed because the mirror is shutting down")
 
     async def _follow_one_subscription(self) -> None:
         # Subscribe before reconciling, so that no change is missed in between.
@@ -238,7 +241,7 @@ class ContainerdFollower:
         self._connected(result, corrections=len(result.added) + len(result.removed))
 
     async def refresh_blobs(self, digests: Collection[Digest]) -> None:
-        """Add to the inventory those of these blobs that containerd has.
+        """Look up these blobs in containerd, and add the ones that exist to the inventory.
 
         Raises:
             ContentStoreUnavailableError: containerd is unavailable.
@@ -273,7 +276,7 @@ class ContainerdFollower:
         await self._add_and_evaluate(found, name)
 
     async def _add_and_evaluate(self, found: dict[Digest, int], *names: str) -> None:
-        """Add blobs, then re-evaluate the named images and those that depend on the blobs."""
+        """Add blobs to the inventory, then recheck the completeness of the named and the affected images."""
         root = self.disk.root
         # A file may have been deleted since containerd listed it.
         there = {one: size for one, size in found.items() if root is None or root.blob_size(one) is not None}
@@ -304,7 +307,7 @@ class ContainerdFollower:
     def _connected(self, result: Survey, *, corrections: int) -> None:
         reason = ""
         if self._config.namespace not in result.namespaces:
-            # The first pull creates it. It is only suspicious if other namespaces exist.
+            # The first pull creates the namespace, so its absence is only suspicious if others exist.
             if result.namespaces:
                 reason = (
                     f"containerd has no namespace {self._config.namespace!r} (it has: "
@@ -313,8 +316,8 @@ class ContainerdFollower:
             self.queue.reconcile(after=NAMESPACE_POLL_INTERVAL)
         elif result.root is None:
             reason = (
-                f"containerd's content cannot be read under {self._config.root}, so blobs go through its "
-                "socket, slowly: mount the directory, or correct --containerd-root"
+                f"containerd's content cannot be read under {self._config.root}, so blobs are read through "
+                "its socket, which is slower: mount the directory, or correct --containerd-root"
             )
         if self._is_connected:
             metrics.RECONCILE_CORRECTIONS.inc(corrections)
@@ -355,7 +358,7 @@ async def _cancel_at_end(subscription: Subscription) -> None:
 
 
 class WorkQueue:
-    """A queue of lookups with due times. Any task may add to it; one task consumes it."""
+    """A queue of scheduled containerd lookups. Any task may add to the queue, and one task consumes it."""
 
     def __init__(self) -> None:
         self._pending: dict[Digest | str | None, tuple[float, int]] = {}
@@ -373,7 +376,7 @@ class WorkQueue:
         self._add(name, after=DEBOUNCE_INTERVAL)
 
     def reconcile(self, *, after: float) -> None:
-        """Schedule a reconciliation within `after` seconds."""
+        """Schedule a full listing of containerd's content within `after` seconds."""
         self._add(None, after=after)
 
     def _add(self, item: Digest | str | None, *, after: float, attempt: int = 0) -> None:
@@ -387,13 +390,13 @@ class WorkQueue:
         return None in self._pending and self._pending[None][0] <= trio.current_time()
 
     def clear(self) -> dict[Digest, int]:
-        """Empty the queue before a reconciliation; return the pending digests and their attempts."""
+        """Empty the queue, and return the attempt count of each blob lookup that was pending."""
         forgotten = {one: attempt for one, (_, attempt) in self._pending.items() if isinstance(one, Digest)}
         self._pending.clear()
         return forgotten
 
     def take(self) -> dict[Digest | str, int]:
-        """Take the blobs and images that are due, each with the number of this attempt."""
+        """Remove and return the blob and image lookups that are due, with their attempt counts."""
         now = trio.current_time()
         due = {one: attempt for one, (at, attempt) in self._pending.items() if one is not None and at <= now}
         for item in due:
@@ -401,7 +404,7 @@ class WorkQueue:
         return due
 
     async def wait(self, until: float) -> None:
-        """Return when something is due, or at `until`."""
+        """Wait until a queued item is due or the deadline `until` passes."""
         while True:
             next_at = min([until, *(at for at, _ in self._pending.values())])
             if next_at <= trio.current_time():

@@ -1,6 +1,6 @@
-"""Checks whether containerd reads our hosts.toml, using its API and its configuration files.
+"""Checks whether containerd reads the mirror's hosts.toml, using its API and its configuration files.
 
-If it does not, the finding gives the edit to make.
+A failed check includes the configuration change that fixes the problem.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ CRI_NAMESPACE: Final = "k8s.io"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Configuration:
-    """What is known of containerd's configuration."""
+    """containerd's registry configuration, as reported by its API and as written in its files."""
 
     version: str
     release: Release
     target: PluginTable
-    """The table to edit."""
+    """The file and TOML table in which the operator should change the registry settings."""
 
     reported: Registries | None = None
     """The settings that the running containerd reports (1.x, and 2.4 or later)."""
 
     written: Registries | None = None
-    """The settings in its files, if visible. It may not have loaded them yet."""
+    """The settings in containerd's files, if readable. containerd may not have loaded them yet."""
 
     has_cri: bool = True
 
@@ -59,11 +59,11 @@ class Configuration:
 
     @property
     def known(self) -> Registries | None:
-        """The best estimate of the settings in effect."""
+        """The settings in effect: those that containerd reports, or else those in its files."""
         return self.reported or self.written
 
     def with_links(self) -> Configuration:
-        """Return a copy that reflects whether the `config_path` link exists now."""
+        """Return a copy that is updated with whether the `config_path` symlink currently exists on disk."""
         reported, written = (one and config_toml.with_link(one) for one in (self.reported, self.written))
         return replace(self, reported=reported, written=written)
 
@@ -71,7 +71,9 @@ class Configuration:
 def read_configuration(
     service: ContainerdService, address: Path, hosts_dirs: Sequence[Path]
 ) -> Configuration | None:
-    """Query containerd and read its files; None if its version cannot be parsed. Blocks.
+    """Read containerd's registry configuration from its API and its files.
+
+    This call blocks. It returns None if containerd's version cannot be parsed.
 
     Raises:
         ContentStoreUnavailableError: containerd is unavailable.
@@ -96,7 +98,7 @@ def read_configuration(
     reported = config_toml.from_status(status or {})
     exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
     if reported is None and exported is not None:
-        # Only the files show whether it reads a list.
+        # Only the files show whether containerd accepts a list as config_path.
         reported = replace(exported, reads_lists=exported.reads_lists or (written or exported).reads_lists)
         if written is None and reported.config_path and not config_toml.with_link(reported).directories:
             reported = None
@@ -117,9 +119,9 @@ def check_configuration(
     *,
     keeps_layers: bool = True,
 ) -> Iterator[Finding]:
-    """Report whether containerd reads these directories, and whether layers are kept.
+    """Check that containerd reads `hosts_dirs`, and that layers stay on disk after unpacking.
 
-    Reports nothing if that is unknown; the first pull will show it. `hosts_dirs` is empty if we write no
+    Yields nothing if containerd's settings are unknown. `hosts_dirs` is empty if the mirror does not write
     hosts.toml.
     """
     if configuration is None:
@@ -153,14 +155,14 @@ def _check_directories(configuration: Configuration, known: Registries, ours: Se
             f"give --hosts-dir {_joined(read)}",
         )
     if not known.config_path:
-        why = "its config_path is not set"
+        why = "config_path is not set in containerd's configuration"
     elif not read:
-        why = f"it treats the list {known.config_path} as one path"
+        why = f"this containerd version treats the list {known.config_path} as one path"
     else:
         # The default is a list.
         is_explicit = len(read) == 1 and known.config_path == written.config_path
-        why = f"it reads {known.config_path}" + (
-            f", as {configuration.target.file} says" if is_explicit else ""
+        why = f"containerd's config_path is {known.config_path}" + (
+            f", set in {configuration.target.file}" if is_explicit else ""
         )
     # Writing to a directory that containerd already reads avoids a restart.
     is_written = not set(ours).isdisjoint(written.directories)
@@ -179,7 +181,7 @@ def _check_directories(configuration: Configuration, known: Registries, ours: Se
 def _config_change(
     configuration: Configuration, ours: Sequence[Path], *, is_written: bool
 ) -> tuple[str, str]:
-    """Return the change that makes containerd read our directories, in words and as a diff."""
+    """Return instructions and a diff for making containerd read the mirror's hosts directories."""
     target, known = configuration.target, configuration.written or configuration.reported or Registries()
     edits = [Edit(target.registry, "config_path", _joined(ours))]
     if len(ours) > 1 and configuration.release >= config_toml.WITH_TRANSFER:
@@ -190,12 +192,13 @@ def _config_change(
     if known.conflicts:
         # No diff: applied on its own, it would take the node down.
         return (
-            f"first {_migration_advice(configuration, known.conflicts)}: with config_path it disables "
-            f"containerd's CRI plugin, and the node is NotReady. Then {remedy}"
+            f"first {_migration_advice(configuration, known.conflicts)}: combining those settings with "
+            f"config_path disables containerd's CRI plugin and makes the node NotReady. Then {remedy}"
         ), ""
     if known.link_target == ours[0]:
         remedy += (
-            "; `spegel-gossip hosts write --link` avoids the restart, unless it would activate other files"
+            "; `spegel-gossip hosts write --link` avoids the restart if the directory has no other "
+            "registry configuration"
         )
     preamble = f"{config_toml.version_line(configuration.release)}\n"
     text = configuration.text
@@ -216,7 +219,7 @@ def _check_layers(configuration: Configuration, known: Registries, *, keeps_laye
         return Check.LAYERS_KEPT.ok("containerd keeps layers after unpacking them")
     if keeps_layers:
         return Check.LAYERS_KEPT.ok(
-            "containerd is set to discard layers, so the mirror keeps those of new pulls"
+            "containerd is set to discard layers, so the mirror keeps the layers of newly pulled images"
         )
     edits = [Edit(configuration.target.images, "discard_unpacked_layers", value=False)]
     if ":" in known.config_path and configuration.release >= config_toml.WITH_TRANSFER:
@@ -230,7 +233,7 @@ def _check_layers(configuration: Configuration, known: Registries, *, keeps_laye
 
 
 def _local_pull(target: PluginTable) -> Edit:
-    """Return the setting that makes containerd 2.1 and later read a list."""
+    """Return the edit that lets containerd 2.1 and later accept several directories in `config_path`."""
     return Edit(replace(target, plugin=config_toml.NEW_PLUGIN).images, "use_local_image_pull", value=True)
 
 
@@ -275,26 +278,29 @@ class ConfigurationFollower:
 
     @property
     def directories(self) -> Sequence[Path]:
-        """Where containerd looks for hosts.toml, as far as it is known."""
+        """The directories in which containerd looks for hosts.toml. Empty if they are unknown."""
         configuration = self._configuration
         if configuration is None or not configuration.has_cri:
             return ()
         return configuration.known.directories if configuration.known else ()
 
     def may_discard(self) -> bool:
-        """Return False only if the running containerd is known to keep layers."""
+        """Return whether containerd may discard layers after unpacking. True if its settings are unknown."""
         configuration = self._configuration
         if configuration is None:
             return True
         return configuration.has_cri and (configuration.known is None or configuration.known.discards_layers)
 
     def findings(self) -> Iterator[Finding]:
-        """Return whether hosts.toml is read, and whether layers are kept."""
+        """Yield the results of two checks: that containerd reads hosts.toml, and that layers are kept."""
         configuration = self._configuration and self._configuration.with_links()
         yield from check_configuration(configuration, self.hosts_dirs, keeps_layers=self.keeps_layers)
 
     def check_has_mirrors(self) -> Finding | None:
-        """Report that containerd can use no mirror at all, for a node whose hosts.toml we do not write."""
+        """Return a failed check if containerd's settings allow no registry mirror at all, or else None.
+
+        This check is for nodes on which the operator, rather than the mirror, writes hosts.toml.
+        """
         configuration = self._configuration and self._configuration.with_links()
         if configuration is None or not configuration.has_cri or (known := configuration.known) is None:
             return None
@@ -305,16 +311,16 @@ class ConfigurationFollower:
         return _check_directories(configuration, known, [known.link_target or _USUAL_DIRECTORY])
 
     def bypass_remedy(self) -> str:
-        """Return what to try when pulls bypass the mirror and the configuration does not show why."""
+        """Return advice for when pulls bypass the mirror and containerd's configuration does not show why."""
         configuration = self._configuration
         if not self.hosts_dirs and not self.directories:
             return "add the mirror to this platform's containerd settings, or give --write-hosts"
         if configuration is not None and configuration.has_cri and configuration.known is None:
             return _config_change(configuration, self.hosts_dirs, is_written=False)[0]
-        return "search containerd's log for hosts.toml, and restart it if config_path has changed"
+        return "search containerd's log for hosts.toml, and restart containerd if config_path has changed"
 
     def _log_bypass(self) -> None:
-        """Log the reason for a bypass, once."""
+        """Log a warning if containerd is bypassing the mirror, unless the reason is unchanged."""
         reason = ""
         for one in self.findings():
             if one.check is Check.HOSTS_READ and one.level is Level.FAIL:

@@ -25,7 +25,7 @@ NAMESPACE: Final = "k8s.io"
 """The only namespace that the CRI plugin pulls into."""
 
 MAX_PULLS: Final = 4
-"""Threads that wait for pulls. A cancelled pull frees its thread immediately."""
+"""The maximum number of threads that wait for pulls. A cancelled pull frees its thread immediately."""
 
 _UNAUTHORISED = re.compile(
     r"\b401\b|\b403\b|unauthori[sz]ed|insufficient_scope|authorization failed|access denied", re.IGNORECASE
@@ -34,7 +34,7 @@ _UNKNOWN = re.compile(r"\bnot found\b|\b404\b|manifest unknown|name unknown", re
 
 
 class ContainerdPuller:
-    """A `pulling.ImagePuller` over containerd's socket."""
+    """An `ImagePuller` that pulls images through containerd's CRI API."""
 
     def __init__(self, config: ContainerdConfig, link: Link) -> None:
         self._config = config
@@ -42,12 +42,12 @@ class ContainerdPuller:
         self._limiter = trio.CapacityLimiter(MAX_PULLS)
 
     async def pull(self, image: Reference) -> None:
-        """Return once containerd has the image; a cancelled pull is cancelled in containerd too."""
+        """Make containerd pull an image, and wait for it. Cancelling the call also cancels the pull."""
         if self._config.namespace != NAMESPACE:
             raise PullFailedError(
                 PullProblem.UNSUPPORTED,
-                f"containerd pulls on demand into {NAMESPACE} only, and this node shares "
-                f"{self._config.namespace} (--containerd-namespace)",
+                f"prefetching works only in the containerd namespace {NAMESPACE}, but this node's "
+                f"--containerd-namespace is {self._config.namespace}",
             )
         try:
             call = await self._link.ask(lambda service: _begin(service, str(image)))
@@ -77,14 +77,17 @@ def _wait(call: Any) -> None:  # noqa: ANN401  # grpc's future
 
 
 def translated(exc: Exception) -> PullFailedError:
-    """Translate a CRI error. Status codes vary between versions, so the message is matched too."""
+    """Convert a CRI error to a `PullFailedError`.
+
+    Status codes vary between containerd versions, so the error message is matched too.
+    """
     code = exc.code() if isinstance(exc, grpc.Call) else None
     details = str(exc.details() if isinstance(exc, grpc.Call) else exc)
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return PullFailedError(
             PullProblem.UNSUPPORTED,
-            "this containerd has no CRI plugin (it is in disabled_plugins, or failed to load: see "
-            "`ctr plugins ls`), which prefetching requires",
+            "prefetching requires containerd's CRI plugin, which is not loaded: check disabled_plugins in "
+            "containerd's configuration, and `ctr plugins ls`",
         )
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return PullFailedError(

@@ -40,16 +40,20 @@ from spegel_gossip.util.findings import Check, Finding
 
 log = structlog.get_logger(__name__)
 
-KEPT_BYTES = Gauge("spegel_gossip_kept_layer_bytes", "Size of the layers that only the mirror keeps on disk.")
+KEPT_BYTES = Gauge(
+    "spegel_gossip_kept_layer_bytes",
+    "Size of the layers that containerd would have discarded but the mirror keeps.",
+)
 RELEASED_BYTES = Counter(
-    "spegel_gossip_released_layer_bytes", "Size of the kept layers released to stay within the disk limits."
+    "spegel_gossip_released_layer_bytes",
+    "Size of the retained layers that were deleted to stay within the disk limits.",
 )
 
 KEEP_LABEL: Final = f"{GC_REFERENCE}spegel-gossip."
-"""Followed by the layer's position in the manifest."""
+"""The prefix of the manifest labels that retain layers. The suffix is the layer's index."""
 
 PROTECT_TIMEOUT: Final = 2.0
-"""Seconds that a blob request waits for the labels. After that, labelling continues in the background."""
+"""Seconds that a blob request waits for its image to be labelled. Labelling continues afterwards."""
 
 REVIEW_INTERVAL: Final = 2.0
 """Seconds between free-space checks. The kubelet checks every 10 s, and we must act first."""
@@ -58,31 +62,31 @@ REFRESH_INTERVAL: Final = 60.0
 """Seconds between reloads of labels and image names, which can change without a content event."""
 
 HOLDERS_TIMEOUT: Final = 3.0
-"""Seconds for finding the other holders of all kept layers. Layers without an answer count as unique."""
+"""Seconds allowed for finding peers that hold the retained layers. On timeout, no peer is assumed."""
 
 MAX_HANDLED: Final = 4_096
 
 MAX_LOOKUPS: Final = 16
-"""Concurrent holder lookups."""
+"""The maximum number of concurrent lookups for peers that hold a layer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeptLayer:
-    """A layer that containerd would delete without our labels."""
+    """A layer that containerd would have discarded, and that the mirror's labels keep on disk."""
 
     digest: Digest
     size: int
     pulled_at: float
-    """When the newest image that uses it was pulled, in Unix seconds."""
+    """When the newest image that uses this layer was pulled, as a Unix timestamp."""
 
 
 def choose_releases(
     layers: Collection[KeptLayer], excess: int, *, node: str, holders: Mapping[Digest, Collection[str]]
 ) -> list[KeptLayer]:
-    """Return the layers to release to free `excess` bytes: those that peers hold first, then the oldest.
+    """Choose layers to delete to free `excess` bytes, preferring those that peers also hold, then old ones.
 
-    Nodes often run short of space together. So that they do not all drop the same layer, a hash picks
-    one holder per layer, which releases it after its other replicated layers.
+    Nodes often run short of space together. To keep them from all deleting the same layer, a hash picks one
+    node per layer. That node deletes the layer only after its other replicated layers.
     """
 
     def priority(layer: KeptLayer) -> tuple[bool, bool, float]:
@@ -102,7 +106,10 @@ def choose_releases(
 
 
 def release(service: ContainerdService, is_released: Callable[[Digest, str], bool]) -> int:
-    """Remove our label for each chosen (manifest, layer) pair, and return how many there were. Blocks."""
+    """Remove the retention labels for which `is_released(manifest, layer)` is true, and collect garbage.
+
+    This call blocks. It returns the number of labels removed.
+    """
     count = 0
     for record in service.manifests():
         keys = [key for key, layer in _our_labels(record).items() if is_released(record.digest, layer)]
@@ -114,13 +121,13 @@ def release(service: ContainerdService, is_released: Callable[[Digest, str], boo
 
 
 def release_all(service: ContainerdService) -> int:
-    """Remove all our labels, and return how many there were. Blocks."""
+    """Remove all of the mirror's retention labels, and return how many were removed. This call blocks."""
     return release(service, lambda _manifest, _layer: True)
 
 
 @dataclass(eq=False, kw_only=True)
 class LayerRetention:
-    """Labels the manifests of images being pulled, and removes labels to stay within the disk limits."""
+    """Protects pulled layers from containerd's garbage collector with labels, within the disk limits."""
 
     store: ContainerdStore
     node: str
@@ -130,7 +137,7 @@ class LayerRetention:
     limits: SpaceLimits
     filters: ContentFilter
     may_discard: Callable[[], bool]
-    """False if containerd is known to keep layers itself; pulls then never wait for us."""
+    """Returns False if containerd is known to keep layers, in which case no labels are needed."""
 
     find_holders: Callable[[Digest], Awaitable[Collection[str]]]
     """Returns the names of the other nodes that hold a blob."""
@@ -142,29 +149,33 @@ class LayerRetention:
         self._refresh_at = 0.0
         self._requested: set[Digest] = set()
         self._handled: BoundedTable[Digest, None] = BoundedTable(MAX_HANDLED)
-        """Layers whose requests need not wait. Each pull first requests its config, which always waits."""
+        """Layers of images that are already handled, so their requests need not wait for labelling.
+
+        Configs are never listed here, so each new pull of an image waits at its config request.
+        """
         self._has_requests = trio.Event()
         self._labelled = trio.Event()
         self._is_running = False
 
     async def protect(self, digest: Digest) -> None:
-        """Label the image that a requested blob belongs to. Call this before responding to containerd.
+        """Protect the layers of the image that contains this blob from garbage collection.
 
-        At that moment the manifest is stored and the pull is waiting, so the garbage collector cannot win.
+        Call this before responding to containerd's request for the blob. The manifest is already stored then
+        and the pull is still running, so the labels are set before the garbage collector can run.
         """
         if self._request(digest):
             with trio.move_on_after(PROTECT_TIMEOUT):
                 await self._labelled.wait()
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Track changes to the store. Ingests also reveal pulls that bypass the mirror."""
+        """Handle a store event. A new download triggers labelling, even if its pull bypasses the mirror."""
         if isinstance(event, PartialChanged) and event.status.offset == 0:
             self._request(event.digest)
         elif isinstance(event, BlobAdded | BlobRemoved | TagChanged | ImageChanged | AvailabilityChanged):
             self._is_stale |= bool(self._kept) or self.may_discard()
 
     async def run(self) -> None:
-        """Label and release until cancelled."""
+        """Label the layers of new pulls and enforce the disk limits, until cancelled."""
         self._is_running = True
         try:
             async with trio.open_nursery() as nursery:
@@ -183,7 +194,7 @@ class LayerRetention:
         return {layer.digest: layer.size for layer in self._kept}
 
     def findings(self) -> Iterator[Finding]:
-        """Report why new layers are not kept, if containerd discards them."""
+        """Yield a warning if layers cannot be retained because free disk space is low or unknown."""
         if not (self.is_enabled and self._manifests and self.may_discard()):
             return
         disk = self.store.disk_space()
@@ -230,7 +241,7 @@ class LayerRetention:
                 self._handled[layer.digest] = None
 
     async def _refresh(self) -> list[ManifestRecord]:
-        """Reload the labels; return the manifests that containerd stored without references to layers."""
+        """Reload the manifests' labels, and return the manifests whose layers containerd would discard."""
         records = await self.store.link.ask(ContainerdService.manifests)
         discarding = [record for record in records if f"{GC_REFERENCE}l.0" not in record.labels]
         self._manifests = {
@@ -246,7 +257,7 @@ class LayerRetention:
         return self.limits.headroom(self.store.disk_space(), used=sum(layer.size for layer in self._kept))
 
     def _has_room_for(self, manifest: Manifest) -> bool:
-        """Return whether an image fits, if necessary in the place of older ones."""
+        """Return whether an image's layers fit within the disk limits, if older layers are released."""
         kept = sum(layer.size for layer in self._kept)
         added = sum(layer.size for layer in manifest.layers if layer.digest not in self.store.blobs())
         headroom = self._headroom()
@@ -307,7 +318,7 @@ class LayerRetention:
         sizes = {str(layer.digest): layer.size for layer in chosen}
         await self._release(lambda _manifest, layer: layer in sizes)
         RELEASED_BYTES.inc(sum(sizes.values()))
-        log.info("released kept layers to free disk space", layers=len(sizes), bytes=sum(sizes.values()))
+        log.info("deleted retained layers to free disk space", layers=len(sizes), bytes=sum(sizes.values()))
 
     async def _release(self, is_released: Callable[[Digest, str], bool]) -> None:
         await self.store.link.ask(partial(release, is_released=is_released))

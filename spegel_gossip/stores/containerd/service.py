@@ -62,19 +62,19 @@ MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 """Limit on a gRPC response, enough for 50,000 images. containerd's own default is 16 MiB."""
 
 MAX_WRITE_BYTES = 512 * 1024
-"""Data per write request. Each request is copied several times, so larger ones cost memory."""
+"""The maximum payload of one write request. Requests are copied several times, so large ones cost memory."""
 
 MAX_CALLS = 8
-"""Concurrent calls. They are short, so more threads would only cost memory and GIL time."""
+"""The maximum number of concurrent gRPC calls. Calls are short, so more threads would not help."""
 
 GC_REFERENCE = "containerd.io/gc.ref.content."
-"""Prefix of the labels that protect the blob in their value from garbage collection."""
+"""The prefix of containerd's reference labels, which protect the named blob from garbage collection."""
 
 LEASE_LIFETIME = timedelta(hours=6)
-"""After this, containerd drops a lease that a crash of ours left behind."""
+"""The expiry time of containerd leases, so that a lease is cleaned up if the mirror crashes."""
 
 _ARCHIVE_NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
-"""Annotations that name an image in an archive. An import keeps them on the target; a pull sets none."""
+"""Annotations that name an image in an archive. Imported images have them, and pulled images do not."""
 
 T = TypeVar("T")
 
@@ -152,7 +152,7 @@ class ContainerdService:
         return self.plugin_exports("io.containerd.content.v1", "content").get("root")
 
     def plugin_exports(self, kind: str, plugin_id: str) -> dict[str, str]:
-        """Return a plugin's exports; empty if the plugin does not exist."""
+        """Return the key-value pairs that a containerd plugin exports, or {} if there is no such plugin."""
         request = introspection_pb2.PluginsRequest(filters=[f"type=={kind},id=={plugin_id}"])
         plugins = self._call(self._introspection.Plugins, request).plugins
         return {str(name): str(value) for plugin in plugins for name, value in plugin.exports.items()}
@@ -170,7 +170,7 @@ class ContainerdService:
         return config if isinstance(config, dict) else {}
 
     def blobs(self) -> dict[Digest, int]:
-        """Return all committed content of the namespace with its size."""
+        """Return the size of every committed blob in the namespace, by digest."""
         found: dict[Digest, int] = {}
         for answer in self._stream(self._content.List, content_pb2.ListContentRequest()):
             for info in answer.info:
@@ -178,12 +178,15 @@ class ContainerdService:
                 if digest is not None:
                     found[digest] = int(info.size)
             if len(found) > MAX_BLOBS:
-                log.warning("blob limit exceeded; the rest are not shared", limit=MAX_BLOBS)
+                log.warning(
+                    "containerd has more blobs than the mirror's limit; the rest are not shared",
+                    limit=MAX_BLOBS,
+                )
                 break
         return found
 
     def blob_size(self, digest: Digest) -> int | None:
-        """Return the size of one blob of the namespace, or None if it is not there."""
+        """Return a blob's size, or None if the blob is not in the namespace."""
         answer = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
         return None if answer is None else int(answer.info.size)
 
@@ -193,7 +196,7 @@ class ContainerdService:
         return None if answer is None else dict(answer.info.labels)
 
     def read(self, digest: Digest, offset: int, length: int) -> bytes | None:
-        """Return up to `length` bytes of a blob from `offset`, or None if it is not there."""
+        """Read up to `length` bytes of a blob from `offset`, or return None if the blob does not exist."""
         request = content_pb2.ReadContentRequest(digest=str(digest), offset=offset, size=length)
         try:
             return b"".join(
@@ -203,7 +206,7 @@ class ContainerdService:
             return None
 
     def ingests(self) -> list[IngestRecord]:
-        """Return the open ingests of the namespace."""
+        """Return the namespace's ingests (downloads in progress)."""
         answer = self._call(self._content.ListStatuses, content_pb2.ListStatusesRequest())
         return [IngestRecord(str(s.ref), int(s.offset), int(s.total)) for s in answer.statuses]
 
@@ -242,7 +245,10 @@ class ContainerdService:
             self._call(self._leases.Delete, request, timeout=self._config.list_timeout)
 
     def collect_garbage(self) -> None:
-        """Run garbage collection. Removing a label does not start it, but deleting a lease does."""
+        """Trigger containerd's garbage collection by creating and deleting a lease, and wait for it.
+
+        Removing a label does not trigger a collection by itself.
+        """
         lease = f"spegel-gossip-{uuid.uuid4()}"
         self.create_lease(lease)
         self.delete_lease(lease)
@@ -253,7 +259,10 @@ class ContainerdService:
             self._images.List, images_pb2.ListImagesRequest(), timeout=self._config.list_timeout
         )
         if len(answer.images) > MAX_IMAGES:
-            log.warning("image limit exceeded; the rest are not shared", limit=MAX_IMAGES)
+            log.warning(
+                "containerd has more images than the mirror's limit; the rest are not shared",
+                limit=MAX_IMAGES,
+            )
         records = (_image(image) for image in answer.images[:MAX_IMAGES])
         return [record for record in records if record is not None]
 
@@ -278,7 +287,7 @@ class ContainerdService:
             self._call(self._images.Delete, request, timeout=self._config.list_timeout)
 
     def writer(self, blob: Descriptor, *, lease: str) -> BlobWriter:
-        """Start a write stream. The caller closes it."""
+        """Open a stream that writes one blob into containerd under `lease`. The caller must close it."""
         requests: queue.SimpleQueue[object] = queue.SimpleQueue()
         metadata = (*self._metadata, ("containerd-lease", lease))
         try:
@@ -290,7 +299,7 @@ class ContainerdService:
         return BlobWriter(blob, requests, stream)
 
     def subscribe(self) -> Subscription:
-        """Subscribe to the namespace's events for one reconcile interval."""
+        """Subscribe to image and content events. The subscription expires after `reconcile_interval`."""
         namespace = self._config.namespace
         # One filter per topic: filters are ORed, and the terms within a filter are ANDed.
         filters = [f'namespace=="{namespace}",topic~="^/{kind}/"' for kind in ("images", "content")]
@@ -322,7 +331,7 @@ class ContainerdService:
 
 
 class BlobWriter:
-    """Writes one blob. A blob that already exists counts as written. All methods but `close` block."""
+    """Writes one blob into containerd, or does nothing if it exists. All methods except `close` block."""
 
     def __init__(self, blob: Descriptor, requests: queue.SimpleQueue[object], stream: Any) -> None:  # noqa: ANN401
         self._blob = blob
@@ -371,7 +380,7 @@ class BlobWriter:
 
 
 class Subscription:
-    """A stream of the namespace's events."""
+    """A stream of image and content events from one containerd namespace."""
 
     def __init__(self, stream: Any) -> None:  # noqa: ANN401  # stubs
         self._stream = stream
@@ -397,7 +406,7 @@ class Subscription:
 
 
 class _NotFoundError(ContentStoreUnavailableError):
-    """containerd answered NOT_FOUND; becomes None before it leaves this module."""
+    """containerd responded with NOT_FOUND. The lookup methods catch this error and return None."""
 
 
 def _code(exc: Exception) -> grpc.StatusCode | None:
@@ -405,14 +414,14 @@ def _code(exc: Exception) -> grpc.StatusCode | None:
 
 
 def _translated(exc: Exception) -> ContentStoreUnavailableError:
-    """Translate a grpc error, or the ValueError of a closed channel."""
+    """Convert a gRPC error, or the ValueError raised by a closed channel, to a content store error."""
     code = _code(exc)
     if code is grpc.StatusCode.NOT_FOUND:
-        return _NotFoundError("not found in containerd")
+        return _NotFoundError("containerd could not find the requested object")
     metrics.RPC_ERRORS.labels(code="CLOSED" if code is None else code.name).inc()
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return ContentStoreUnavailableError(
-            "containerd is not responding: check its log, it may be overloaded or hung"
+            "containerd is not responding and may be overloaded or hung: check its log"
         )
     details = exc.details() if isinstance(exc, grpc.Call) else str(exc)
     return ContentStoreUnavailableError(f"a call to containerd failed ({details}): check its log")
@@ -423,7 +432,7 @@ def _image(image: Any) -> ImageRecord | None:  # noqa: ANN401  # generated messa
         return spare
     digest = Digest.parse_or_none(image.target.digest)
     if digest is None:
-        log.warning("image skipped: invalid target digest", image=str(image.name)[:200])
+        log.warning("not sharing an image whose manifest digest is invalid", image=str(image.name)[:200])
         metrics.IMAGES_SKIPPED.inc()
         return None
     target = Descriptor(digest, int(image.target.size), str(image.target.media_type))
@@ -441,20 +450,23 @@ def _parse_event(topic: str, data: bytes) -> ServiceEvent | None:
             digest = Digest.parse_or_none(events_pb2.ContentEvent.FromString(data).digest)
             return None if digest is None else BlobEvent(digest)
     except DecodeError:
-        log.warning("skipped a malformed event; the next reconciliation will catch up", topic=topic[:100])
+        log.warning(
+            "skipped a malformed containerd event; the next full listing will pick up the change",
+            topic=topic[:100],
+        )
     return None
 
 
 class Link:
-    """The shared async connection to containerd. The follower opens and closes it."""
+    """The shared async connection to containerd, which `ContainerdFollower` opens and closes."""
 
     def __init__(self, config: ContainerdConfig) -> None:
         self._config = config
         self._limiter = trio.CapacityLimiter(MAX_CALLS)
         self._service: ContainerdService | None = None
-        self._reason = f"containerd at {config.address} is not connected yet"
+        self._reason = f"not yet connected to containerd at {config.address}"
         self.connected = trio.Event()
-        """Set, and then replaced, each time a connection is established."""
+        """An event that is set when the next connection is established, and is then replaced."""
 
         self.version = ""
         """containerd's version at the last connection."""
@@ -533,7 +545,7 @@ def socket_trouble(address: Path) -> str | None:
     except PermissionError:
         return f"permission denied on {address}: run as root, or give this user access to the socket"
     except ConnectionRefusedError:
-        return f"{address} refuses connections: start containerd, or look at its log if it is starting"
+        return f"{address} refuses connections: start containerd, or check its log if it is already starting"
     except OSError as exc:
         return f"cannot connect to {address} ({exc}): check containerd's log"
     return None

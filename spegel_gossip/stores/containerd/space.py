@@ -23,7 +23,10 @@ class FreeSpaceFloor:
     size: int = 0
 
     def headroom(self, disk: DiskSpace) -> int:
-        """Return the free bytes above the floor; negative below it."""
+        """Return the free space in excess of the required minimum, in bytes.
+
+        Negative if there is too little.
+        """
         return disk.free - max(self.size, int(disk.total * self.percent / 100))
 
     def __str__(self) -> str:
@@ -32,7 +35,7 @@ class FreeSpaceFloor:
 
 @dataclass(frozen=True, slots=True)
 class SpaceLimits:
-    """The limits on one kind of optional content."""
+    """Disk limits for retained layers or spare copies: a minimum of free space and an optional size cap."""
 
     floor: FreeSpaceFloor
     budget: int | None = None

@@ -39,7 +39,7 @@ MAX_SERVICE_READ = 4 * 1024 * 1024
 
 
 class ContainerdStore(InventoriedStore):
-    """The content of one containerd namespace.
+    """A `ContentStore` that serves the content of one containerd namespace.
 
     Serving a known blob takes one open(), with no gRPC call or thread. While containerd is down, the last
     inventory stays valid and blobs are served from disk.
@@ -48,7 +48,7 @@ class ContainerdStore(InventoriedStore):
     def __init__(
         self, config: ContainerdConfig, *, on_wrong_blob: Callable[[Digest], None] = lambda _digest: None
     ) -> None:
-        super().__init__(f"containerd at {config.address} is not connected yet")
+        super().__init__(f"not yet connected to containerd at {config.address}")
         self._follower = ContainerdFollower(config, self._inventory, on_wrong_blob=on_wrong_blob)
         self.link = self._follower.link
         """The connection to this containerd."""
@@ -63,12 +63,12 @@ class ContainerdStore(InventoriedStore):
             await self._follower.run()
 
     def disk_space(self) -> DiskSpace | None:
-        """Return the space on the content store's file system; None if that is not mounted here."""
+        """Return the total and free space of the content store's disk, or None if it is not mounted."""
         root = self._follower.disk.root
         return None if root is None else measure(root.path)
 
     async def open(self, digest: Digest) -> BlobReader:
-        """Open a held blob."""
+        """Open a stored blob, from disk if the content directory is readable and otherwise over gRPC."""
         size = await self.size(digest)
         root = self._follower.disk.root
         if root is not None:
@@ -86,7 +86,7 @@ class ContainerdStore(InventoriedStore):
         return ServiceReader(self.link, digest, size)
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
-        """Open the ingest of a blob that is still arriving."""
+        """Open a blob that is still being downloaded, for reading."""
         await trio.lowlevel.checkpoint()
         root = self._follower.disk.root
         if root is None:
@@ -105,7 +105,7 @@ class ContainerdStore(InventoriedStore):
         return self._inventory.tags[name]
 
     async def pull_sources(self, digest: Digest) -> set[str]:
-        """Return each `host/repository` from which containerd pulled a blob. An import has none."""
+        """Return each `host/repository` from which containerd pulled a blob. Empty for an imported blob."""
         labels = await self.link.ask(lambda service: service.blob_labels(digest))
         if labels is None:
             raise ContentNotFoundError(digest)
@@ -130,10 +130,14 @@ class ContainerdStore(InventoriedStore):
         try:
             size = root.blob_size(digest)
         except OSError as exc:
-            raise ContentStoreUnavailableError(f"{root.path} cannot be read: {exc}") from exc
+            raise ContentStoreUnavailableError(
+                f"the content directory {root.path} cannot be read: {exc}"
+            ) from exc
         is_unmade = not self._inventory.blobs and root.is_to_come()
         if size is None and not (is_unmade or root.path.is_dir()):
-            raise ContentStoreUnavailableError(f"{root.path} is gone: mount the content root again")
+            raise ContentStoreUnavailableError(
+                f"the content directory {root.path} no longer exists: mount it again"
+            )
         return size
 
 
@@ -144,10 +148,10 @@ class ServiceReader:
     link: Link
     digest: Digest
     size: int
-    """Bytes in the whole blob."""
+    """The blob's size in bytes."""
 
     def fileno(self) -> None:
-        """None: there is no file."""
+        """Return None, because a blob that is read over gRPC has no file descriptor."""
 
     async def read_at(self, offset: int, length: int) -> bytes:
         """Return up to `length` bytes from `offset`."""
@@ -161,5 +165,4 @@ class ServiceReader:
         return data
 
     async def aclose(self) -> None:
-        """Nothing to release."""
         await trio.lowlevel.checkpoint()

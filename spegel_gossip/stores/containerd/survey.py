@@ -21,7 +21,7 @@ ROOT_SAMPLE = 3
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The namespace's content, and its difference from the inventory."""
+    """The result of listing a containerd namespace, with the blobs that differ from the inventory."""
 
     root: ContentRoot | None
     added: dict[Digest, int]
@@ -31,7 +31,7 @@ class Survey:
 
 
 def survey(service: ContainerdService, configured_root: Path, known: Mapping[Digest, int]) -> Survey:
-    """List the namespace. Blobs that are listed but missing on disk are left out."""
+    """List containerd's content and compare its blobs with `known`. Blobs missing on disk are omitted."""
     exported = service.content_root()
     listed = service.blobs()
     root = choose_root(exported, configured_root, listed)
@@ -74,7 +74,7 @@ class ContentReader:
     root: ContentRoot | None
 
     def size(self, digest: Digest) -> int | None:
-        """Return the size of a readable blob of the namespace, or None. The cheap disk check comes first."""
+        """Return a blob's size, or None if containerd does not list it or its file is missing or damaged."""
         on_disk = None if self.root is None else self.root.blob_size(digest)
         if self.root is not None and on_disk is None:
             return None
@@ -82,7 +82,10 @@ class ContentReader:
         return size if on_disk is None or size == on_disk else None
 
     def manifest(self, digest: Digest) -> bytes:
-        """Return a blob's bytes, truncated just above the manifest size limit."""
+        """Read a manifest's bytes.
+
+        An oversized blob is cut one byte past the limit, so parsing rejects it.
+        """
         if self.root is not None:
             return self.root.read_manifest(digest)
         data = self.service.read(digest, 0, MAX_MANIFEST_BYTES + 1)

@@ -1,11 +1,12 @@
-"""Detects downloads whose digest does not match, and aborts them.
+"""Detects downloads whose content does not match their digest, and aborts them.
 
-containerd verifies a blob on commit. A failed ingest is deleted with the client's lease. If the lease
-lives on, the ingest stays at full size, and every later pull fails until it is aborted. In both cases only
-the mirror knows that a peer sent the bytes, and would send them again.
+containerd verifies a blob on commit. After a mismatch, the ingest is deleted together with the client's
+lease. If the lease is not deleted, the ingest stays at full size and every later pull fails until it is
+aborted. In both cases the mirror must learn of the mismatch, or it would use the same peer again.
 
-Only the hash proves corruption: a commit may be slow, a client may disconnect, and one bad layer aborts
-the others. Each ingest's file is therefore kept open, so that it can be hashed after deletion.
+An uncommitted ingest is not necessarily corrupt: a commit may be slow, a client may disconnect, and one bad
+layer aborts the others. Each ingest's file is therefore kept open, so that it can be hashed even after
+containerd deletes it.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ HASH_STEP: Final = 4 << 20
 """Bytes hashed between cancellation checks."""
 
 MAX_OPEN: Final = 256
-"""Limit on open ingest files. A node pulls a few at a time, so the oldest are abandoned ones."""
+"""The maximum number of ingest files kept open. The oldest, probably abandoned, is closed first."""
 
 MAX_WAITING: Final = 64
 """Limit on deleted ingests waiting to be hashed. Any beyond it are not checked."""
@@ -49,7 +50,7 @@ MAX_WAITING: Final = 64
 
 @dataclass(slots=True, eq=False)
 class _Watched:
-    """An ingest whose file is kept open."""
+    """A download in progress whose data file is kept open, so that it can be hashed after deletion."""
 
     ingest: IngestDirectory
     file: int
@@ -68,7 +69,7 @@ class _Watched:
 
 
 class IngestVerifier:
-    """Hashes full-size ingests that stall, or that are deleted without a commit."""
+    """Verifies the digest of fully downloaded blobs that containerd does not commit."""
 
     def __init__(self, link: Link, on_wrong_blob: Callable[[Digest], None]) -> None:
         """`on_wrong_blob` is called for a corrupt blob before its ingest is aborted."""
@@ -78,7 +79,7 @@ class IngestVerifier:
         self._gone_send, self._gone = trio.open_memory_channel[_Watched](MAX_WAITING)
 
     def on_data_created(self, root: ContentRoot, ingest: IngestDirectory) -> None:
-        """Keep an ingest's file open."""
+        """Open a new ingest's data file, so that it can be hashed even after containerd deletes it."""
         with suppress(OSError):
             file = os.open(root.ingest_data(ingest.id), os.O_RDONLY | os.O_CLOEXEC)
             self._watched[ingest.id] = _Watched(ingest, file)
@@ -86,7 +87,7 @@ class IngestVerifier:
             os.close(self._watched.pop(next(iter(self._watched))).file)
 
     def on_data_removed(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
-        """Close an ingest's file, or queue it for hashing if it was full but not committed."""
+        """Close a removed ingest's file, or queue it for hashing if it was complete but not committed."""
         watched = self._watched.pop(ingest.id, None)
         if watched is None:
             return
@@ -97,14 +98,14 @@ class IngestVerifier:
         os.close(watched.file)
 
     async def run(self) -> None:
-        """Check ingests until cancelled."""
+        """Verify stalled and deleted ingests until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._verify_gone)
                 while True:
                     await trio.sleep(LOOK_INTERVAL)
                     for ingest_id in list(self._watched):
-                        # It may have ended while another was being hashed.
+                        # This ingest may have ended while another was being hashed.
                         if (watched := self._watched.get(ingest_id)) is not None:
                             with suppress(OSError):  # the disk has failed
                                 await self._look(watched, trio.current_time())
@@ -134,10 +135,10 @@ class IngestVerifier:
             try:
                 await self._link.ask(partial(_abort, digest=watched.digest))
             except ContentStoreUnavailableError as exc:
-                log.warning("cannot abort a corrupt ingest; retrying", reason=str(exc))
+                log.warning("cannot abort a corrupt download in containerd; retrying", reason=str(exc))
 
     async def _verify(self, watched: _Watched) -> None:
-        """Hash an ingest and report a mismatch."""
+        """Hash an ingest's data, and report the blob as corrupt if the digest does not match."""
         try:
             # Duplicate the descriptor, because the original is closed when the ingest ends.
             file = os.dup(watched.file)
@@ -146,7 +147,11 @@ class IngestVerifier:
             finally:
                 os.close(file)
         except OSError as exc:
-            log.debug("cannot read an ingest to verify it", digest=str(watched.digest), reason=str(exc))
+            log.debug(
+                "cannot read a downloaded blob to verify its digest",
+                digest=str(watched.digest),
+                reason=str(exc),
+            )
         if watched.is_valid is False:
             metrics.WRONG_BLOBS.inc()
             log.warning(

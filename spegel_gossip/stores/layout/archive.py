@@ -76,7 +76,7 @@ def _opened(archive: Path) -> Iterator[IO[bytes]]:
         head = file.peek(len(_ZSTD))[: len(_ZSTD)]
         if head == _ZIP:
             raise ContentStoreUnavailableError(
-                f"{archive} is a zip archive: unpack it, and pass the directory"
+                f"{archive} is a zip archive, which is not supported: unpack it, and pass the directory"
             )
         if head != _ZSTD:
             yield file
@@ -101,7 +101,7 @@ def _opened(archive: Path) -> Iterator[IO[bytes]]:
 
 
 class _Unpacking:
-    """The state of unpacking one archive."""
+    """Extracts one tar archive into an image layout."""
 
     def __init__(self, into: Path, check_cancelled: Callable[[], None]) -> None:
         self._layout = LayoutDirectory(into)
@@ -114,7 +114,7 @@ class _Unpacking:
         self._layout.create()
         for number, member in enumerate(members, start=1):
             if number > MAX_FILES:
-                raise tarfile.ReadError(f"there are more than {MAX_FILES} files in it")
+                raise tarfile.ReadError(f"the archive has more than {MAX_FILES} files")
             name = _plain(member.name)
             folder, _, base = name.rpartition("/")
             if member.issym():
@@ -142,7 +142,7 @@ class _Unpacking:
                 size, head = size + len(data), head or data[: len(_GZIP)]
         digest = Digest("sha256" if named is None else named.algorithm, hasher.hexdigest())
         if named not in {None, digest}:
-            raise tarfile.ReadError(f"its file {name} is damaged")
+            raise tarfile.ReadError(f"the archive member {name} does not match its digest")
         arriving.chmod(_SEALED)
         arriving.replace(self._layout.content.blob_path(digest))
         return Descriptor(digest, size, f"{_LAYER}+gzip" if head == _GZIP else _LAYER)
@@ -174,7 +174,7 @@ class _Unpacking:
         }
         content = json.dumps(manifest).encode()
         if len(content) > MAX_MANIFEST_BYTES:
-            raise ValueError("too many layers")
+            raise ValueError("the image has too many layers for one manifest")
         target = Descriptor(Digest.of(content), len(content), types.OCI_MANIFEST)
         Path(self._layout.content.blob_path(target.digest)).write_bytes(content)
         names = [tag for name in image.get("RepoTags") or () if (tag := tag_of(_full(name))) is not None]

@@ -1,8 +1,8 @@
 """Garbage collection for image layouts.
 
-It keeps everything reachable from `index.json`, recent blobs that may not be tagged yet, and blobs being
-ingested. It also keeps the whole image of a recent or ingesting blob, because a pull can outlast the grace
-period.
+The collector keeps every blob reachable from `index.json`, recent blobs that may not be tagged yet, and blobs
+that are being downloaded. It also keeps every image that contains a recent or downloading blob, because a
+pull can outlast the grace period.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ def collect(layout: LayoutDirectory, *, before: float) -> Collected:
         index = layout.read_index()
         if index.faults:
             raise ContentStoreUnavailableError(
-                f"{layout.path / INDEX_NAME}: {index.faults[0]}: correct it first, or its blobs would be "
-                "deleted"
+                f"{layout.path / INDEX_NAME}: {index.faults[0]}: correct the entry first, or garbage "
+                "collection would delete its blobs"
             )
         roots = [entry.target.digest for entry in index.entries]
         arriving, ingests = _collect_ingests(layout, before)
@@ -76,7 +76,10 @@ def _stats(layout: LayoutDirectory) -> dict[Digest, os.stat_result]:
 
 
 def _collect_ingests(layout: LayoutDirectory, before: float) -> tuple[list[Digest], list[str]]:
-    """Remove old, unlocked ingests. Return the digests of those kept and the ids of those removed."""
+    """Remove abandoned downloads: ingests that are unlocked and were last modified before `before`.
+
+    Returns the digests of the remaining ingests, and the ids of the removed ones.
+    """
     staying: list[Digest] = []
     removed: list[str] = []
     for path in sorted(layout.content.ingests.iterdir()) if layout.content.ingests.is_dir() else ():
@@ -112,7 +115,7 @@ def _reachable(
     roots: Iterable[Digest],
     wanted: Iterable[Digest],
 ) -> dict[Digest, None]:
-    """Return all blobs reachable from `roots`, or from any manifest that leads to a `wanted` blob."""
+    """Return all blobs reachable from `roots`, plus every image that contains a blob in `wanted`."""
     parts = {digest: _parts(layout, digest, status.st_size) for digest, status in blobs.items()}
     upwards = dict.fromkeys(wanted)
     grows = True

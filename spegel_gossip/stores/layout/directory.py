@@ -40,7 +40,7 @@ LAYOUT_VERSION = "1.0.0"
 INDEX_NAME = "index.json"
 
 HASH_STEP = 4 * 1024 * 1024
-"""Bytes read at a time to be hashed."""
+"""The number of bytes to read at a time when hashing a file."""
 
 MAX_INDEX_ATTEMPTS = 10
 """Maximum attempts at an index update that races with another program."""
@@ -55,14 +55,14 @@ _WRITE_BITS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
 class LayoutDirectory:
-    """Operations on one image layout. All state is on disk, so every process sees the same."""
+    """File operations on one OCI image layout. Nothing is cached, so several processes can share it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.content = ContentRoot(path)
 
     def ingest_path(self, digest: Digest) -> Path:
-        """Return a blob's ingest directory. A blob has at most one."""
+        """Return the directory that holds a blob's data while the blob is being downloaded."""
         return self.content.ingests / f"{digest.algorithm}-{digest.hex}"
 
     def create(self) -> None:
@@ -73,7 +73,9 @@ class LayoutDirectory:
             ContentStoreUnavailableError: the directory holds other files or is not writable.
         """
         if self.path.is_file():
-            raise ContentStoreUnavailableError(f"{self.path} is a file: specify a directory")
+            raise ContentStoreUnavailableError(
+                f"the image layout path {self.path} is a file: specify a directory"
+            )
         try:
             self.path.mkdir(exist_ok=True)
             with locked(self.path):
@@ -123,7 +125,9 @@ class LayoutDirectory:
     def check_blobs(self) -> None:
         """Raise `ContentStoreUnavailableError` if `blobs/` is missing, as after an unmount."""
         if not self.content.blobs.is_dir():
-            raise ContentStoreUnavailableError(f"{self.content.blobs} does not exist: create or mount it")
+            raise ContentStoreUnavailableError(
+                f"the blob directory {self.content.blobs} does not exist: create or mount it"
+            )
 
     def read_index(self) -> ImageIndex:
         """Read and parse `index.json`.
@@ -214,7 +218,7 @@ class LayoutDirectory:
             return None
 
     def held_size(self, digest: Digest, total: int = 0) -> int | None:
-        """Return the size of a valid blob, hashing it if necessary.
+        """Return a stored blob's size, or None if it is missing or corrupt. An unverified blob is hashed.
 
         `total` is the expected size, or 0 if unknown. A read-only file of a different size is hashed again,
         because an interrupted copy of a layout leaves truncated read-only files.
@@ -266,7 +270,7 @@ def _signature(path: str | Path) -> Signature | None:
 
 
 class LockedError(Exception):
-    """The lock is held elsewhere. Handled within this package."""
+    """Another task or process holds the directory's lock. Handled within this package."""
 
 
 def lock_directory(path: Path, *, is_shared: bool = False) -> int:
@@ -294,7 +298,7 @@ def lock_directory(path: Path, *, is_shared: bool = False) -> int:
 
 @contextmanager
 def locked(path: Path, *, is_shared: bool = False) -> Iterator[None]:
-    """`lock_directory` as a context manager."""
+    """Hold a lock on a directory for the duration of a `with` block. See `lock_directory`."""
     descriptor = lock_directory(path, is_shared=is_shared)
     try:
         yield
@@ -324,7 +328,7 @@ async def in_thread(work: Callable[[], T], where: str | Path = "the image layout
 
 
 async def retry_while_locked(work: Callable[[], T], where: str | Path = "the image layout") -> T:
-    """Like `in_thread`, but retry for as long as `work` raises `LockedError`."""
+    """Run `work` in a worker thread, retrying for as long as it raises `LockedError`."""
     while True:
         try:
             return await in_thread(work, where)

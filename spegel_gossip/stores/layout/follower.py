@@ -1,8 +1,8 @@
-"""Tracks the blobs, ingests and `index.json` of a layout that any program may write.
+"""Tracks the blobs, downloads and `index.json` of an image layout that any program may write to.
 
-Our writers commit blobs read-only, and those are trusted at once. Other files in `blobs/` are hashed in a
-worker thread first. So is a read-only blob whose size differs from its descriptor, because an interrupted
-copy of a layout leaves truncated read-only files.
+`LayoutWriter` makes a blob read-only after verifying it, so read-only blobs are trusted immediately. Other
+files in `blobs/` are first hashed in a worker thread. A read-only blob is also hashed if its size differs
+from its descriptor, because an interrupted copy of a layout leaves truncated read-only files.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory, S
 log = structlog.get_logger(__name__)
 
 ADD_BURST = 1_000
-"""Blobs added before yielding to the event loop."""
+"""The number of blobs to add before yielding to the event loop."""
 
 MAX_FAULTS = 10
 """Maximum number of unusable `index.json` entries to log."""
@@ -50,7 +50,7 @@ class LayoutConfig:
 
 
 class LayoutFollower:
-    """Keeps the inventory in sync with one layout."""
+    """Keeps the in-memory inventory in sync with an image layout on disk."""
 
     def __init__(self, config: LayoutConfig, layout: LayoutDirectory, inventory: Inventory) -> None:
         self._config = config
@@ -78,7 +78,7 @@ class LayoutFollower:
         """Blobs awaiting verification, each with a token that is replaced if the file changes again."""
 
         self._wrong: dict[Digest, Signature] = {}
-        """Files that failed verification. They are skipped until their signature changes."""
+        """Files that failed verification. Each is skipped until its inode, size or mtime changes."""
 
         self._is_compared = trio.Event()
         self._has_unverified = trio.Event()
@@ -98,7 +98,7 @@ class LayoutFollower:
         self._judge([digest for digest in digests if self._inventory.remove_blob(digest)])
 
     def doubt(self, digest: Digest) -> None:
-        """Withdraw a blob and queue it for verification."""
+        """Remove a blob from the inventory and queue its file to be hashed again."""
         self.remove_blobs([digest])
         self._unverified[digest] = object()
         self._has_unverified.set()
@@ -251,7 +251,7 @@ class LayoutFollower:
             )
         except ContentStoreUnavailableError as exc:
             # Retried at the next poll.
-            log.debug("manifests cannot be read", reason=str(exc))
+            log.debug("cannot read manifests from the image layout; retrying", reason=str(exc))
 
     async def _run_verifier(self, nursery: trio.Nursery) -> None:
         while True:
@@ -280,7 +280,7 @@ class LayoutFollower:
         try:
             size = await trio.to_thread.run_sync(self._layout.verified_size, digest, abandon_on_cancel=True)
         except OSError as exc:
-            log.warning("a blob cannot be read", digest=str(digest), reason=str(exc))
+            log.warning("cannot read a blob to verify its digest", digest=str(digest), reason=str(exc))
         if self._unverified.get(digest) is not doubt:
             # The file changed during hashing, so the result is stale.
             return

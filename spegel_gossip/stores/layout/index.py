@@ -26,10 +26,10 @@ REF_NAME = "org.opencontainers.image.ref.name"
 """The standard name annotation, by which skopeo finds an image."""
 
 CONTAINERD_NAME = "io.containerd.image.name"
-"""containerd's annotation, always a full name: `ctr image import` prefers it."""
+"""containerd's name annotation, which always holds a full name. `ctr image import` prefers it."""
 
 UPDATED_AT = "dev.spegel-gossip.updated-at"
-"""Our annotation: when the tag was recorded, unix seconds."""
+"""The annotation in which this program records when an image was tagged, as a Unix timestamp."""
 
 MAX_INDEX_BYTES = 16 * 1024 * 1024
 """Maximum size of `index.json`, enough for about 30,000 tags."""
@@ -45,14 +45,14 @@ class InvalidIndexError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class NamedEntry:
-    """A valid entry of the index."""
+    """A valid entry of `index.json`: a manifest descriptor and the image names annotated on it."""
 
     target: Descriptor
     names: tuple[str, ...]
     """Names from the annotations, containerd's first. Empty for an unnamed image."""
 
     updated_at: float | None
-    """Unix seconds; None where another program wrote it."""
+    """When the image was tagged, as a Unix timestamp. None if another program wrote the entry."""
 
     @property
     def tag(self) -> TagName | None:
@@ -66,7 +66,7 @@ class ImageIndex:
     def __init__(self, document: dict[str, Any], data: bytes = b"") -> None:
         self._document = document
         self.data = data
-        """The bytes that it was parsed from."""
+        """The raw content of the file. Empty if the index was built in memory."""
 
     @classmethod
     def empty(cls) -> Self:
@@ -74,13 +74,13 @@ class ImageIndex:
 
     @classmethod
     def parse(cls, data: bytes) -> Self:
-        """Parse the file. Invalid entries are preserved and reported in `faults`.
+        """Parse the content of `index.json`. Invalid entries are preserved, and described in `errors`.
 
         Raises:
             InvalidIndexError: the document is malformed, possibly because it is still being written.
         """
         if len(data) > MAX_INDEX_BYTES:
-            raise InvalidIndexError(f"the file exceeds {MAX_INDEX_BYTES} bytes")
+            raise InvalidIndexError(f"the index file is larger than the limit of {MAX_INDEX_BYTES} bytes")
         try:
             document = json.loads(data)
         except (ValueError, RecursionError) as exc:
@@ -89,7 +89,7 @@ class ImageIndex:
             # Go's encoder writes null for an empty list.
             document["manifests"] = []
         if not isinstance(document, dict) or not isinstance(document.get("manifests"), list):
-            raise InvalidIndexError("it has no list of manifests")
+            raise InvalidIndexError('the index file has no "manifests" list')
         return cls(document, data)
 
     def encode(self) -> bytes:
@@ -104,7 +104,9 @@ class ImageIndex:
     def faults(self) -> tuple[str, ...]:
         """An error message for each invalid entry."""
         parsed = enumerate(map(_entry, self._document["manifests"]), start=1)
-        return tuple(f"entry {number} is skipped: {one}" for number, one in parsed if isinstance(one, str))
+        return tuple(
+            f"index entry {number} is skipped: {one}" for number, one in parsed if isinstance(one, str)
+        )
 
     def with_tag(self, name: TagName, target: Descriptor, updated_at: float) -> ImageIndex:
         """Return a copy in which the tag points to `target`."""
@@ -140,14 +142,14 @@ class ImageIndex:
 
 
 def _entry(raw: object) -> NamedEntry | str:
-    """Parse an entry, or return an error message."""
+    """Parse one element of the `manifests` list. Return an error message if the element is invalid."""
     if not isinstance(raw, dict):
-        return "it is not a JSON object"
+        return "the index entry is not a JSON object"
     digest, size, media_type = raw.get("digest"), raw.get("size"), raw.get("mediaType")
     if type(size) is not int or size < 0:
-        return f"invalid size {json.dumps(size)[:MAX_QUOTED]}"
+        return f"the index entry has the invalid size {json.dumps(size)[:MAX_QUOTED]}"
     if not isinstance(media_type, str):
-        return "it has no mediaType"
+        return "the index entry has no mediaType field"
     try:
         target = Descriptor(Digest.parse(digest if isinstance(digest, str) else ""), size, media_type)
     except InvalidDigestError as exc:
@@ -191,7 +193,7 @@ def images_of(index: ImageIndex, content: ContentRoot) -> Sequence[NamedEntry]:
 
 
 def _is_one_image(index: ImageIndex) -> bool:
-    """Return whether the entries are all unnamed and for distinct platforms."""
+    """Return whether `index.json` is itself a multi-platform image: unnamed entries, one per platform."""
     try:
         entries = parse_manifest_untrusted(index.data, types.OCI_INDEX).manifests
     except InvalidManifestError:

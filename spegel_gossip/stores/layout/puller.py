@@ -26,7 +26,7 @@ _UNKNOWN = re.compile(r" does not have ")
 
 
 class LayoutPuller:
-    """A `pulling.ImagePuller` into one layout."""
+    """An `ImagePuller` that downloads images into an OCI image layout."""
 
     def __init__(self, root: Path, *, mirror: str) -> None:
         self._root = root
@@ -46,11 +46,15 @@ class LayoutPuller:
                     check=False,
                 )
             except OSError as exc:
-                raise PullFailedError(PullProblem.FAILED, f"`pull` cannot be started: {exc}") from exc
+                raise PullFailedError(
+                    PullProblem.FAILED, f"cannot start the `spegel-gossip pull` subprocess: {exc}"
+                ) from exc
             if ended.returncode != 0:
                 raise _failure(ended.returncode, ended.stderr)
             return
-        raise PullFailedError(PullProblem.TIMED_OUT, f"`pull` timed out after {PULL_TIMEOUT:.0f} s")
+        raise PullFailedError(
+            PullProblem.TIMED_OUT, f"`spegel-gossip pull` timed out after {PULL_TIMEOUT:.0f} s"
+        )
 
 
 def _failure(status: int, stderr: bytes) -> PullFailedError:
@@ -58,7 +62,7 @@ def _failure(status: int, stderr: bytes) -> PullFailedError:
     detail = (
         lines[-1].removeprefix("spegel-gossip: ")[-MAX_DETAIL:]
         if lines
-        else f"`pull` exited with status {status}"
+        else f"`spegel-gossip pull` exited with status {status}"
     )
     problem = PullProblem.FAILED
     if _UNAUTHORISED.search(detail):

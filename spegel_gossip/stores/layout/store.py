@@ -52,7 +52,7 @@ class LayoutStore(InventoriedStore):
             raise
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
-        """Open the ingest of a blob that is still arriving."""
+        """Open a blob that is still being downloaded, for reading."""
         await trio.lowlevel.checkpoint()
         return self._follower.ingests.open(self._layout.content, digest)
 
@@ -75,7 +75,10 @@ class LayoutStore(InventoriedStore):
 
 
 class ImagesStore(LayoutStore):
-    """A layout store that also serves `index.json` as a blob, since it may be an image's index."""
+    """A layout store that also serves `index.json` by its digest.
+
+    Some tools write a multi-platform image's index directly to `index.json`, and not to `blobs/`.
+    """
 
     def __init__(self, root: Path) -> None:
         super().__init__(LayoutConfig(root=root))

@@ -44,7 +44,7 @@ _SEALED = 0o444
 
 
 class LayoutIngest:
-    """A `content.Ingest` whose work is done in worker threads, one step at a time."""
+    """An async wrapper around `IngestFile` that runs each file operation in a worker thread."""
 
     def __init__(self, file: IngestFile) -> None:
         self._file = file
@@ -56,7 +56,7 @@ class LayoutIngest:
 
     @property
     def total(self) -> int:
-        """The full size in bytes; 0 if unknown."""
+        """The blob's full size in bytes, or 0 if unknown."""
         return self._file.total
 
     async def write(self, data: bytes | memoryview) -> None:
@@ -79,27 +79,27 @@ class LayoutWriter:
     """A `ContentWriter` for an image layout. Concurrent writers are safe, also across processes."""
 
     def __init__(self, root: Path, clock: Callable[[], float]) -> None:
-        """`clock` returns Unix seconds. Nothing is written until `create`."""
+        """Create a writer without touching the disk. `clock` returns the current Unix time."""
         self._layout = LayoutDirectory(root)
         self._clock = clock
 
     async def create(self) -> None:
-        """Make the layout if it is not there yet.
+        """Create the image layout if it does not exist yet.
 
         Raises:
-            ContentStoreUnavailableError: the directory holds something else, or cannot be written.
+            ContentStoreUnavailableError: the directory contains other files, or is not writable.
         """
         await self._do(self._layout.create)
 
     async def open_ingest(self, ref: str, digest: Digest, total: int) -> LayoutIngest | None:
         """Start or resume an ingest. Return None if the blob is already stored."""
         if digest_of_ref(ref) != digest:
-            raise ValueError(f"the ref {ref!r} does not end with {digest}")
+            raise ValueError(f"the ingest name {ref!r} does not end with the blob's digest {digest}")
         file = await self._do(partial(open_ingest_file, self._layout, ref, digest, total))
         if file is None:
             return None
         try:
-            # A step at a time, so that Ctrl-C need not wait for gigabytes to be hashed.
+            # Hash one chunk at a time, so that Ctrl-C need not wait for gigabytes to be hashed.
             while not await in_thread(file.rehash):
                 pass
         except BaseException:
@@ -136,7 +136,7 @@ class LayoutWriter:
 
 
 class IngestFile:
-    """An open ingest and its lock, which the kernel releases if the process dies.
+    """The data file and lock of a blob that is being written. The lock is released if the process dies.
 
     All methods block. Call `rehash` until it returns True before the first `write` or `commit`.
     """
@@ -174,7 +174,7 @@ class IngestFile:
         left = memoryview(data).cast("B")
         if self.total and self.offset + len(left) > self.total:
             self.abort()
-            raise ContentMismatchError(self.digest, f"got more than the expected {self.total} bytes")
+            raise ContentMismatchError(self.digest, f"received more than the expected {self.total} bytes")
         while left:
             try:
                 count = os.pwrite(self._data, left, self.offset)
@@ -186,7 +186,7 @@ class IngestFile:
             left = left[count:]
 
     def commit(self) -> None:
-        """Verify, sync and rename.
+        """Verify the blob's size and digest, sync its file and move the file into `blobs/`.
 
         Raises:
             ContentMismatchError: the size or digest is wrong. The ingest is aborted.
@@ -237,10 +237,11 @@ class IngestFile:
 
     def _verify(self) -> None:
         if self.total and self.offset != self.total:
-            raise ContentMismatchError(self.digest, f"got {self.offset} of {self.total} bytes")
+            raise ContentMismatchError(self.digest, f"received {self.offset} of {self.total} bytes")
         if self._hasher.hexdigest() != self.digest.hex:
             raise ContentMismatchError(
-                self.digest, f"got digest {self.digest.algorithm}:{self._hasher.hexdigest()}"
+                self.digest,
+                f"the received data has the digest {self.digest.algorithm}:{self._hasher.hexdigest()}",
             )
 
     def _end(self) -> None:
@@ -256,7 +257,7 @@ class IngestFile:
 
     def _check_open(self) -> None:
         if not self._is_open:
-            raise ValueError("the ingest has ended")
+            raise ValueError("cannot write to or commit an ingest that is already closed")
 
 
 def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: int) -> IngestFile | None:
@@ -292,7 +293,7 @@ def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: i
             _put(path / "total", str(total))
         _put(path / "ref", ref)
         with suppress(FileNotFoundError, PermissionError):
-            # Its last writer may have been killed between sealing and renaming it.
+            # The previous writer may have been killed after making the file read-only.
             (path / "data").chmod(_GROWING)
         data = os.open(path / "data", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _GROWING)
     except BaseException:
@@ -302,7 +303,7 @@ def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: i
 
 
 def _copy(data: Path, blob: Path) -> None:
-    """Copy a blob into place. Readers do not trust it until it is made read-only at the end."""
+    """Copy a blob from another file system into `blobs/`, then make it read-only to mark it verified."""
     blob.unlink(missing_ok=True)
     try:
         shutil.copyfile(data, blob)

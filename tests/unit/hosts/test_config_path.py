@@ -176,7 +176,7 @@ def test_a_mirror_that_no_file_names_is_asked_for_nothing(tmp_path: Path) -> Non
     file.write_bytes(FOR_ALL)
     unasked = check_mirror_is_first([tmp_path], mirror)
     assert unasked
-    assert "names https://cache.lan first, and not http://127.0.0.1:29500" in unasked.summary
+    assert "lists https://cache.lan first, instead of the mirror http://127.0.0.1:29500" in unasked.summary
     file.write_bytes(OURS)
     assert check_mirror_is_first([tmp_path], mirror) is None
     assert check_mirror_is_first([tmp_path / "unseen"], mirror) is None

@@ -246,7 +246,7 @@ def test_no_folder_is_passed_over_because_there_are_many(
 def test_a_missing_directory_is_a_wrong_setting(config: HostsConfig) -> None:
     missing = HostsConfig(hosts_dir=ConfigPath((config.hosts_dir.first / "missing",)), mirror=MIRROR)
 
-    with pytest.raises(ConfigError, match=r"--hosts-dir: .*missing.*create or mount it"):
+    with pytest.raises(ConfigError, match=r"--hosts-dir: .*missing.*create or mount the directory"):
         write_hosts(missing)
     with pytest.raises(ConfigError, match="--hosts-dir"):
         show_hosts(missing)

@@ -29,7 +29,7 @@ MERGED = add_mirror(THEIRS, WISH, {}, is_new_folder=False)
 OURS = Folder(NEW_FOLDER)
 FOREIGN = Folder(THEIRS)
 BROKEN = Folder(b"[host")
-LINK = Folder(obstacle="its hosts.toml is no plain file")
+LINK = Folder(obstacle="hosts.toml is not a regular file")
 DIRECTORY = Path("/etc/containerd/certs.d")
 
 

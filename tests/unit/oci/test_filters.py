@@ -69,4 +69,4 @@ def test_an_expression_that_does_not_compile_is_refused_with_a_remedy(pattern: s
     with pytest.raises(ConfigError) as caught:
         ContentFilter.make([pattern])
 
-    assert "correct it" in str(caught.value) or "remove it" in str(caught.value)
+    assert "give a pattern" in str(caught.value) or "remove it" in str(caught.value)

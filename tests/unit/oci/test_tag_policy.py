@@ -66,7 +66,7 @@ def test_a_rule_that_cannot_be_read_is_refused_with_a_remedy(rule: str) -> None:
     with pytest.raises(ConfigError) as caught:
         TagPolicies.parse([rule])
 
-    assert any(word in str(caught.value) for word in ("write for example", "correct it", "use never"))
+    assert any(word in str(caught.value) for word in ("write for example", "give a pattern", "use never"))
 
 
 def test_cluster_accepts_any_age_and_never_none() -> None:
