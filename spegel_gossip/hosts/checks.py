@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.disk import HOSTS_FILE, observe
+from spegel_gossip.hosts.disk import HOSTS_FILE, read_folders
 from spegel_gossip.hosts.document import UneditableFileError, hosts_of, mirror_url
-from spegel_gossip.hosts.plan import Folder, deciding_folder
+from spegel_gossip.hosts.plan import Folder, effective_folder
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, some_of
 from spegel_gossip.util.textfiles import parse_toml
@@ -34,7 +34,7 @@ _TYPES: Final[dict[str, tuple[type | tuple[type, ...], str]]] = {
 
 def check_syntax(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
     """Return a failed check if a hosts.toml that lists the mirror is invalid, so containerd ignores it."""
-    for file, folder in (_deciding_files(directories, registry) or {}).items():
+    for file, folder in (_effective_files(directories, registry) or {}).items():
         if folder.content and f":{mirror.port}".encode() in folder.content.replace(b"\0", b""):
             for error, remedy in _errors(folder.content):
                 return Check.HOSTS_READ.fail(f"{BYPASSED}: {file} {error}", remedy, cause=BYPASSED)
@@ -67,28 +67,28 @@ def _errors(content: bytes) -> Iterator[tuple[str, str]]:
 
 def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
     """Return a failed check if no hosts.toml lists the mirror first. Unreadable files pass the check."""
-    files, url = _deciding_files(directories, registry), mirror_url(mirror)
+    files, url = _effective_files(directories, registry), mirror_url(mirror)
     if files is None:
         return None
-    usual_remedy = remedy = "give --write-hosts, or add the mirror to hosts.toml as the first host"
-    why = f"there is no hosts.toml for {registry or 'any registry'} in {some_of([*map(str, directories)])}"
+    default_remedy = remedy = "give --write-hosts, or add the mirror to hosts.toml as the first host"
+    reason = f"there is no hosts.toml for {registry or 'any registry'} in {some_of([*map(str, directories)])}"
     for file, folder in files.items():
         try:
             first = next(iter(hosts_of(folder.content or b"")), "")
         except UneditableFileError as exc:
             error, remedy = _split(exc)
-            why = f"{file} {error}"
+            reason = f"{file} {error}"
             continue
         # Unreadable files get the benefit of the doubt. Compare ports, since addresses have many forms.
-        if folder.obstacle or re.search(rf":{mirror.port}(?:/|\Z)", first):
+        if folder.skip_reason or re.search(rf":{mirror.port}(?:/|\Z)", first):
             return None
-        why = (
+        reason = (
             f"{file} lists {first} first, instead of the mirror {url}"
             if first
             else f"{file} does not list the mirror {url}"
         )
-        remedy = usual_remedy
-    return Check.HOSTS_READ.fail(f"{BYPASSED}: {why}", remedy, cause=BYPASSED)
+        remedy = default_remedy
+    return Check.HOSTS_READ.fail(f"{BYPASSED}: {reason}", remedy, cause=BYPASSED)
 
 
 def _split(error: UneditableFileError) -> tuple[str, str]:
@@ -96,17 +96,17 @@ def _split(error: UneditableFileError) -> tuple[str, str]:
     return reason.removeprefix("the file "), remedy
 
 
-def _deciding_files(directories: Sequence[Path], registry: str) -> dict[Path, Folder] | None:
+def _effective_files(directories: Sequence[Path], registry: str) -> dict[Path, Folder] | None:
     """Return the hosts.toml that containerd uses for `registry`, or all of them if `registry` is empty.
 
     Returns None if the directories are missing or cannot be read.
     """
     try:
         existing = [directory for directory in directories if directory.is_dir()]
-        seen = {path: folder for directory in existing for path, folder in observe(directory).items()}
+        seen = {path: folder for directory in existing for path, folder in read_folders(directory).items()}
     except (OSError, ConfigError):
         return None
     if not existing:
         return None
-    folders = [deciding_folder(registry, existing, seen)] if registry else seen
+    folders = [effective_folder(registry, existing, seen)] if registry else seen
     return {folder / HOSTS_FILE: seen[folder] for folder in folders if folder in seen}

@@ -39,7 +39,7 @@ class ConcurrentChangeError(SpegelGossipError):
     """Another process modified the file after it was read. Read it again and retry."""
 
 
-def observe(hosts_dir: Path) -> dict[Path, Folder]:
+def read_folders(hosts_dir: Path) -> dict[Path, Folder]:
     """Read the hosts.toml and certificate names of each folder in `hosts_dir`, sorted by folder name.
 
     Raises:
@@ -52,7 +52,7 @@ def observe(hosts_dir: Path) -> dict[Path, Folder]:
             f"--hosts-dir: {hosts_dir} has {len(folders)} folders, more than {MAX_FOLDERS}: give the "
             "directory that is set as containerd's config_path"
         )
-    return {folder: _observe_folder(folder) for folder in folders}
+    return {folder: _read_folder(folder) for folder in folders}
 
 
 def recover(hosts_dir: Path) -> None:
@@ -78,34 +78,34 @@ def apply(step: Step) -> None:
         ConcurrentChangeError: the file changed after the step was planned.
     """
     match step:
-        case WriteFile(folder, content, was) if folder.exists():
-            _replace(folder, content, was)
+        case WriteFile(folder, content, previous) if folder.exists():
+            _replace(folder, content, previous)
         case WriteFile(folder, content):
-            _make(folder, content)
-        case RemoveFile(folder, was, with_folder):
-            _remove(folder, was, with_folder=with_folder)
+            _create_folder(folder, content)
+        case RemoveFile(folder, previous, with_folder):
+            _remove(folder, previous, with_folder=with_folder)
 
 
 def _is_temporary(entry: Path) -> bool:
     return entry.name.startswith(_TEMPORARY_FOLDER)
 
 
-def _observe_folder(folder: Path) -> Folder:
+def _read_folder(folder: Path) -> Folder:
     if folder.is_symlink():
         # The target is either another folder here, which is handled separately, or outside our scope.
-        return Folder(obstacle="the folder is a symlink: add the mirror to its target by hand")
+        return Folder(skip_reason="the folder is a symlink: add the mirror to its target by hand")
     try:
         names = sorted(entry.name for entry in folder.iterdir() if entry.is_file())
         content = _read(folder)
     except OSError as exc:
         return Folder(
-            obstacle=f"the folder cannot be read ({(exc.strerror or str(exc)).lower()}): grant read access"
+            skip_reason=f"the folder cannot be read ({(exc.strerror or str(exc)).lower()}): grant read access"
         )
     if content is not None and len(content) > MAX_READ_BYTES:
-        return Folder(obstacle=TOO_LARGE)
+        return Folder(skip_reason=TOO_LARGE)
     if content is None and os.path.lexists(folder / HOSTS_FILE):
         # Do not replace an operator's symlink with a regular file.
-        return Folder(obstacle=f"{HOSTS_FILE} is not a regular file: add the mirror by hand")
+        return Folder(skip_reason=f"{HOSTS_FILE} is not a regular file: add the mirror by hand")
     return Folder(content, _certificates(names))
 
 
@@ -131,7 +131,7 @@ def _read(folder: Path) -> bytes | None:
         return None
 
 
-def _make(folder: Path, content: bytes) -> None:
+def _create_folder(folder: Path, content: bytes) -> None:
     temporary = folder.with_name(f"{_TEMPORARY_FOLDER}{folder.name}")
     temporary.mkdir()
     temporary.chmod(_FOLDER_MODE)
@@ -146,10 +146,10 @@ def _make(folder: Path, content: bytes) -> None:
     sync_directory(folder.parent)
 
 
-def _replace(folder: Path, content: bytes, was: bytes | None) -> None:
+def _replace(folder: Path, content: bytes, previous: bytes | None) -> None:
     temporary = folder / _TEMPORARY_FILE
     _write_file(temporary, content, folder / HOSTS_FILE)
-    if _read(folder) != was:
+    if _read(folder) != previous:
         temporary.unlink()
         raise ConcurrentChangeError(str(folder))
     temporary.rename(folder / HOSTS_FILE)
@@ -173,8 +173,8 @@ def _write_file(path: Path, content: bytes, like: Path | None) -> None:
         os.fsync(file.fileno())
 
 
-def _remove(folder: Path, was: bytes, *, with_folder: bool) -> None:
-    if _read(folder) != was:
+def _remove(folder: Path, previous: bytes, *, with_folder: bool) -> None:
+    if _read(folder) != previous:
         raise ConcurrentChangeError(str(folder))
     if with_folder and [entry.name for entry in folder.iterdir()] == [HOSTS_FILE]:
         # Rename first, because an empty folder would briefly override `_default`.

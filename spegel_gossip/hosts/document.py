@@ -99,12 +99,12 @@ def add_mirror(
     Raises:
         UneditableFileError: the file cannot be edited safely.
     """
-    text, made = "", CreatedFor.FOLDER if is_new_folder else CreatedFor.FILE
+    text, created = "", CreatedFor.FOLDER if is_new_folder else CreatedFor.FILE
     if content is not None:
         text, found = _strip_block(_text(content), desired.mirror)
-        made = found or CreatedFor.TABLE
-    theirs = _parsed(text)
-    if desired.mirror in _hosts_in(theirs):
+        created = found or CreatedFor.TABLE
+    existing = _parsed(text)
+    if desired.mirror in _hosts_in(existing):
         # The file already lists the mirror, and a duplicate table would be invalid TOML.
         return text.encode()
     # Top-level keys must precede all tables, and containerd tries hosts in file order.
@@ -112,12 +112,14 @@ def add_mirror(
     before, after = text[:offset], text[offset:]
     if before and not before.endswith("\n"):
         before += "\n"
-        made = CreatedFor.LINE_END_AND_TABLE if made is CreatedFor.TABLE else made
-    body = _body(theirs, desired, certificates, is_file_ours=made in {CreatedFor.FILE, CreatedFor.FOLDER})
-    whole = f"{before}{_BEGIN} {made} {_digest(body)}: {_ADVICE}\n{body}{_END}\n{after}"
+        created = CreatedFor.LINE_END_AND_TABLE if created is CreatedFor.TABLE else created
+    body = _body(
+        existing, desired, certificates, is_file_ours=created in {CreatedFor.FILE, CreatedFor.FOLDER}
+    )
+    updated = f"{before}{_BEGIN} {created} {_digest(body)}: {_ADVICE}\n{body}{_END}\n{after}"
     with suppress(UneditableFileError):
-        if next(iter(_hosts_in(_parsed(whole))), "") == desired.mirror:
-            return whole.encode()
+        if next(iter(_hosts_in(_parsed(updated))), "") == desired.mirror:
+            return updated.encode()
     # A table cannot be inserted before an inline table or dotted keys.
     raise UneditableFileError(
         "the file defines its hosts as inline tables or dotted keys: write each as [host.'URL']"
@@ -135,18 +137,18 @@ def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None
     """
     # An editor may have changed the encoding. Preserve it.
     mark, encoding = byte_order_mark(content)
-    text, made = _strip_block(_decoded(content[len(mark) :], encoding), mirror)
-    if made is None and _hosts_in(_parsed(text)).get(mirror) == _TABLE:
+    text, created = _strip_block(_decoded(content[len(mark) :], encoding), mirror)
+    if created is None and _hosts_in(_parsed(text)).get(mirror) == _TABLE:
         # A program rewrote the file and dropped the marker comments.
-        text, made = _without_host(text, mirror), CreatedFor.TABLE
-    return (mark + text.encode(encoding) if text or made is None else b""), made
+        text, created = _without_host(text, mirror), CreatedFor.TABLE
+    return (mark + text.encode(encoding) if text or created is None else b""), created
 
 
 def is_all_ours(content: bytes) -> bool:
     """Return whether the mirror created this hosts.toml and its folder, and nothing else was added."""
     with suppress(UneditableFileError):
-        text, made = _strip_block(_text(content))
-        return made is CreatedFor.FOLDER and not text.strip()
+        text, created = _strip_block(_text(content))
+        return created is CreatedFor.FOLDER and not text.strip()
     return False
 
 
@@ -159,12 +161,12 @@ def hosts_of(content: bytes) -> list[str]:
     return list(_hosts_in(_parsed(_text(content))))
 
 
-def names_mirror(content: bytes, mirror: str) -> bool:
+def lists_mirror(content: bytes, mirror: str) -> bool:
     """Return whether a hosts.toml lists the mirror outside the block that this program manages."""
     return mirror in _hosts_in(_parsed(_strip_block(_text(content), mirror)[0]))
 
 
-def is_spegels(content: bytes) -> bool:
+def is_written_by_spegel(content: bytes) -> bool:
     """Return whether a hosts.toml appears to be written by Spegel, judging by its first host's settings.
 
     Spegel lists its mirrors first, each with a dial timeout. With `prependExisting`, the original hosts
@@ -191,9 +193,11 @@ def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
     """
     block = _BLOCK.search(text)
     if block is not None and _digest(block["body"]) == block["digest"]:
-        made = CreatedFor(block["made"])
+        created = CreatedFor(block["made"])
         before, after = text[: block.start()], text[block.end() :]
-        return (before.removesuffix("\n") if made is CreatedFor.LINE_END_AND_TABLE else before) + after, made
+        return (
+            before.removesuffix("\n") if created is CreatedFor.LINE_END_AND_TABLE else before
+        ) + after, created
     rest = _MARK.sub("", text)
     if rest == text:
         return text, None
@@ -229,13 +233,13 @@ def _first_table(text: str) -> int:
 
 
 def _body(
-    theirs: dict[str, Any], desired: WantedMirror, certificates: Mapping[str, object], *, is_file_ours: bool
+    existing: dict[str, Any], desired: WantedMirror, certificates: Mapping[str, object], *, is_file_ours: bool
 ) -> str:
     keys: dict[str, object] = {}
-    if is_file_ours and desired.registry is not None and "server" not in theirs:
+    if is_file_ours and desired.registry is not None and "server" not in existing:
         # Without `server`, containerd falls back to the registry in the image name, over HTTPS.
         keys["server"] = desired.registry.server
-    if (is_file_ours or "host" not in theirs) and not theirs.keys() & {"ca", "client"}:
+    if (is_file_ours or "host" not in existing) and not existing.keys() & {"ca", "client"}:
         # Once the file has a host, containerd uses the folder's certificates only if they are listed.
         keys |= certificates
     lines = [f"{key} = {json.dumps(value)}\n" for key, value in keys.items()]

@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from spegel_gossip.hosts.disk import HOSTS_FILE
-from spegel_gossip.hosts.plan import deciding_folder
+from spegel_gossip.hosts.plan import effective_folder
 from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -25,12 +25,12 @@ def registry_endpoints(directories: Sequence[Path], mirror: Address, registry: s
 
     The registry itself comes last. This call blocks.
     """
-    folder = deciding_folder(registry, directories, _ExistingFolders())
+    folder = effective_folder(registry, directories, _ExistingFolders())
     try:
         document = _read(folder / HOSTS_FILE)
         tables = [*document.get("host", {}).items(), (document.get("server") or _server(registry), document)]
         endpoints = [_endpoint(url, table, folder) for url, table in tables]
-        return [one for one in dict.fromkeys(endpoints) if not _is_mirror(one.url, mirror)]
+        return [endpoint for endpoint in dict.fromkeys(endpoints) if not _is_mirror(endpoint.url, mirror)]
     except (OSError, ValueError, TypeError, AttributeError):
         # containerd ignores a missing or malformed file too, and uses the certificates in the folder.
         return [_endpoint(_server(registry), {"ca": sorted(folder.glob("*.crt"))}, folder)]
@@ -67,10 +67,10 @@ def _endpoint(url: str, table: Mapping[str, Any], folder: Path) -> RegistryEndpo
     if not table.get("override_path") and not path.endswith("/v2"):
         path += "/v2"
     ca = table.get("ca", [])
-    capabilities = [one.lower() for one in table.get("capabilities", [])]
+    capabilities = [name.lower() for name in table.get("capabilities", [])]
     return RegistryEndpoint(
         f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{path}",
-        ca_files=tuple(str(folder / one) for one in ([ca] if isinstance(ca, str) else ca)),
+        ca_files=tuple(str(folder / name) for name in ([ca] if isinstance(ca, str) else ca)),
         skip_verify=table.get("skip_verify") is True,
         can_resolve_tags=not capabilities or "resolve" in capabilities,
     )

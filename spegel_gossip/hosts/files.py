@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, observe, recover
+from spegel_gossip.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
 from spegel_gossip.hosts.document import (
     WantedMirror,
     mirror_url,
@@ -24,13 +24,13 @@ from spegel_gossip.hosts.plan import (
     describe,
     plan_remove,
     plan_write,
-    stuck_in,
-    wanted_in,
+    unremovable_folders,
+    wanted_folders,
 )
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
-FIRST_PAUSE = 0.05
+MIN_REPAIR_DELAY = 0.05
 """Seconds to wait before repairing a file, because other programs rewrite several files in a row."""
 
 MAX_ATTEMPTS = 3
@@ -55,7 +55,7 @@ class HostsConfig:
 
     def pause_after(self, repairs: int) -> float:
         """Return the backoff in seconds before a running node repairs the files again."""
-        return min(FIRST_PAUSE * 2**repairs, self.recheck_interval)
+        return min(MIN_REPAIR_DELAY * 2**repairs, self.recheck_interval)
 
     @property
     def mirror_url(self) -> str:
@@ -80,10 +80,10 @@ def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
         ConfigError: the directory is missing or a file is not writable. Other files are still updated.
     """
     with _locked(config.hosts_dir) as directories:
-        changes = _take_steps(
+        changes = _apply_plan(
             directories, lambda seen: plan_write(config.mirror_url, _wanted(config, directories, seen), seen)
         )
-        return changes, _described(config, directories)
+        return changes, _describe_folders(config, directories)
 
 
 def remove_hosts(config: HostsConfig) -> tuple[list[Change], dict[Path, str]]:
@@ -95,9 +95,9 @@ def remove_hosts(config: HostsConfig) -> tuple[list[Change], dict[Path, str]]:
         ConfigError: the directory is missing or a file is not writable.
     """
     with _locked(config.hosts_dir) as directories:
-        changes = _take_steps(directories, lambda seen: plan_remove(config.mirror_url, seen))
-        stuck = stuck_in(config.mirror_url, _observed(directories))
-        return changes, {folder / HOSTS_FILE: reason for folder, reason in stuck.items()}
+        changes = _apply_plan(directories, lambda seen: plan_remove(config.mirror_url, seen))
+        unremovable = unremovable_folders(config.mirror_url, _read_all_folders(directories))
+        return changes, {folder / HOSTS_FILE: reason for folder, reason in unremovable.items()}
 
 
 def show_hosts(config: HostsConfig) -> list[HostsEntry]:
@@ -106,12 +106,12 @@ def show_hosts(config: HostsConfig) -> list[HostsEntry]:
     Raises:
         ConfigError: there is no such directory, or it cannot be read.
     """
-    with _translated(config.hosts_dir.first):
-        return _described(config, _existing(config.hosts_dir))
+    with _as_config_error(config.hosts_dir.first):
+        return _describe_folders(config, _existing(config.hosts_dir))
 
 
-def _observed(directories: Sequence[Path]) -> dict[Path, Folder]:
-    return {path: folder for directory in directories for path, folder in observe(directory).items()}
+def _read_all_folders(directories: Sequence[Path]) -> dict[Path, Folder]:
+    return {path: folder for directory in directories for path, folder in read_folders(directory).items()}
 
 
 def _existing(config_path: ConfigPath) -> list[Path]:
@@ -120,32 +120,32 @@ def _existing(config_path: ConfigPath) -> list[Path]:
     return found or [config_path.first]
 
 
-def _described(config: HostsConfig, directories: Sequence[Path]) -> list[HostsEntry]:
-    seen = _observed(directories)
+def _describe_folders(config: HostsConfig, directories: Sequence[Path]) -> list[HostsEntry]:
+    seen = _read_all_folders(directories)
     return describe(config.mirror_url, _wanted(config, directories, seen), seen)
 
 
 def _wanted(
     config: HostsConfig, directories: Sequence[Path], seen: Mapping[Path, Folder]
 ) -> dict[Path, WantedMirror]:
-    return wanted_in(config.mirror_url, config.registries, directories, seen)
+    return wanted_folders(config.mirror_url, config.registries, directories, seen)
 
 
-def _take_steps(
+def _apply_plan(
     directories: Sequence[Path], plan: Callable[[Mapping[Path, Folder]], list[Step]]
 ) -> list[Change]:
-    taken: list[Change] = []
+    changes: list[Change] = []
     failed: dict[Path, OSError] = {}
     for directory in directories:
         recover(directory)
     for _ in range(MAX_ATTEMPTS):
-        steps = [step for step in plan(_observed(directories)) if step.folder not in failed]
+        steps = [step for step in plan(_read_all_folders(directories)) if step.folder not in failed]
         if not steps:
             break
         for step in steps:
             try:
                 apply(step)
-                taken.append(Change(step.folder / HOSTS_FILE, isinstance(step, RemoveFile)))
+                changes.append(Change(step.folder / HOSTS_FILE, isinstance(step, RemoveFile)))
             except OSError as exc:
                 # One read-only folder must not block updates to the others.
                 failed[step.folder] = exc
@@ -157,13 +157,13 @@ def _take_steps(
             with contextlib.suppress(OSError):
                 recover(directory)
         raise next(iter(failed.values()))
-    return taken
+    return changes
 
 
 @contextlib.contextmanager
 def _locked(config_path: ConfigPath) -> Iterator[list[Path]]:
     """Lock the hosts directories, so that `hosts write` and a running node cannot edit them at once."""
-    with _translated(config_path.first), contextlib.ExitStack() as stack:
+    with _as_config_error(config_path.first), contextlib.ExitStack() as stack:
         directories = _existing(config_path)
         # A fixed order prevents deadlock.
         for directory in sorted(directories):
@@ -174,7 +174,7 @@ def _locked(config_path: ConfigPath) -> Iterator[list[Path]]:
 
 
 @contextlib.contextmanager
-def _translated(hosts_dir: Path) -> Iterator[None]:
+def _as_config_error(hosts_dir: Path) -> Iterator[None]:
     try:
         yield
     except OSError as exc:

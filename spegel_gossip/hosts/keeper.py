@@ -53,7 +53,7 @@ class HostsKeeper:
 
     def __init__(self, config: HostsConfig) -> None:
         self._config = config
-        self._trouble = ""
+        self._write_error = ""
         self._entries: Sequence[HostsEntry] = ()
         self._logged: object = None
         self._watch_error = ""
@@ -73,7 +73,7 @@ class HostsKeeper:
             while True:
                 await watch.wait(self._config.recheck_interval)
                 await trio.sleep(self._config.pause_after(self._repairs))
-                watch.forget()
+                watch.drain()
                 if await self._repair(watch):
                     self._repairs += 1
                     repaired_at = trio.current_time()
@@ -92,11 +92,11 @@ class HostsKeeper:
             changes, self._entries = await trio.to_thread.run_sync(write_hosts, self._config)
         except ConfigError as exc:
             FAILURES.inc()
-            if self._trouble != str(exc):
-                self._trouble = str(exc)
-                log.warning("hosts.toml cannot be written", reason=self._trouble)
+            if self._write_error != str(exc):
+                self._write_error = str(exc)
+                log.warning("hosts.toml cannot be written", reason=self._write_error)
             return False
-        self._trouble = ""
+        self._write_error = ""
         for change in changes:
             kind = "removed" if change.is_removed else "written"
             CHANGES.labels(kind).inc()
@@ -121,8 +121,8 @@ class HostsKeeper:
     def findings(self) -> Iterator[Finding]:
         """Report whether the mirror is configured in every file."""
         blocked = self._blocked()
-        if self._trouble:
-            summary, _, remedy = self._trouble.rpartition(": ")
+        if self._write_error:
+            summary, _, remedy = self._write_error.rpartition(": ")
             yield Check.HOSTS_WRITTEN.fail(summary, remedy)
         elif self._repairs >= CONFLICT_REPAIRS and self._changed is not None:
             yield Check.HOSTS_WRITTEN.warn(
@@ -131,9 +131,9 @@ class HostsKeeper:
             )
         elif blocked:
             others = f" (and {len(blocked) - 1} more: see `spegel-gossip hosts show`)" if blocked[1:] else ""
-            why, _, remedy = blocked[0].note.rpartition(": ")
+            reason, _, remedy = blocked[0].note.rpartition(": ")
             yield Check.HOSTS_WRITTEN.warn(
-                f"{blocked[0].directory}/{blocked[0].folder} is {why}{others}", remedy
+                f"{blocked[0].directory}/{blocked[0].folder} is {reason}{others}", remedy
             )
         elif self._watch_error:
             yield Check.HOSTS_WRITTEN.warn(
@@ -182,7 +182,7 @@ class Watch:
             else:
                 await self._inotify.wait()
 
-    def forget(self) -> None:
+    def drain(self) -> None:
         """Discard pending events."""
         while self._inotify is not None and any(True for _ in self._inotify.read()):
             pass

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.hosts.disk import observe
+from spegel_gossip.hosts.disk import read_folders
 from spegel_gossip.hosts.plan import DEFAULT_FOLDER, is_preexisting, is_registry_folder
 from spegel_gossip.util.findings import some_of
 
@@ -89,6 +89,6 @@ def _points_to(link: Path, target: Path) -> bool:
 def _foreign_folders(hosts_dir: Path) -> list[str]:
     return [
         path.name
-        for path, folder in observe(hosts_dir).items()
+        for path, folder in read_folders(hosts_dir).items()
         if (path.name == DEFAULT_FOLDER or is_registry_folder(path.name)) and is_preexisting(folder)
     ]

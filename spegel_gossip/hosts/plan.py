@@ -19,8 +19,8 @@ from spegel_gossip.hosts.document import (
     WantedMirror,
     add_mirror,
     is_all_ours,
-    is_spegels,
-    names_mirror,
+    is_written_by_spegel,
+    lists_mirror,
     remove_mirror,
 )
 from spegel_gossip.hosts.values import RegistryUrl
@@ -29,7 +29,7 @@ from spegel_gossip.oci.reference import normalize_registry
 
 DEFAULT_FOLDER: Final = "_default"
 
-SPEGELS_BACKUP: Final = "_backup"
+SPEGEL_BACKUP: Final = "_backup"
 """Spegel's backup of the original files. containerd ignores it."""
 
 MAX_FILE_BYTES: Final = 256 * 1024
@@ -50,7 +50,7 @@ class Folder:
     certificates: Mapping[str, object] = field(default_factory=dict)
     """`ca` and `client` for the folder's certificates, which containerd uses if there is no file."""
 
-    obstacle: str = ""
+    skip_reason: str = ""
     """The reason why the folder's `hosts.toml` cannot be edited, or an empty string if it can."""
 
 
@@ -60,7 +60,7 @@ class WriteFile:
 
     folder: Path
     content: bytes
-    was: bytes | None
+    previous: bytes | None
     """The content at planning time; None if the file did not exist."""
 
 
@@ -69,7 +69,7 @@ class RemoveFile:
     """A planned step that deletes the folder's `hosts.toml`."""
 
     folder: Path
-    was: bytes
+    previous: bytes
     with_folder: bool
     """Also delete the folder if it is then empty, because we created it."""
 
@@ -100,7 +100,7 @@ class HostsEntry:
     """The entry of `config_path` that contains the folder."""
 
 
-def wanted_in(
+def wanted_folders(
     mirror: str, registries: Sequence[RegistryUrl], directories: Sequence[Path], seen: Mapping[Path, Folder]
 ) -> dict[Path, WantedMirror]:
     """Return the folders whose hosts.toml should list the mirror.
@@ -116,11 +116,11 @@ def wanted_in(
     """
     existing = [path for path, folder in seen.items() if is_preexisting(folder)]
     if not registries:
-        return dict.fromkeys(_deciding_folders(directories, existing), WantedMirror(mirror=mirror))
-    deciding = {deciding_folder(registry.host, directories, existing): registry for registry in registries}
+        return dict.fromkeys(_effective_folders(directories, existing), WantedMirror(mirror=mirror))
+    effective = {effective_folder(registry.host, directories, existing): registry for registry in registries}
     return {
         folder: WantedMirror(mirror=mirror, registry=None if folder.name == DEFAULT_FOLDER else registry)
-        for folder, registry in deciding.items()
+        for folder, registry in effective.items()
     }
 
 
@@ -129,7 +129,7 @@ def is_preexisting(folder: Folder) -> bool:
     return bool(folder.certificates) or folder.content is None or not is_all_ours(folder.content)
 
 
-def _deciding_folders(directories: Sequence[Path], existing: Sequence[Path]) -> list[Path]:
+def _effective_folders(directories: Sequence[Path], existing: Sequence[Path]) -> list[Path]:
     """Return the folders that containerd consults: `_default`, and registry folders not overridden.
 
     The `_default` folder may not exist yet.
@@ -139,15 +139,15 @@ def _deciding_folders(directories: Sequence[Path], existing: Sequence[Path]) -> 
     with_named = [directory for directory in directories if any(path.parent == directory for path in named)]
     # containerd never reads the directories after the first `_default`.
     last = for_all[0] if for_all else [directories[0], *with_named][-1]
-    deciding, decided = [last / DEFAULT_FOLDER], set[str]()
+    effective, covered = [last / DEFAULT_FOLDER], set[str]()
     for directory in directories[: directories.index(last) + 1]:
         here = [path for path in named if path.parent == directory]
-        deciding += [path for path in here if _registry_of(path.name) not in decided]
-        decided.update(_registry_of(path.name) for path in here)
-    return deciding
+        effective += [path for path in here if _registry_of(path.name) not in covered]
+        covered.update(_registry_of(path.name) for path in here)
+    return effective
 
 
-def deciding_folder(registry: str, directories: Sequence[Path], existing: Container[Path]) -> Path:
+def effective_folder(registry: str, directories: Sequence[Path], existing: Container[Path]) -> Path:
     """Return the folder that containerd uses for a registry, or the one to create.
 
     It tries `host_port_` before `host:port`, which not every file system allows.
@@ -177,10 +177,10 @@ def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[P
     steps: list[Step] = []
     for path, desired in wanted.items():
         folder = seen.get(path)
-        was = None if folder is None else folder.content
+        previous = None if folder is None else folder.content
         content, _ = _desired_content(desired, folder)
-        if content is not None and content != was:
-            steps.append(WriteFile(path, content, was))
+        if content is not None and content != previous:
+            steps.append(WriteFile(path, content, previous))
     unwanted = {path: folder for path, folder in seen.items() if path not in wanted}
     return steps + plan_remove(mirror, unwanted)
 
@@ -192,49 +192,49 @@ def plan_remove(mirror: str, seen: Mapping[Path, Folder]) -> list[Step]:
         if folder.content is None:
             continue
         try:
-            rest, made = remove_mirror(folder.content, mirror)
+            rest, created = remove_mirror(folder.content, mirror)
         except UneditableFileError:
             continue
-        if made in {CreatedFor.FILE, CreatedFor.FOLDER} and not rest.strip():
-            steps.append(RemoveFile(path, folder.content, with_folder=made is CreatedFor.FOLDER))
+        if created in {CreatedFor.FILE, CreatedFor.FOLDER} and not rest.strip():
+            steps.append(RemoveFile(path, folder.content, with_folder=created is CreatedFor.FOLDER))
         elif rest != folder.content:
             steps.append(WriteFile(path, rest, folder.content))
     return steps
 
 
-def stuck_in(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, str]:
+def unremovable_folders(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, str]:
     """Return the folders from which the mirror cannot be removed, each with the reason."""
-    stuck: dict[Path, str] = {}
+    unremovable: dict[Path, str] = {}
     for path, folder in seen.items():
-        if folder.obstacle == TOO_LARGE:
-            stuck[path] = "hosts.toml is too large to check: remove the spegel-gossip block by hand"
+        if folder.skip_reason == TOO_LARGE:
+            unremovable[path] = "hosts.toml is too large to check: remove the spegel-gossip block by hand"
         elif folder.content is not None and mirror.encode() in folder.content:
             try:
                 remove_mirror(folder.content, mirror)
             except UneditableFileError as exc:
-                stuck[path] = str(exc)
-    return stuck
+                unremovable[path] = str(exc)
+    return unremovable
 
 
 def describe(
     mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]
 ) -> list[HostsEntry]:
     """Return the state of every folder, the mirrored ones first."""
-    told = {path: (True, *_describe_wanted(desired, seen.get(path))) for path, desired in wanted.items()}
+    states = {path: (True, *_describe_wanted(desired, seen.get(path))) for path, desired in wanted.items()}
     for path, folder in seen.items():
         if path in wanted:
             continue
         if plan_remove(mirror, {path: folder}):
-            told[path] = (
+            states[path] = (
                 False,
                 HostsState.OUTDATED,
                 "this registry is no longer mirrored: run `hosts write` to remove the mirror",
             )
         else:
-            told[path] = False, HostsState.FOREIGN, _foreign_note(path.name)
+            states[path] = False, HostsState.FOREIGN, _foreign_note(path.name)
     return [
         HostsEntry(path.name, state, is_wanted, note, str(path.parent))
-        for path, (is_wanted, state, note) in told.items()
+        for path, (is_wanted, state, note) in states.items()
     ]
 
 
@@ -242,8 +242,8 @@ def _desired_content(desired: WantedMirror, folder: Folder | None) -> tuple[byte
     """Return the desired content, or None and the reason why the file cannot be edited."""
     if folder is None:
         return add_mirror(None, desired, {}, is_new_folder=True), ""
-    if folder.obstacle:
-        return None, folder.obstacle
+    if folder.skip_reason:
+        return None, folder.skip_reason
     content = folder.content or b""
     try:
         if len(content) > MAX_FILE_BYTES and remove_mirror(content, desired.mirror)[1] is None:
@@ -265,15 +265,15 @@ def _describe_wanted(desired: WantedMirror, folder: Folder | None) -> tuple[Host
 
 
 def _current_note(content: bytes, mirror: str) -> str:
-    if names_mirror(content, mirror):
+    if lists_mirror(content, mirror):
         return "the file already lists the mirror and was not modified"
-    if is_spegels(content):
+    if is_written_by_spegel(content):
         return "the file still lists Spegel's mirrors after this mirror: uninstall Spegel"
     return ""
 
 
 def _foreign_note(name: str) -> str:
-    if name == SPEGELS_BACKUP:
+    if name == SPEGEL_BACKUP:
         return (
             "Spegel's backup of the original files, which Spegel restores when it is uninstalled; if "
             "Spegel is already gone, replace the other folders with the contents of this one"

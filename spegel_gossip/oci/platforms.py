@@ -22,7 +22,7 @@ _MACHINES = {
 }
 """Maps the kernel's machine names to the Go names that images use."""
 
-_SAME = 1_000
+_EXACT_MATCH = 1_000
 
 _PART = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
@@ -44,7 +44,7 @@ _KNOWN_ARCHITECTURES = {platform.architecture for platform in _MACHINES.values()
 
 _SYSTEMS = {"macos": "darwin"}
 
-_ALSO_RUNS = {"amd64": Platform("linux", "386"), "arm64": Platform("linux", "arm", "v8")}
+_FALLBACK_PLATFORMS = {"amd64": Platform("linux", "386"), "arm64": Platform("linux", "arm", "v8")}
 """The 32-bit platform that containerd falls back to on each 64-bit architecture."""
 
 
@@ -99,7 +99,7 @@ def choose(entries: Sequence[IndexEntry], wanted: Platform) -> IndexEntry | None
         and entry.platform is not None
         and (rank := _rank(entry.platform, wanted)) is not None
     ]
-    return max(usable, key=lambda one: one[:2])[2] if usable else None
+    return max(usable, key=lambda candidate: candidate[:2])[2] if usable else None
 
 
 def runs(offered: Platform, wanted: Platform) -> bool:
@@ -110,11 +110,11 @@ def runs(offered: Platform, wanted: Platform) -> bool:
 def _rank(offered: Platform, wanted: Platform) -> int | None:
     have, want = normalize(offered), normalize(wanted)
     rank = _rank_variant(have, want)
-    besides = _ALSO_RUNS.get(want.architecture)
-    if rank is None and besides is not None and besides.os == want.os:
-        rank = _rank_variant(have, besides)
+    fallback = _FALLBACK_PLATFORMS.get(want.architecture)
+    if rank is None and fallback is not None and fallback.os == want.os:
+        rank = _rank_variant(have, fallback)
         # Rank below every image for the native architecture.
-        return None if rank is None else rank - _SAME
+        return None if rank is None else rank - _EXACT_MATCH
     return rank
 
 
@@ -123,7 +123,7 @@ def _rank_variant(have: Platform, want: Platform) -> int | None:
         return None
     if have.variant == want.variant:
         # An exact match outranks any numbered variant.
-        return _SAME
+        return _EXACT_MATCH
     have_level, want_level = _level(have.variant), _level(want.variant)
     if have_level is None or want_level is None or have_level > want_level:
         return None

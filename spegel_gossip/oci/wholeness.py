@@ -48,22 +48,22 @@ def wholeness(
         InvalidManifestError: `root` is not a valid manifest. An invalid nested manifest only makes its own
             branch incomplete.
     """
-    visit = _Visit(is_held, manifest)
-    visit.looked_at[root] = None
-    is_whole = is_held(root) and visit.judge(manifest(root))
-    return Wholeness(is_whole, tuple(visit.looked_at))
+    traversal = _Traversal(is_held, manifest)
+    traversal.looked_at[root] = None
+    is_whole = is_held(root) and traversal.is_complete(manifest(root))
+    return Wholeness(is_whole, tuple(traversal.looked_at))
 
 
-class _Visit:
+class _Traversal:
     """One traversal of an image, memoised so that shared manifests are checked once."""
 
     def __init__(self, is_held: Callable[[Digest], bool], manifest: Callable[[Digest], Manifest]) -> None:
         self._is_held = is_held
         self._manifest = manifest
-        self._verdicts: dict[Digest, bool] = {}
+        self._results: dict[Digest, bool] = {}
         self.looked_at: dict[Digest, None] = {}
 
-    def judge(self, manifest: Manifest, depth: int = 0) -> bool:
+    def is_complete(self, manifest: Manifest, depth: int = 0) -> bool:
         # Lists, not generators: a walk that stops at the first absent part would leave
         # the others out of looked_at.
         if manifest.kind is not ManifestKind.INDEX:
@@ -80,13 +80,13 @@ class _Visit:
         return self._is_held(digest)
 
     def _branch(self, digest: Digest, depth: int) -> bool:
-        if digest not in self._verdicts:
-            may_descend = depth < MAX_DEPTH and len(self._verdicts) < MAX_MANIFESTS_VISITED
-            self._verdicts[digest] = self._holds(digest) and may_descend and self._read(digest, depth + 1)
-        return self._verdicts[digest]
+        if digest not in self._results:
+            may_descend = depth < MAX_DEPTH and len(self._results) < MAX_MANIFESTS_VISITED
+            self._results[digest] = self._holds(digest) and may_descend and self._read(digest, depth + 1)
+        return self._results[digest]
 
     def _read(self, digest: Digest, depth: int) -> bool:
         try:
-            return self.judge(self._manifest(digest), depth)
+            return self.is_complete(self._manifest(digest), depth)
         except InvalidManifestError:
             return False

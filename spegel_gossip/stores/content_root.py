@@ -51,7 +51,7 @@ class ContentRoot:
             not self.blobs.exists() or os.access(self.blobs, os.R_OK | os.X_OK)
         )
 
-    def is_to_come(self) -> bool:
+    def is_not_created_yet(self) -> bool:
         """Return whether the directory does not exist yet, but its parent is readable.
 
         containerd 2 creates its content directory only when the first download starts.
@@ -206,19 +206,19 @@ class FileReader(OpenFile):
         """Read up to `length` bytes from `offset` in a worker thread, because the disk may be slow."""
         # A cancelled read leaves its thread running. Give the thread a duplicate descriptor, which cannot be
         # closed or reused under it.
-        lent = [os.dup(self._descriptor)]
+        handoff = [os.dup(self._descriptor)]
         try:
-            return await trio.to_thread.run_sync(_read, lent, offset, length, abandon_on_cancel=True)
+            return await trio.to_thread.run_sync(_read, handoff, offset, length, abandon_on_cancel=True)
         finally:
             # Close the duplicate if the thread never started.
             with suppress(IndexError):
-                os.close(lent.pop())
+                os.close(handoff.pop())
 
 
-def _read(lent: list[int], offset: int, length: int) -> bytes:
+def _read(handoff: list[int], offset: int, length: int) -> bytes:
     """Pop the file descriptor from the `handoff` list, read from it and close it."""
     try:
-        descriptor = lent.pop()
+        descriptor = handoff.pop()
     except IndexError:
         return b""  # cancelled before the thread started
     try:

@@ -28,7 +28,7 @@ log = structlog.get_logger(__name__)
 MAX_MANIFESTS_CACHED = 8_192
 """The size of the manifest cache, at about 5 kB per entry. A node with 200 images needs 400 entries."""
 
-JUDGE_BURST = 64
+CHECK_BURST = 64
 """The number of images to check before yielding to the event loop, about 3 ms of work."""
 
 
@@ -44,11 +44,11 @@ class Images:
         self._manifests = manifests
         self._records: dict[str, ImageRecord] = {}
         self._aliases: dict[Reference, dict[str, ImageRecord]] = {}
-        self._whole: dict[TagName, dict[str, ImageRecord]] = {}
-        self._looked_at: dict[str, tuple[Digest, ...]] = {}
+        self._complete: dict[TagName, dict[str, ImageRecord]] = {}
+        self._dependencies: dict[str, tuple[Digest, ...]] = {}
         self._dependents: dict[Digest, dict[str, None]] = {}
         self._invalid: dict[str, Digest] = {}
-        self._unread: dict[str, None] = {}
+        self._unloaded: dict[str, None] = {}
 
     def put(self, record: ImageRecord) -> bool:
         """Add or update an image record, and return whether it needs a completeness check."""
@@ -66,19 +66,19 @@ class Images:
             self._publish_image(record.reference)
             self._set_dependencies(name, ())
             self._invalid.pop(name, None)
-            self._unread.pop(name, None)
+            self._unloaded.pop(name, None)
             self._publish(record, is_whole=False)
 
-    def compare(self, records: Iterable[ImageRecord]) -> list[str]:
+    def replace_all(self, records: Iterable[ImageRecord]) -> list[str]:
         """Replace all image records, and return the names that need a completeness check."""
         present = {record.name: record for record in records}
         for name in [name for name in self._records if name not in present]:
             self.remove(name)
         return [name for name, record in present.items() if self.put(record)]
 
-    def unread(self) -> list[str]:
+    def unloaded(self) -> list[str]:
         """Return the names of the images whose manifests still have to be loaded."""
-        return list(self._unread)
+        return list(self._unloaded)
 
     def affected_by(self, digests: Iterable[Digest]) -> list[str]:
         """Return the names of the images that depend on these added or removed blobs."""
@@ -88,41 +88,41 @@ class Images:
             names |= self._dependents.get(digest, {})
         return list(names)
 
-    def judge(self, name: str) -> bool:
+    def check(self, name: str) -> bool:
         """Check whether all of an image's blobs are present, and update its tag in the inventory.
 
         Returns False if the check must be repeated because the image's manifests are not loaded yet.
         """
-        self._unread.pop(name, None)
+        self._unloaded.pop(name, None)
         record = self._records.get(name)
         if record is None or record.tag is None:
             return True
         held = self._inventory.blobs.__contains__
         try:
-            verdict = wholeness(record.target.digest, is_held=held, manifest=self._manifests.peek)
+            result = wholeness(record.target.digest, is_held=held, manifest=self._manifests.peek)
         except NotCachedError as exc:
-            self._unread[name] = None
+            self._unloaded[name] = None
             self._set_dependencies(name, (exc.digest,))
             self._publish(record, is_whole=False)
             return False
         except InvalidManifestError as exc:
-            verdict = self._skip(record, str(exc))
-        self._set_dependencies(name, verdict.looked_at)
-        self._publish(record, is_whole=verdict.is_whole)
+            result = self._skip(record, str(exc))
+        self._set_dependencies(name, result.looked_at)
+        self._publish(record, is_whole=result.is_whole)
         return True
 
-    async def judge_all(
+    async def check_all(
         self, names: Iterable[str], load: Callable[[list[ImageRecord]], Awaitable[None]]
     ) -> None:
         """Check the named images for completeness, calling `load` to read any uncached manifests."""
         remaining = iter(dict.fromkeys(names))
-        while batch := list(islice(remaining, JUDGE_BURST)):
-            unread = [name for name in batch if not self.judge(name)]
-            records = [record for name in unread if (record := self._records.get(name)) is not None]
+        while batch := list(islice(remaining, CHECK_BURST)):
+            unloaded = [name for name in batch if not self.check(name)]
+            records = [record for name in unloaded if (record := self._records.get(name)) is not None]
             if records:
                 await load(records)
                 for record in records:
-                    self.judge(record.name)
+                    self.check(record.name)
             await trio.lowlevel.checkpoint()
 
     def _skip(self, record: ImageRecord, reason: str) -> Wholeness:
@@ -135,13 +135,13 @@ class Images:
         return Wholeness(is_whole=False, looked_at=(record.target.digest,))
 
     def _set_dependencies(self, name: str, digests: tuple[Digest, ...]) -> None:
-        for digest in self._looked_at.pop(name, ()):
+        for digest in self._dependencies.pop(name, ()):
             names = self._dependents.get(digest, {})
             names.pop(name, None)
             if not names:
                 self._dependents.pop(digest, None)
         if digests:
-            self._looked_at[name] = digests
+            self._dependencies[name] = digests
         for digest in digests:
             self._dependents.setdefault(digest, {})[name] = None
 
@@ -165,16 +165,16 @@ class Images:
         tag = record.tag
         if tag is None:
             return
-        whole = self._whole.setdefault(tag, {})
+        complete = self._complete.setdefault(tag, {})
         if is_whole:
-            whole[record.name] = record
+            complete[record.name] = record
         else:
-            whole.pop(record.name, None)
-        if whole:
-            newest = _newest(whole.values())
+            complete.pop(record.name, None)
+        if complete:
+            newest = _newest(complete.values())
             self._inventory.set_tag(TagChanged(tag, newest.target, newest.updated_at))
         else:
-            del self._whole[tag]
+            del self._complete[tag]
             self._inventory.remove_tag(tag)
 
 
@@ -183,7 +183,7 @@ def _newest(aliases: Iterable[ImageRecord]) -> ImageRecord:
 
     Such aliases occur because `index.docker.io/…` and `docker.io/…` are the same reference.
     """
-    return max(aliases, key=lambda one: (one.updated_at, one.name))
+    return max(aliases, key=lambda record: (record.updated_at, record.name))
 
 
 class ManifestCache:

@@ -70,16 +70,18 @@ def render_diff(file: str, text: str, edits: Sequence[Edit], *, preamble: str = 
 
 def _apply(edit: Edit, lines: list[str]) -> None:
     headers = {
-        at: _normalized(found[1]) for at, line in enumerate(lines) if (found := _HEADER.fullmatch(line))
+        number: _normalized(found[1])
+        for number, line in enumerate(lines)
+        if (found := _HEADER.fullmatch(line))
     }
-    start = next((at for at, table in headers.items() if table == _normalized(edit.table)), None)
+    start = next((number for number, table in headers.items() if table == _normalized(edit.table)), None)
     if start is None:
         lines += [f"[{edit.table}]\n", f"  {edit.line}\n"]
         return
-    end = next((at for at in headers if at > start), len(lines))
-    for at in range(start + 1, end):
-        if _normalized(lines[at]).startswith(f"{edit.key}="):
-            lines[at] = f"{_indent(lines[at])}{edit.line}\n"
+    end = next((number for number in headers if number > start), len(lines))
+    for number in range(start + 1, end):
+        if _normalized(lines[number]).startswith(f"{edit.key}="):
+            lines[number] = f"{_indent(lines[number])}{edit.line}\n"
             return
     lines.insert(start + 1, f"{_indent(lines[start])}  {edit.line}\n")
 

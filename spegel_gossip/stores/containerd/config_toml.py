@@ -124,19 +124,19 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
     """
     roots = [NODE_ROOT, Path("/")]
     # If the node's /etc/containerd is mounted but has no file, containerd runs on its defaults.
-    usual = (DEFAULT_FILE, NODE_ROOT) if node_root(DEFAULT_FILE) == NODE_ROOT else None
+    default = (DEFAULT_FILE, NODE_ROOT) if node_root(DEFAULT_FILE) == NODE_ROOT else None
     with suppress(OSError):  # the process belongs to another user
-        if (process := _listener(address)) is not None:
+        if (process := _listening_process(address)) is not None:
             roots = [process / "root"]
             arguments = (process / "cmdline").read_bytes().decode(errors="replace")
             if named := _CONFIG_FLAG.search(arguments):
                 # A relative path is resolved against containerd's working directory.
                 return (process / "cwd").readlink() / named[1], process / "root"
             if not arguments.endswith("\0\0"):  # not blanked
-                usual = DEFAULT_FILE, process / "root"
-    beside = [directory.parent / name for directory in hosts_dirs for name in _NAMES]
+                default = DEFAULT_FILE, process / "root"
+    candidates = [directory.parent / name for directory in hosts_dirs for name in _NAMES]
     return next(
-        ((path, root) for root in roots for path in beside if _under_root(path, root).is_file()), usual
+        ((path, root) for root in roots for path in candidates if _under_root(path, root).is_file()), default
     )
 
 
@@ -155,7 +155,7 @@ def with_link(registries: Registries) -> Registries:
     return registries
 
 
-def text_of(target: PluginTable, root: Path) -> str | None:
+def read_text(target: PluginTable, root: Path) -> str | None:
     """Return the text of the configuration file to edit.
 
     A missing default file counts as empty. Any other missing file gives None, because it is a template that
@@ -175,13 +175,13 @@ def version_line(release: Release) -> str:
 def environment_of(address: Path) -> dict[str, str] | None:
     """Return containerd's environment; None if its process is not visible."""
     with suppress(OSError):
-        if (process := _listener(address)) is not None:
+        if (process := _listening_process(address)) is not None:
             entries = (process / "environ").read_bytes().decode(errors="replace").split("\0")
             return dict(entry.split("=", 1) for entry in entries if "=" in entry)
     return None
 
 
-def _listener(address: Path) -> Path | None:
+def _listening_process(address: Path) -> Path | None:
     """Return the /proc directory of the process listening on a socket; None if it is not visible."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         probe.connect(str(address))
@@ -292,17 +292,17 @@ def table_to_edit(release: Release, files: ConfigFiles, *, file: Path) -> Plugin
     This is the highest-precedence table that already has registry settings, or else the release's default
     table. `file` is the path to create if containerd runs without a configuration file.
     """
-    usual = OLD_PLUGIN if release < _WITH_NEW_PLUGIN else NEW_PLUGIN
+    default = OLD_PLUGIN if release < _WITH_NEW_PLUGIN else NEW_PLUGIN
     if not files:
         note = f", a new file that begins with `{version_line(release)}`"
-        return PluginTable(plugin=usual, file=str(file), note=note)
-    tables = [one for group in _tables(release, files) for kind in group for one in kind]
-    strongest = next((one for one in reversed(tables) if "registry" in one[2]), None)
-    path, plugin, _ = strongest or next(one for one in tables if one[0] == files[0][0])
+        return PluginTable(plugin=default, file=str(file), note=note)
+    tables = [table for group in _tables(release, files) for kind in group for table in kind]
+    effective = next((table for table in reversed(tables) if "registry" in table[2]), None)
+    path, plugin, _ = effective or next(table for table in tables if table[0] == files[0][0])
     return PluginTable(plugin=plugin, file=str(path))
 
 
-def in_template(target: PluginTable, root: Path) -> PluginTable:
+def redirect_to_template(target: PluginTable, root: Path) -> PluginTable:
     """Redirect `target` to the template file if the configuration is generated, as on k3s and MicroK8s.
 
     Raises:
@@ -334,8 +334,8 @@ def _settings(release: Release, files: ConfigFiles) -> Mapping[str, Any]:
     groups = [[[table for _, _, table in kind] for kind in group] for group in _tables(release, files)]
     if release < _WITH_NEW_PLUGIN:
         # The last table replaces all earlier ones.
-        return _flat(next((table for _, old in groups for table in old[::-1] if table), {}))
-    return _merged(*(_merged(*new) | _flat(_merged(*old)) for new, old in groups))
+        return _flatten(next((table for _, old in groups for table in old[::-1] if table), {}))
+    return _merged(*(_merged(*new) | _flatten(_merged(*old)) for new, old in groups))
 
 
 def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table], list[_Table]]]:
@@ -346,15 +346,17 @@ def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table]
     release's own format.
     """
     own_format = 3 if release < _WITH_FORMAT_4 else 4
-    for group in [files] if release < _WITH_FORMAT_4 else [[one] for one in files]:
-        version = next((number for _, one in group[::-1] if (number := _version(one)) >= 2), 3)
-        new = [(path, NEW_PLUGIN, _table(one, "plugins", NEW_PLUGIN)) for path, one in group]
-        old = [(path, name := _old_name(one), _table(one, "plugins", name)) for path, one in group]
+    for group in [files] if release < _WITH_FORMAT_4 else [[file] for file in files]:
+        version = next((number for _, document in group[::-1] if (number := _version(document)) >= 2), 3)
+        new = [(path, NEW_PLUGIN, _table(document, "plugins", NEW_PLUGIN)) for path, document in group]
+        old = [
+            (path, name := _old_name(document), _table(document, "plugins", name)) for path, document in group
+        ]
         is_old = release < _WITH_NEW_PLUGIN
         yield [] if is_old else new, old if is_old or version < own_format else []
 
 
-def _flat(old_table: dict[str, Any]) -> dict[str, Any]:
+def _flatten(old_table: dict[str, Any]) -> dict[str, Any]:
     """Convert a 1.x CRI plugin table to the 2.x layout by hoisting the keys of its `containerd` subtable."""
     return old_table | _table(old_table, "containerd")
 
@@ -372,8 +374,10 @@ def _old_name(document: Mapping[str, Any]) -> str:
 def _merged(*tables: Mapping[str, Any]) -> dict[str, Any]:
     merged: dict[str, Any] = {}
     for key, value in (item for table in tables for item in table.items()):
-        was = merged.get(key)
-        merged[key] = _merged(was, value) if isinstance(was, dict) and isinstance(value, dict) else value
+        previous = merged.get(key)
+        merged[key] = (
+            _merged(previous, value) if isinstance(previous, dict) and isinstance(value, dict) else value
+        )
     return merged
 
 

@@ -82,16 +82,16 @@ class ContainerdFollower:
         self._images = Images(inventory, self._manifests)
         self._verifier = IngestVerifier(self.link, on_wrong_blob)
         self.ingests = Ingests(
-            f"{config.namespace}/", inventory, on_commit=self._on_arrival, observer=self._verifier
+            f"{config.namespace}/", inventory, on_commit=self._on_blob_file, observer=self._verifier
         )
         self.disk = DiskWatch(
             self.ingests,
             DiskCallbacks(
                 on_watching=lambda: self.queue.reconcile(after=0),
-                on_renamed_into_place=self._on_arrival,
+                on_renamed_into_place=self._on_blob_file,
                 on_removal=self.remove_blobs,
                 # containerd's listing decides whether the blob is complete and in our namespace.
-                on_written_in_place=self._on_arrival,
+                on_written_in_place=self._on_blob_file,
                 on_file=lambda _name: None,
             ),
         )
@@ -101,15 +101,15 @@ class ContainerdFollower:
         """Remove blobs from the inventory, along with the tags that depend on them."""
         if self._removed_meanwhile is not None:
             self._removed_meanwhile |= dict.fromkeys(digests)
-        gone = [digest for digest in digests if self._inventory.remove_blob(digest)]
-        for name in self._images.affected_by(gone):
-            if not self._images.judge(name):
-                self.queue.examine(name)
+        removed = [digest for digest in digests if self._inventory.remove_blob(digest)]
+        for name in self._images.affected_by(removed):
+            if not self._images.check(name):
+                self.queue.add_image(name)
 
     async def run(self) -> None:
         """Watch containerd and its content directory until cancelled, reconnecting as needed."""
         configured = ContentRoot(self._config.root / CONTENT_PLUGIN)
-        if configured.is_readable() or configured.is_to_come():
+        if configured.is_readable() or configured.is_not_created_yet():
             self.disk.follow(configured)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.disk.run)
@@ -120,9 +120,9 @@ class ContainerdFollower:
     def _is_connected(self) -> bool:
         return self._inventory.availability.is_connected
 
-    def _on_arrival(self, digest: Digest) -> None:
+    def _on_blob_file(self, digest: Digest) -> None:
         if digest not in self._inventory.blobs:
-            self.queue.check(digest)
+            self.queue.add_blob(digest)
 
     async def _follow(self) -> None:
         retry = self._config.min_retry_interval
@@ -138,11 +138,11 @@ class ContainerdFollower:
                     if self._is_connected:
                         retry = self._config.min_retry_interval
                     # grpc's message for a lost socket does not help an operator.
-                    self._lost(socket_trouble(self._config.address) or str(exc))
+                    self._on_disconnected(socket_trouble(self._config.address) or str(exc))
                 await trio.sleep(retry)
                 retry = min(2 * retry, self._config.max_retry_interval)
         finally:
-            self.link.cut("the connection to containerd is closed because the mirror is shutting down")
+            self.link.close("the connection to containerd is closed because the mirror is shutting down")
 
     async def _follow_one_subscription(self) -> None:
         # Subscribe before reconciling, so that no change is missed in between.
@@ -162,7 +162,10 @@ class ContainerdFollower:
             raise failures[0]
 
     async def _listen(
-        self, subscription: Subscription, turn: trio.CancelScope, failures: list[ContentStoreUnavailableError]
+        self,
+        subscription: Subscription,
+        cancel_scope: trio.CancelScope,
+        failures: list[ContentStoreUnavailableError],
     ) -> None:
         loop = trio.lowlevel.current_trio_token()
 
@@ -178,14 +181,14 @@ class ContainerdFollower:
             # This blocks for the whole subscription, so it does not use the shared thread pool.
             await trio.to_thread.run_sync(pump, limiter=trio.CapacityLimiter(1))
             nursery.cancel_scope.cancel()
-        turn.cancel()
+        cancel_scope.cancel()
 
     def _handle_event(self, event: ServiceEvent) -> None:
         if not isinstance(event, ImageEvent):
-            self.queue.check(event.digest)
+            self.queue.add_blob(event.digest)
             return
         if reference_of(event.name) is not None:
-            self.queue.examine(event.name)
+            self.queue.add_image(event.name)
         if event.is_deleted:
             self.queue.reconcile(after=COLLECTION_INTERVAL)
 
@@ -201,7 +204,7 @@ class ContainerdFollower:
             if self.queue.is_reconcile_due():
                 await self._reconcile()
             due = self.queue.take()
-            blobs = {one: attempt for one, attempt in due.items() if isinstance(one, Digest)}
+            blobs = {key: attempt for key, attempt in due.items() if isinstance(key, Digest)}
             if blobs:
                 await self.refresh_blobs(blobs)
                 self._retry_unlisted(blobs)
@@ -215,30 +218,30 @@ class ContainerdFollower:
                 ping_at = trio.current_time() + self._config.ping_interval
 
     async def _reconcile(self) -> None:
-        looked_for = self.queue.clear()
+        attempts = self.queue.clear()
         removed_meanwhile = self._removed_meanwhile = {}
         started_at = trio.current_time()
         try:
             known = dict(self._inventory.blobs)
             result = await self.link.ask(lambda service: survey(service, self._config.root, known))
             self.disk.follow(result.root)
-            await self._add(one for one in result.added.items() if one[0] not in removed_meanwhile)
+            await self._add(blob for blob in result.added.items() if blob[0] not in removed_meanwhile)
         finally:
             self._removed_meanwhile = None
         for number, digest in enumerate(result.removed, start=1):
             self._inventory.remove_blob(digest)
             if number % BLOB_BURST == 0:
                 await trio.lowlevel.checkpoint()
-        self._retry_unlisted(looked_for)
+        self._retry_unlisted(attempts)
         names = [
-            *self._images.compare(result.images),
+            *self._images.replace_all(result.images),
             *self._images.affected_by([*result.added, *result.removed]),
-            *self._images.unread(),
+            *self._images.unloaded(),
         ]
-        await self._images.judge_all(names, self._load)
+        await self._images.check_all(names, self._load)
         metrics.RECONCILES.inc()
         metrics.RECONCILE_SECONDS.observe(trio.current_time() - started_at)
-        self._connected(result, corrections=len(result.added) + len(result.removed))
+        self._on_reconciled(result, corrections=len(result.added) + len(result.removed))
 
     async def refresh_blobs(self, digests: Collection[Digest]) -> None:
         """Look up these blobs in containerd, and add the ones that exist to the inventory.
@@ -246,7 +249,7 @@ class ContainerdFollower:
         Raises:
             ContentStoreUnavailableError: containerd is unavailable.
         """
-        sizes = await self._ask(lambda content: {digest: content.size(digest) for digest in digests})
+        sizes = await self._read_content(lambda content: {digest: content.size(digest) for digest in digests})
         await self._add_and_evaluate({digest: size for digest, size in sizes.items() if size is not None})
 
     async def refresh_image(self, name: str) -> None:
@@ -257,7 +260,7 @@ class ContainerdFollower:
         """
         found: dict[Digest, int] = {}
 
-        def look(content: ContentReader) -> ImageRecord | None:
+        def load(content: ContentReader) -> ImageRecord | None:
             def is_held(digest: Digest) -> bool:
                 if digest not in self._inventory.blobs and (size := content.size(digest)) is not None:
                     found[digest] = size
@@ -268,7 +271,7 @@ class ContainerdFollower:
                 self._manifests.load([record.target.digest], is_held=is_held, read=content.manifest)
             return record
 
-        record = await self._ask(look)
+        record = await self._read_content(load)
         if record is None:
             self._images.remove(name)
         else:
@@ -279,9 +282,11 @@ class ContainerdFollower:
         """Add blobs to the inventory, then recheck the completeness of the named and the affected images."""
         root = self.disk.root
         # A file may have been deleted since containerd listed it.
-        there = {one: size for one, size in found.items() if root is None or root.blob_size(one) is not None}
-        await self._add(there.items())
-        await self._images.judge_all([*names, *self._images.affected_by(there)], self._load)
+        present = {
+            key: size for key, size in found.items() if root is None or root.blob_size(key) is not None
+        }
+        await self._add(present.items())
+        await self._images.check_all([*names, *self._images.affected_by(present)], self._load)
 
     async def _add(self, blobs: Iterable[tuple[Digest, int]]) -> None:
         for number, (digest, size) in enumerate(blobs, start=1):
@@ -290,21 +295,23 @@ class ContainerdFollower:
             if number % BLOB_BURST == 0:
                 await trio.lowlevel.checkpoint()
 
-    def _retry_unlisted(self, looked_for: Mapping[Digest, int]) -> None:
+    def _retry_unlisted(self, attempts: Mapping[Digest, int]) -> None:
         """Schedule retries for blobs whose database entry containerd may still be writing."""
-        for digest, attempt in looked_for.items():
-            if digest in self._inventory.blobs or not self.queue.check(digest, attempt=attempt + 1):
+        for digest, attempt in attempts.items():
+            if digest in self._inventory.blobs or not self.queue.add_blob(digest, attempt=attempt + 1):
                 self.ingests.finish_commit(digest)
 
     async def _load(self, records: list[ImageRecord]) -> None:
         roots, is_held = [record.target.digest for record in records], self._inventory.blobs.__contains__
-        await self._ask(lambda content: self._manifests.load(roots, is_held=is_held, read=content.manifest))
+        await self._read_content(
+            lambda content: self._manifests.load(roots, is_held=is_held, read=content.manifest)
+        )
 
-    async def _ask(self, call: Callable[[ContentReader], T]) -> T:
+    async def _read_content(self, call: Callable[[ContentReader], T]) -> T:
         root = self.disk.root
         return await self.link.ask(lambda service: call(ContentReader(service, root)))
 
-    def _connected(self, result: Survey, *, corrections: int) -> None:
+    def _on_reconciled(self, result: Survey, *, corrections: int) -> None:
         reason = ""
         if self._config.namespace not in result.namespaces:
             # The first pull creates the namespace, so its absence is only suspicious if others exist.
@@ -334,8 +341,8 @@ class ContainerdFollower:
             Availability(is_connected=True, is_readable=True, reason=reason, version=self.link.version)
         )
 
-    def _lost(self, reason: str) -> None:
-        self.link.cut(reason)
+    def _on_disconnected(self, reason: str) -> None:
+        self.link.close(reason)
         for digest in self.queue.clear():
             self.ingests.finish_commit(digest)
         root = self.disk.root
@@ -363,15 +370,15 @@ class WorkQueue:
     def __init__(self) -> None:
         self._pending: dict[Digest | str | None, tuple[float, int]] = {}
         """Due time and attempt for each digest or image name. None stands for a reconciliation."""
-        self._woken = trio.Event()
+        self._wakeup = trio.Event()
 
-    def check(self, digest: Digest, *, attempt: int = 0) -> bool:
+    def add_blob(self, digest: Digest, *, attempt: int = 0) -> bool:
         """Schedule a blob lookup; return False if its retries are exhausted."""
         if attempt <= BLOB_RETRIES:
             self._add(digest, after=DEBOUNCE_INTERVAL * 2**attempt, attempt=attempt)
         return attempt <= BLOB_RETRIES
 
-    def examine(self, name: str) -> None:
+    def add_image(self, name: str) -> None:
         """Schedule an image lookup."""
         self._add(name, after=DEBOUNCE_INTERVAL)
 
@@ -384,21 +391,21 @@ class WorkQueue:
             item, after, attempt = None, 1.0, 0
         known_at, known_attempt = self._pending.get(item, (math.inf, 0))
         self._pending[item] = min(known_at, trio.current_time() + after), max(known_attempt, attempt)
-        self._woken.set()
+        self._wakeup.set()
 
     def is_reconcile_due(self) -> bool:
         return None in self._pending and self._pending[None][0] <= trio.current_time()
 
     def clear(self) -> dict[Digest, int]:
         """Empty the queue, and return the attempt count of each blob lookup that was pending."""
-        forgotten = {one: attempt for one, (_, attempt) in self._pending.items() if isinstance(one, Digest)}
+        attempts = {key: attempt for key, (_, attempt) in self._pending.items() if isinstance(key, Digest)}
         self._pending.clear()
-        return forgotten
+        return attempts
 
     def take(self) -> dict[Digest | str, int]:
         """Remove and return the blob and image lookups that are due, with their attempt counts."""
         now = trio.current_time()
-        due = {one: attempt for one, (at, attempt) in self._pending.items() if one is not None and at <= now}
+        due = {key: attempt for key, (at, attempt) in self._pending.items() if key is not None and at <= now}
         for item in due:
             del self._pending[item]
         return due
@@ -409,6 +416,6 @@ class WorkQueue:
             next_at = min([until, *(at for at, _ in self._pending.values())])
             if next_at <= trio.current_time():
                 return
-            self._woken = trio.Event()
+            self._wakeup = trio.Event()
             with trio.move_on_at(next_at):
-                await self._woken.wait()
+                await self._wakeup.wait()

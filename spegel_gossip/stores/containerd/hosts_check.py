@@ -31,7 +31,7 @@ RELOAD_INTERVAL: Final = 60.0
 RETRY_INTERVAL: Final = 1.0
 """Retry delay in seconds while containerd is starting."""
 
-_USUAL_DIRECTORY: Final = Path("/etc/containerd/certs.d")
+_DEFAULT_DIRECTORY: Final = Path("/etc/containerd/certs.d")
 
 CRI_NAMESPACE: Final = "k8s.io"
 """The only namespace to which the CRI plugin's settings apply."""
@@ -64,7 +64,9 @@ class Configuration:
 
     def with_links(self) -> Configuration:
         """Return a copy that is updated with whether the `config_path` symlink currently exists on disk."""
-        reported, written = (one and config_toml.with_link(one) for one in (self.reported, self.written))
+        reported, written = (
+            settings and config_toml.with_link(settings) for settings in (self.reported, self.written)
+        )
         return replace(self, reported=reported, written=written)
 
 
@@ -86,11 +88,11 @@ def read_configuration(
     try:
         if (found := config_toml.find_file(address, hosts_dirs)) is not None:
             files = config_toml.read_files(*found)
-            target = config_toml.in_template(
+            target = config_toml.redirect_to_template(
                 config_toml.table_to_edit(release, files, file=found[0]), found[1]
             )
             written = config_toml.from_files(release, files)
-            text = config_toml.text_of(target, found[1])
+            text = config_toml.read_text(target, found[1])
     except (OSError, TextFileError):
         # The file is not readable by this user, or became invalid after containerd loaded it.
         pass
@@ -138,55 +140,57 @@ def check_configuration(
     if known is None:
         return
     if hosts_dirs:
-        yield _check_directories(configuration, known, [config_toml.stable_path(one) for one in hosts_dirs])
+        yield _check_directories(configuration, known, [config_toml.stable_path(path) for path in hosts_dirs])
     yield _check_layers(configuration, known, keeps_layers=keeps_layers)
 
 
-def _check_directories(configuration: Configuration, known: Registries, ours: Sequence[Path]) -> Finding:
+def _check_directories(
+    configuration: Configuration, known: Registries, hosts_dirs: Sequence[Path]
+) -> Finding:
     """Check that containerd reads the mirror's directories, and suggest a fix if it does not."""
     read, written = known.directories, configuration.written or Registries()
-    joined, name = _joined(ours), f"containerd {configuration.version}"
-    if set(read) == set(ours):
+    joined, name = _joined(hosts_dirs), f"containerd {configuration.version}"
+    if set(read) == set(hosts_dirs):
         how = f" through the link {known.config_path}" if known.is_linked else ""
         return Check.HOSTS_READ.ok(f"{name} reads {joined}{how}")
-    if not set(read).isdisjoint(ours):
+    if not set(read).isdisjoint(hosts_dirs):
         return Check.HOSTS_READ.warn(
             f"{name} reads {_joined(read)}, but the mirror writes to {joined}, which may be overridden",
             f"give --hosts-dir {_joined(read)}",
         )
     if not known.config_path:
-        why = "config_path is not set in containerd's configuration"
+        reason = "config_path is not set in containerd's configuration"
     elif not read:
-        why = f"this containerd version treats the list {known.config_path} as one path"
+        reason = f"this containerd version treats the list {known.config_path} as one path"
     else:
         # The default is a list.
         is_explicit = len(read) == 1 and known.config_path == written.config_path
-        why = f"containerd's config_path is {known.config_path}" + (
+        reason = f"containerd's config_path is {known.config_path}" + (
             f", set in {configuration.target.file}" if is_explicit else ""
         )
     # Writing to a directory that containerd already reads avoids a restart.
-    is_written = not set(ours).isdisjoint(written.directories)
+    is_written = not set(hosts_dirs).isdisjoint(written.directories)
     if read and not is_written:
         remedy, diff = f"give --hosts-dir {_joined(read)}", ""
     else:
-        remedy, diff = _config_change(configuration, ours, is_written=is_written)
+        remedy, diff = _config_change(configuration, hosts_dirs, is_written=is_written)
     return replace(
         Check.HOSTS_READ.fail(
-            f"{name} does not read {joined}: {why}", remedy, cause="containerd is bypassing the mirror"
+            f"{name} does not read {joined}: {reason}", remedy, cause="containerd is bypassing the mirror"
         ),
         diff=diff,
     )
 
 
 def _config_change(
-    configuration: Configuration, ours: Sequence[Path], *, is_written: bool
+    configuration: Configuration, hosts_dirs: Sequence[Path], *, is_written: bool
 ) -> tuple[str, str]:
     """Return instructions and a diff for making containerd read the mirror's hosts directories."""
     target, known = configuration.target, configuration.written or configuration.reported or Registries()
-    edits = [Edit(target.registry, "config_path", _joined(ours))]
-    if len(ours) > 1 and configuration.release >= config_toml.WITH_TRANSFER:
+    edits = [Edit(target.registry, "config_path", _joined(hosts_dirs))]
+    if len(hosts_dirs) > 1 and configuration.release >= config_toml.WITH_TRANSFER:
         edits.append(_local_pull(target))
-    remedy = _in_words(edits, target)
+    remedy = _describe_edits(edits, target)
     if is_written:
         edits, remedy = [], f"{restart_advice(target.file)}: {target.file} already names the directory"
     if known.conflicts:
@@ -195,7 +199,7 @@ def _config_change(
             f"first {_migration_advice(configuration, known.conflicts)}: combining those settings with "
             f"config_path disables containerd's CRI plugin and makes the node NotReady. Then {remedy}"
         ), ""
-    if known.link_target == ours[0]:
+    if known.link_target == hosts_dirs[0]:
         remedy += (
             "; `spegel-gossip hosts write --link` avoids the restart if the directory has no other "
             "registry configuration"
@@ -205,7 +209,7 @@ def _config_change(
     return remedy, "" if text is None else render_diff(target.file, text, edits, preamble=preamble)
 
 
-def _in_words(edits: Sequence[Edit], target: PluginTable) -> str:
+def _describe_edits(edits: Sequence[Edit], target: PluginTable) -> str:
     lines = " and ".join(f"{edit.line} under [{edit.table}] in {target.file}{target.note}" for edit in edits)
     return f"set {lines}, and {restart_advice(target.file)}"
 
@@ -227,8 +231,9 @@ def _check_layers(configuration: Configuration, known: Registries, *, keeps_laye
         edits.append(_local_pull(configuration.target))
     return Check.LAYERS_KEPT.fail(
         "containerd discards layers after unpacking them, so this node has none to serve",
-        f"remove --no-keep-layers, or {_in_words(edits, configuration.target)}. A discarded layer returns "
-        "only after every image that uses it is removed (`crictl rmi`) and pulled again",
+        f"remove --no-keep-layers, or {_describe_edits(edits, configuration.target)}. "
+        "A discarded layer returns only after every image that uses it is removed (`crictl rmi`) and "
+        "pulled again",
     )
 
 
@@ -264,7 +269,7 @@ class ConfigurationFollower:
         """Reload the configuration periodically until cancelled."""
         while True:
             connection = self.link.connected
-            pause = RELOAD_INTERVAL
+            delay = RELOAD_INTERVAL
             try:
                 self._configuration = await self.link.ask(
                     lambda service: read_configuration(service, self.address, self.hosts_dirs)
@@ -272,8 +277,8 @@ class ConfigurationFollower:
                 self._log_bypass()
             except ContentStoreUnavailableError:
                 # The store reports the outage.
-                pause = RETRY_INTERVAL
-            with trio.move_on_after(pause):
+                delay = RETRY_INTERVAL
+            with trio.move_on_after(delay):
                 await connection.wait()
 
     @property
@@ -308,7 +313,7 @@ class ConfigurationFollower:
         files = configuration.written or (known if configuration.release < (2, 0) else None)
         if known.directories or files is None or files.conflicts:
             return None
-        return _check_directories(configuration, known, [known.link_target or _USUAL_DIRECTORY])
+        return _check_directories(configuration, known, [known.link_target or _DEFAULT_DIRECTORY])
 
     def bypass_remedy(self) -> str:
         """Return advice for when pulls bypass the mirror and containerd's configuration does not show why."""
@@ -322,9 +327,9 @@ class ConfigurationFollower:
     def _log_bypass(self) -> None:
         """Log a warning if containerd is bypassing the mirror, unless the reason is unchanged."""
         reason = ""
-        for one in self.findings():
-            if one.check is Check.HOSTS_READ and one.level is Level.FAIL:
-                reason = one.summary
+        for finding in self.findings():
+            if finding.check is Check.HOSTS_READ and finding.level is Level.FAIL:
+                reason = finding.summary
                 if reason != self._logged:
-                    log.warning("containerd is bypassing the mirror", reason=reason, remedy=one.remedy)
+                    log.warning("containerd is bypassing the mirror", reason=reason, remedy=finding.remedy)
         self._logged = reason

@@ -50,7 +50,7 @@ class ContainerdPuller:
                 f"--containerd-namespace is {self._config.namespace}",
             )
         try:
-            call = await self._link.ask(lambda service: _begin(service, str(image)))
+            call = await self._link.ask(lambda service: _start_pull(service, str(image)))
         except ContentStoreUnavailableError as exc:
             raise PullFailedError(PullProblem.UNAVAILABLE, str(exc)) from exc
         try:
@@ -59,7 +59,7 @@ class ContainerdPuller:
             call.cancel()
 
 
-def _begin(service: ContainerdService, image: str) -> Any:  # noqa: ANN401  # grpc's future
+def _start_pull(service: ContainerdService, image: str) -> Any:  # noqa: ANN401  # grpc's future
     request = cri_pb2.PullImageRequest(image=cri_pb2.ImageSpec(image=image))
     try:
         return service.cri_images.PullImage.future(request, timeout=PULL_TIMEOUT)
@@ -73,10 +73,10 @@ def _wait(call: Any) -> None:  # noqa: ANN401  # grpc's future
         try:
             call.result()
         except grpc.RpcError as exc:
-            raise translated(exc) from exc
+            raise _translate_error(exc) from exc
 
 
-def translated(exc: Exception) -> PullFailedError:
+def _translate_error(exc: Exception) -> PullFailedError:
     """Convert a CRI error to a `PullFailedError`.
 
     Status codes vary between containerd versions, so the error message is matched too.
@@ -93,9 +93,9 @@ def translated(exc: Exception) -> PullFailedError:
         return PullFailedError(
             PullProblem.TIMED_OUT, f"containerd did not finish the pull within {PULL_TIMEOUT:.0f} s"
         )
-    is_gone = code is grpc.StatusCode.UNAVAILABLE and "failed to pull" not in details
+    is_disconnected = code is grpc.StatusCode.UNAVAILABLE and "failed to pull" not in details
     # CANCELLED means that we closed the connection.
-    if is_gone or code is grpc.StatusCode.CANCELLED:
+    if is_disconnected or code is grpc.StatusCode.CANCELLED:
         return PullFailedError(
             PullProblem.UNAVAILABLE, f"lost the connection to containerd: {details[-MAX_DETAIL:]}"
         )

@@ -267,7 +267,7 @@ class LayerRetention:
         now = trio.current_time()
         if self._is_stale or (self._kept and now >= self._refresh_at):
             self._is_stale, self._refresh_at = False, now + REFRESH_INTERVAL
-            await self._release_unwanted([one for one in await self._refresh() if _our_labels(one)])
+            await self._release_unwanted([record for record in await self._refresh() if _our_labels(record)])
         if self._kept and self._headroom() < 0:
             await self._release_excess()
 
@@ -330,16 +330,16 @@ def _our_labels(record: ManifestRecord) -> dict[str, str]:
 
 
 def _kept_layers(records: Sequence[ManifestRecord], sizes: Mapping[Digest, int]) -> list[KeptLayer]:
-    ours: dict[str, float] = {}
-    theirs = set()
+    retained: dict[str, float] = {}
+    referenced = set()
     for record in records:
         for key, value in record.labels.items():
             if key.startswith(KEEP_LABEL):
-                ours[value] = max(ours.get(value, 0.0), record.created_at)
+                retained[value] = max(retained.get(value, 0.0), record.created_at)
             elif key.startswith(GC_REFERENCE):
-                theirs.add(value)
+                referenced.add(value)
     return [
         KeptLayer(digest=digest, size=sizes[digest], pulled_at=pulled_at)
-        for text, pulled_at in ours.items()
-        if text not in theirs and (digest := Digest.parse_or_none(text)) is not None and digest in sizes
+        for text, pulled_at in retained.items()
+        if text not in referenced and (digest := Digest.parse_or_none(text)) is not None and digest in sizes
     ]

@@ -144,8 +144,8 @@ class ContainerdService:
 
     def namespaces(self) -> list[str]:
         """Return the names of all namespaces."""
-        answer = self._call(self._namespaces.List, namespaces_pb2.ListNamespacesRequest())
-        return [str(namespace.name) for namespace in answer.namespaces]
+        response = self._call(self._namespaces.List, namespaces_pb2.ListNamespacesRequest())
+        return [str(namespace.name) for namespace in response.namespaces]
 
     def content_root(self) -> str | None:
         """Return the content store's path as containerd reports it, in containerd's mount namespace."""
@@ -166,14 +166,14 @@ class ContainerdService:
         except (grpc.RpcError, ValueError) as exc:
             if _code(exc) is grpc.StatusCode.UNIMPLEMENTED:
                 return None
-            raise _translated(exc) from exc
+            raise _translate_error(exc) from exc
         return config if isinstance(config, dict) else {}
 
     def blobs(self) -> dict[Digest, int]:
         """Return the size of every committed blob in the namespace, by digest."""
         found: dict[Digest, int] = {}
-        for answer in self._stream(self._content.List, content_pb2.ListContentRequest()):
-            for info in answer.info:
+        for response in self._stream(self._content.List, content_pb2.ListContentRequest()):
+            for info in response.info:
                 digest = Digest.parse_or_none(info.digest)
                 if digest is not None:
                     found[digest] = int(info.size)
@@ -187,28 +187,28 @@ class ContainerdService:
 
     def blob_size(self, digest: Digest) -> int | None:
         """Return a blob's size, or None if the blob is not in the namespace."""
-        answer = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
-        return None if answer is None else int(answer.info.size)
+        response = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
+        return None if response is None else int(response.info.size)
 
     def blob_labels(self, digest: Digest) -> dict[str, str] | None:
         """Return a blob's labels, or None if the blob does not exist."""
-        answer = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
-        return None if answer is None else dict(answer.info.labels)
+        response = self._find(self._content.Info, content_pb2.InfoRequest(digest=str(digest)))
+        return None if response is None else dict(response.info.labels)
 
     def read(self, digest: Digest, offset: int, length: int) -> bytes | None:
         """Read up to `length` bytes of a blob from `offset`, or return None if the blob does not exist."""
         request = content_pb2.ReadContentRequest(digest=str(digest), offset=offset, size=length)
         try:
             return b"".join(
-                cast("bytes", answer.data) for answer in self._stream(self._content.Read, request)
+                cast("bytes", response.data) for response in self._stream(self._content.Read, request)
             )
         except _NotFoundError:
             return None
 
     def ingests(self) -> list[IngestRecord]:
         """Return the namespace's ingests (downloads in progress)."""
-        answer = self._call(self._content.ListStatuses, content_pb2.ListStatusesRequest())
-        return [IngestRecord(str(s.ref), int(s.offset), int(s.total)) for s in answer.statuses]
+        response = self._call(self._content.ListStatuses, content_pb2.ListStatusesRequest())
+        return [IngestRecord(str(s.ref), int(s.offset), int(s.total)) for s in response.statuses]
 
     def abort(self, ref: str) -> None:
         """Abort an ingest and discard its data."""
@@ -219,8 +219,8 @@ class ContainerdService:
         request = content_pb2.ListContentRequest(filters=[f'labels."{GC_REFERENCE}config"'])
         return [
             ManifestRecord(digest, info.created_at.ToNanoseconds() / 1e9, dict(info.labels))
-            for answer in self._stream(self._content.List, request)
-            for info in answer.info
+            for response in self._stream(self._content.List, request)
+            for info in response.info
             if (digest := Digest.parse_or_none(info.digest)) is not None
         ]
 
@@ -255,21 +255,21 @@ class ContainerdService:
 
     def images(self) -> list[ImageRecord]:
         """Return all images of the namespace that have a valid target digest."""
-        answer = self._call(
+        response = self._call(
             self._images.List, images_pb2.ListImagesRequest(), timeout=self._config.list_timeout
         )
-        if len(answer.images) > MAX_IMAGES:
+        if len(response.images) > MAX_IMAGES:
             log.warning(
                 "containerd has more images than the mirror's limit; the rest are not shared",
                 limit=MAX_IMAGES,
             )
-        records = (_image(image) for image in answer.images[:MAX_IMAGES])
+        records = (_image(image) for image in response.images[:MAX_IMAGES])
         return [record for record in records if record is not None]
 
     def image(self, name: str) -> ImageRecord | None:
         """Return one image by its full name, or None if there is none."""
-        answer = self._find(self._images.Get, images_pb2.GetImageRequest(name=name))
-        return None if answer is None else _image(answer.image)
+        response = self._find(self._images.Get, images_pb2.GetImageRequest(name=name))
+        return None if response is None else _image(response.image)
 
     def create_image(self, name: str, target: Descriptor, labels: Mapping[str, str]) -> None:
         """Create an image record, unless one with this name exists."""
@@ -295,7 +295,7 @@ class ContainerdService:
                 iter(requests.get, None), timeout=LEASE_LIFETIME.total_seconds(), metadata=metadata
             )
         except (grpc.RpcError, ValueError) as exc:
-            raise _translated(exc) from exc
+            raise _translate_error(exc) from exc
         return BlobWriter(blob, requests, stream)
 
     def subscribe(self) -> Subscription:
@@ -315,7 +315,7 @@ class ContainerdService:
         try:
             return method(request, timeout=deadline, metadata=self._metadata)
         except (grpc.RpcError, ValueError) as exc:
-            raise _translated(exc) from exc
+            raise _translate_error(exc) from exc
 
     def _find(self, method: Any, request: object) -> Any:  # noqa: ANN401  # stubs
         try:
@@ -327,7 +327,7 @@ class ContainerdService:
         try:
             yield from method(request, timeout=self._config.list_timeout, metadata=self._metadata)
         except (grpc.RpcError, ValueError) as exc:
-            raise _translated(exc) from exc
+            raise _translate_error(exc) from exc
 
 
 class BlobWriter:
@@ -375,7 +375,7 @@ class BlobWriter:
             if _code(exc) is grpc.StatusCode.FAILED_PRECONDITION:
                 raise ContentMismatchError(blob.digest, "containerd reported a digest mismatch") from exc
             if _code(exc) is not grpc.StatusCode.ALREADY_EXISTS:
-                raise _translated(exc) from exc
+                raise _translate_error(exc) from exc
             self._exists, self.offset = True, blob.size
 
 
@@ -398,7 +398,7 @@ class Subscription:
                     yield event
         except (grpc.RpcError, ValueError) as exc:
             if _code(exc) not in {grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED}:
-                raise _translated(exc) from exc
+                raise _translate_error(exc) from exc
 
     def cancel(self) -> None:
         """End the stream. Thread-safe and idempotent."""
@@ -413,7 +413,7 @@ def _code(exc: Exception) -> grpc.StatusCode | None:
     return exc.code() if isinstance(exc, grpc.Call) else None
 
 
-def _translated(exc: Exception) -> ContentStoreUnavailableError:
+def _translate_error(exc: Exception) -> ContentStoreUnavailableError:
     """Convert a gRPC error, or the ValueError raised by a closed channel, to a content store error."""
     code = _code(exc)
     if code is grpc.StatusCode.NOT_FOUND:
@@ -495,7 +495,7 @@ class Link:
         self.connected.set()
         self.connected = trio.Event()
 
-    def cut(self, reason: str) -> None:
+    def close(self, reason: str) -> None:
         """Close the connection. Later calls fail with `reason`."""
         self._reason = reason
         if self._service is not None:

@@ -133,8 +133,8 @@ class ContainerdStore(InventoriedStore):
             raise ContentStoreUnavailableError(
                 f"the content directory {root.path} cannot be read: {exc}"
             ) from exc
-        is_unmade = not self._inventory.blobs and root.is_to_come()
-        if size is None and not (is_unmade or root.path.is_dir()):
+        is_new_store = not self._inventory.blobs and root.is_not_created_yet()
+        if size is None and not (is_new_store or root.path.is_dir()):
             raise ContentStoreUnavailableError(
                 f"the content directory {root.path} no longer exists: mount it again"
             )

@@ -55,15 +55,15 @@ def choose_root(exported: str | None, configured: Path, listed: Iterable[Digest]
     The path that containerd reports is preferred. In a pod that path may hold something else, so it must
     contain blobs that containerd lists. If there are none yet, the directory may not exist.
     """
-    usual = configured / CONTENT_PLUGIN
-    roots = [ContentRoot(path) for path in ([Path(exported)] if exported else []) + [usual]]
+    default = configured / CONTENT_PLUGIN
+    roots = [ContentRoot(path) for path in ([Path(exported)] if exported else []) + [default]]
     sample = [digest for digest, _ in zip(listed, range(ROOT_SAMPLE), strict=False)]
     for root in roots:
         if root.is_readable() and (
             not sample or any(root.blob_size(digest) is not None for digest in sample)
         ):
             return root
-    return next((root for root in roots if not sample and root.is_to_come()), None)
+    return next((root for root in roots if not sample and root.is_not_created_yet()), None)
 
 
 @dataclass(frozen=True, slots=True)

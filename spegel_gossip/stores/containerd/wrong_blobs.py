@@ -32,13 +32,13 @@ from spegel_gossip.stores.inventory import digest_of_ref
 
 log = structlog.get_logger(__name__)
 
-LOOK_INTERVAL: Final = 1.0
+CHECK_INTERVAL: Final = 1.0
 """Seconds between checks, which cost one fstat per ingest."""
 
-REST_TIMEOUT: Final = 5.0
+COMMIT_TIMEOUT: Final = 5.0
 """Seconds that an ingest may stay uncommitted at full size before it is hashed."""
 
-HASH_STEP: Final = 4 << 20
+HASH_CHUNK_BYTES: Final = 4 << 20
 """Bytes hashed between cancellation checks."""
 
 MAX_OPEN: Final = 256
@@ -76,7 +76,7 @@ class IngestVerifier:
         self._link = link
         self._on_wrong_blob = on_wrong_blob
         self._watched: dict[str, _Watched] = {}
-        self._gone_send, self._gone = trio.open_memory_channel[_Watched](MAX_WAITING)
+        self._deleted_send, self._deleted = trio.open_memory_channel[_Watched](MAX_WAITING)
 
     def on_data_created(self, root: ContentRoot, ingest: IngestDirectory) -> None:
         """Open a new ingest's data file, so that it can be hashed even after containerd deletes it."""
@@ -93,7 +93,7 @@ class IngestVerifier:
             return
         with suppress(trio.WouldBlock, OSError):  # the queue is full, or the disk has failed
             if not is_committed and watched.is_valid is None and watched.is_full:
-                self._gone_send.send_nowait(watched)
+                self._deleted_send.send_nowait(watched)
                 return
         os.close(watched.file)
 
@@ -101,33 +101,33 @@ class IngestVerifier:
         """Verify stalled and deleted ingests until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._verify_gone)
+                nursery.start_soon(self._verify_deleted)
                 while True:
-                    await trio.sleep(LOOK_INTERVAL)
+                    await trio.sleep(CHECK_INTERVAL)
                     for ingest_id in list(self._watched):
                         # This ingest may have ended while another was being hashed.
                         if (watched := self._watched.get(ingest_id)) is not None:
                             with suppress(OSError):  # the disk has failed
-                                await self._look(watched, trio.current_time())
+                                await self._check(watched, trio.current_time())
         finally:
             while self._watched:
                 os.close(self._watched.popitem()[1].file)
             with suppress(trio.WouldBlock):
                 while True:
-                    os.close(self._gone.receive_nowait().file)
+                    os.close(self._deleted.receive_nowait().file)
 
-    async def _verify_gone(self) -> None:
-        async for watched in self._gone:
+    async def _verify_deleted(self) -> None:
+        async for watched in self._deleted:
             try:
                 await self._verify(watched)
             finally:
                 os.close(watched.file)
 
-    async def _look(self, watched: _Watched, now: float) -> None:
+    async def _check(self, watched: _Watched, now: float) -> None:
         written_at = os.fstat(watched.file).st_mtime_ns
         if written_at != watched.written_at:
             watched.written_at, watched.idle_since, watched.is_valid = written_at, now, None
-        if watched.is_valid or now < watched.idle_since + REST_TIMEOUT or not watched.is_full:
+        if watched.is_valid or now < watched.idle_since + COMMIT_TIMEOUT or not watched.is_full:
             return
         if watched.is_valid is None:
             await self._verify(watched)
@@ -161,13 +161,13 @@ class IngestVerifier:
 
 
 def _has_digest(file: int, digest: Digest) -> bool:
-    whole, offset = digest.hasher(), 0
+    hasher, offset = digest.hasher(), 0
     # pread, because another thread may share the file offset.
-    while data := os.pread(file, HASH_STEP, offset):
-        whole.update(data)
+    while data := os.pread(file, HASH_CHUNK_BYTES, offset):
+        hasher.update(data)
         offset += len(data)
         trio.from_thread.check_cancelled()
-    return whole.hexdigest() == digest.hex
+    return hasher.hexdigest() == digest.hex
 
 
 def _abort(service: ContainerdService, *, digest: Digest) -> None:

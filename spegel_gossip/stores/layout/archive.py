@@ -38,7 +38,7 @@ _ZSTD = b"\x28\xb5\x2f\xfd"
 _GZIP = b"\x1f\x8b"
 _ZIP = b"PK\x03\x04"
 _DOCKER_INDEX = "manifest.json"
-_SEALED = 0o444
+_READ_ONLY = 0o444
 
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
 
@@ -54,10 +54,10 @@ def unpack(archive: Path, into: Path, *, check_cancelled: Callable[[], None] = l
     Raises:
         ContentStoreUnavailableError: the archive is invalid or corrupt, or the disk is full.
     """
-    unpacking = _Unpacking(into, check_cancelled)
+    extractor = _Extractor(into, check_cancelled)
     try:
-        with _opened(archive) as stream, tarfile.open(fileobj=stream, mode="r|*") as members:
-            unpacking.take(members)
+        with _open_decompressed(archive) as stream, tarfile.open(fileobj=stream, mode="r|*") as members:
+            extractor.extract(members)
     except (tarfile.TarError, EOFError, zlib.error, LZMAError) as exc:
         raise ContentStoreUnavailableError(
             f"{archive} is neither a directory nor a complete archive of an OCI image layout ({exc})"
@@ -67,11 +67,11 @@ def unpack(archive: Path, into: Path, *, check_cancelled: Callable[[], None] = l
             f"{archive} cannot be unpacked into {into}: {exc.strerror or exc}; set TMPDIR to a directory "
             "with more space"
         ) from exc
-    unpacking.finish(archive)
+    extractor.finish(archive)
 
 
 @contextmanager
-def _opened(archive: Path) -> Iterator[IO[bytes]]:
+def _open_decompressed(archive: Path) -> Iterator[IO[bytes]]:
     with archive.open("rb") as file:
         head = file.peek(len(_ZSTD))[: len(_ZSTD)]
         if head == _ZIP:
@@ -100,7 +100,7 @@ def _opened(archive: Path) -> Iterator[IO[bytes]]:
                 process.kill()
 
 
-class _Unpacking:
+class _Extractor:
     """Extracts one tar archive into an image layout."""
 
     def __init__(self, into: Path, check_cancelled: Callable[[], None]) -> None:
@@ -110,17 +110,17 @@ class _Unpacking:
         self._links: dict[str, str] = {}
         self._documents: dict[str, tuple[str, bytes]] = {}
 
-    def take(self, members: tarfile.TarFile) -> None:
+    def extract(self, members: tarfile.TarFile) -> None:
         self._layout.create()
         for number, member in enumerate(members, start=1):
             if number > MAX_FILES:
                 raise tarfile.ReadError(f"the archive has more than {MAX_FILES} files")
-            name = _plain(member.name)
+            name = _normalize_path(member.name)
             folder, _, base = name.rpartition("/")
             if member.issym():
-                self._links[name] = _plain(f"{folder}/{member.linkname}")
+                self._links[name] = _normalize_path(f"{folder}/{member.linkname}")
             elif member.islnk():
-                self._links[name] = _plain(member.linkname)
+                self._links[name] = _normalize_path(member.linkname)
             elif member.isfile() and (file := members.extractfile(member)) is not None:
                 # The layout may be in a folder of the archive: `tar -c images`.
                 if base in {INDEX_NAME, _DOCKER_INDEX} and base not in self._documents:
@@ -130,21 +130,21 @@ class _Unpacking:
 
     def _put(self, file: IO[bytes], name: str) -> Descriptor:
         """Store a file as a blob under its digest."""
-        named = _digest_of(name)
-        hasher = (named or Digest.of(b"")).hasher()
-        arriving = self._layout.path / "arriving"
+        expected = _digest_of(name)
+        hasher = (expected or Digest.of(b"")).hasher()
+        temporary = self._layout.path / "arriving"
         size, head = 0, b""
-        with arriving.open("wb") as blob:
+        with temporary.open("wb") as blob:
             while data := file.read(READ_BYTES):
                 self._check_cancelled()
                 hasher.update(data)
                 blob.write(data)
                 size, head = size + len(data), head or data[: len(_GZIP)]
-        digest = Digest("sha256" if named is None else named.algorithm, hasher.hexdigest())
-        if named not in {None, digest}:
+        digest = Digest("sha256" if expected is None else expected.algorithm, hasher.hexdigest())
+        if expected not in {None, digest}:
             raise tarfile.ReadError(f"the archive member {name} does not match its digest")
-        arriving.chmod(_SEALED)
-        arriving.replace(self._layout.content.blob_path(digest))
+        temporary.chmod(_READ_ONLY)
+        temporary.replace(self._layout.content.blob_path(digest))
         return Descriptor(digest, size, f"{_LAYER}+gzip" if head == _GZIP else _LAYER)
 
     def finish(self, archive: Path) -> None:
@@ -169,29 +169,31 @@ class _Unpacking:
         manifest = {
             "schemaVersion": 2,
             "mediaType": types.OCI_MANIFEST,
-            "config": _described(config, types.OCI_CONFIG),
-            "layers": [_described(layer, layer.media_type) for layer in layers],
+            "config": _descriptor_json(config, types.OCI_CONFIG),
+            "layers": [_descriptor_json(layer, layer.media_type) for layer in layers],
         }
         content = json.dumps(manifest).encode()
         if len(content) > MAX_MANIFEST_BYTES:
             raise ValueError("the image has too many layers for one manifest")
         target = Descriptor(Digest.of(content), len(content), types.OCI_MANIFEST)
         Path(self._layout.content.blob_path(target.digest)).write_bytes(content)
-        names = [tag for name in image.get("RepoTags") or () if (tag := tag_of(_full(name))) is not None]
+        names = [
+            tag for name in image.get("RepoTags") or () if (tag := tag_of(_qualified_name(name))) is not None
+        ]
         for name in names:
             index = index.with_tag(name, target, time.time())
         return index if names else index.with_unnamed(target)
 
     def _find(self, name: str) -> Descriptor:
-        name = _plain(name)
+        name = _normalize_path(name)
         return self._files[self._links.get(name, name)]
 
 
-def _plain(name: str) -> str:
+def _normalize_path(name: str) -> str:
     return posixpath.normpath(f"/{name}").lstrip("/")
 
 
-def _described(blob: Descriptor, media_type: str) -> dict[str, object]:
+def _descriptor_json(blob: Descriptor, media_type: str) -> dict[str, object]:
     return {"mediaType": media_type, "digest": str(blob.digest), "size": blob.size}
 
 
@@ -201,5 +203,5 @@ def _digest_of(name: str) -> Digest | None:
     return Digest.parse_or_none(f"{algorithm}:{digits}") if folder == "blobs" else None
 
 
-def _full(name: str) -> str:
+def _qualified_name(name: str) -> str:
     return name if "/" in name else f"docker.io/library/{name}"

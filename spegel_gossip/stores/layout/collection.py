@@ -31,7 +31,7 @@ DEFAULT_GRACE = 3_600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Collected:
+class CollectionResult:
     """The blobs and ingests that garbage collection removed."""
 
     blobs: tuple[Digest, ...]
@@ -39,7 +39,7 @@ class Collected:
     ingests: tuple[str, ...]
 
 
-def collect(layout: LayoutDirectory, *, before: float) -> Collected:
+def collect(layout: LayoutDirectory, *, before: float) -> CollectionResult:
     """Remove unreferenced content last modified before `before`, in Unix seconds.
 
     Raises:
@@ -57,14 +57,16 @@ def collect(layout: LayoutDirectory, *, before: float) -> Collected:
                 "collection would delete its blobs"
             )
         roots = [entry.target.digest for entry in index.entries]
-        arriving, ingests = _collect_ingests(layout, before)
+        downloading, ingests = _collect_ingests(layout, before)
         blobs = _stats(layout)
-        young = [digest for digest, status in blobs.items() if status.st_mtime >= before]
-        needed = _reachable(layout, blobs, [*roots, *young, *arriving], wanted=[*young, *arriving])
-        doomed = sorted(digest for digest in blobs if digest not in needed)
-        for digest in doomed:
+        recent = [digest for digest, status in blobs.items() if status.st_mtime >= before]
+        needed = _reachable(layout, blobs, [*roots, *recent, *downloading], wanted=[*recent, *downloading])
+        unreferenced = sorted(digest for digest in blobs if digest not in needed)
+        for digest in unreferenced:
             Path(layout.content.blob_path(digest)).unlink(missing_ok=True)
-    return Collected(tuple(doomed), sum(blobs[digest].st_size for digest in doomed), tuple(ingests))
+    return CollectionResult(
+        tuple(unreferenced), sum(blobs[digest].st_size for digest in unreferenced), tuple(ingests)
+    )
 
 
 def _stats(layout: LayoutDirectory) -> dict[Digest, os.stat_result]:
@@ -80,29 +82,29 @@ def _collect_ingests(layout: LayoutDirectory, before: float) -> tuple[list[Diges
 
     Returns the digests of the remaining ingests, and the ids of the removed ones.
     """
-    staying: list[Digest] = []
+    kept: list[Digest] = []
     removed: list[str] = []
     for path in sorted(layout.content.ingests.iterdir()) if layout.content.ingests.is_dir() else ():
         digest = Digest.parse_or_none(path.name.replace("-", ":", 1))
-        becomes = [] if digest is None else [digest]
+        digests = [] if digest is None else [digest]
         try:
             lock = lock_directory(path)
         except (LockedError, FileNotFoundError, NotADirectoryError):
-            staying.extend(becomes)
+            kept.extend(digests)
             continue
         try:
-            if _touched_at(path) >= before:
-                staying.extend(becomes)
+            if _modified_at(path) >= before:
+                kept.extend(digests)
                 continue
             with suppress(OSError):
                 remove_ingest(path)
                 removed.append(path.name)
         finally:
             os.close(lock)
-    return staying, removed
+    return kept, removed
 
 
-def _touched_at(path: Path) -> float:
+def _modified_at(path: Path) -> float:
     times = [path.stat().st_mtime]
     with suppress(FileNotFoundError):
         times.append((path / "data").stat().st_mtime)
@@ -117,23 +119,23 @@ def _reachable(
 ) -> dict[Digest, None]:
     """Return all blobs reachable from `roots`, plus every image that contains a blob in `wanted`."""
     parts = {digest: _parts(layout, digest, status.st_size) for digest, status in blobs.items()}
-    upwards = dict.fromkeys(wanted)
-    grows = True
-    while grows:
+    ancestors = dict.fromkeys(wanted)
+    has_grown = True
+    while has_grown:
         found = [
             digest
             for digest, children in parts.items()
-            if digest not in upwards and any(child in upwards for child in children)
+            if digest not in ancestors and any(child in ancestors for child in children)
         ]
-        upwards |= dict.fromkeys(found)
-        grows = bool(found)
+        ancestors |= dict.fromkeys(found)
+        has_grown = bool(found)
     reached: dict[Digest, None] = {}
-    waiting = [*roots, *upwards]
-    while waiting:
-        digest = waiting.pop()
+    pending = [*roots, *ancestors]
+    while pending:
+        digest = pending.pop()
         if digest not in reached:
             reached[digest] = None
-            waiting.extend(parts.get(digest, ()))
+            pending.extend(parts.get(digest, ()))
     return reached
 
 

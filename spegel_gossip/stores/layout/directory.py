@@ -39,7 +39,7 @@ LOCK_POLL_INTERVAL = 0.02
 LAYOUT_VERSION = "1.0.0"
 INDEX_NAME = "index.json"
 
-HASH_STEP = 4 * 1024 * 1024
+HASH_CHUNK_BYTES = 4 * 1024 * 1024
 """The number of bytes to read at a time when hashing a file."""
 
 MAX_INDEX_ATTEMPTS = 10
@@ -50,7 +50,7 @@ Signature = tuple[int, int, int]
 
 INGEST_FILES = ("data", "ref", "total")
 
-_MARK = "oci-layout"
+_MARKER_FILE = "oci-layout"
 _WRITE_BITS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -90,17 +90,17 @@ class LayoutDirectory:
             ) from exc
 
     def _create(self) -> None:
-        if not (self.path / _MARK).exists():
+        if not (self.path / _MARKER_FILE).exists():
             # containerd's content store also has blobs/ and ingest/, and `gc` would empty it.
-            strange = [name for name in _contents(self.path) if not name.startswith(_MARK)]
+            others = [name for name in _contents(self.path) if not name.startswith(_MARKER_FILE)]
             if self.content.blobs.is_dir() and not _contents(self.content.blobs):
                 # An empty blobs/ is a mount or link to another disk.
-                strange.remove(self.content.blobs.name)
-            if strange:
+                others.remove(self.content.blobs.name)
+            if others:
                 raise ContentStoreUnavailableError(
-                    f"{self.path} contains {strange[0]!r} and is not an image layout: use an empty directory"
+                    f"{self.path} contains {others[0]!r} and is not an image layout: use an empty directory"
                 )
-            self._replace(_MARK, json.dumps({"imageLayoutVersion": LAYOUT_VERSION}).encode() + b"\n")
+            self._replace(_MARKER_FILE, json.dumps({"imageLayoutVersion": LAYOUT_VERSION}).encode() + b"\n")
         self.check()
         # The index is written last, so a layout that has one is complete. It may also be read-only.
         if not (self.path / INDEX_NAME).exists():
@@ -112,10 +112,10 @@ class LayoutDirectory:
     def check(self) -> None:
         """Raise `ContentStoreUnavailableError` unless this is a layout of a supported version."""
         try:
-            version = json.loads((self.path / _MARK).read_bytes())["imageLayoutVersion"]
+            version = json.loads((self.path / _MARKER_FILE).read_bytes())["imageLayoutVersion"]
         except (OSError, ValueError, KeyError, TypeError) as exc:
             raise ContentStoreUnavailableError(
-                f"{self.path} is not an image layout: {_MARK} cannot be read ({exc})"
+                f"{self.path} is not an image layout: {_MARKER_FILE} cannot be read ({exc})"
             ) from exc
         if version != LAYOUT_VERSION:
             raise ContentStoreUnavailableError(
@@ -140,9 +140,9 @@ class LayoutDirectory:
             with path.open("rb") as file:
                 return ImageIndex.parse(file.read(MAX_INDEX_BYTES + 1))
         except (OSError, InvalidIndexError) as exc:
-            why = getattr(exc, "strerror", None) or exc
+            reason = getattr(exc, "strerror", None) or exc
             raise ContentStoreUnavailableError(
-                f"{path} cannot be read ({why}): is {self.path} an OCI image layout?"
+                f"{path} cannot be read ({reason}): is {self.path} an OCI image layout?"
             ) from exc
 
     def change_index(self, change: Callable[[ImageIndex], ImageIndex]) -> None:
@@ -159,7 +159,7 @@ class LayoutDirectory:
         for _ in range(MAX_INDEX_ATTEMPTS):
             seen = self.index_signature()
             content = change(self.read_index()).encode()
-            if self._replace(INDEX_NAME, content, is_due=partial(self._is_index, seen)):
+            if self._replace(INDEX_NAME, content, is_due=partial(self._is_index_unchanged, seen)):
                 return
         # Do not let a busy writer starve this update.
         self._replace(INDEX_NAME, change(self.read_index()).encode())
@@ -205,29 +205,29 @@ class LayoutDirectory:
         hasher = digest.hasher()
         try:
             with Path(self.content.blob_path(digest)).open("rb", buffering=0) as file:
-                while data := file.read(HASH_STEP):
+                while data := file.read(HASH_CHUNK_BYTES):
                     hasher.update(data)
                 status = os.fstat(file.fileno())
-                is_right = hasher.hexdigest() == digest.hex and file.tell() == status.st_size
+                is_valid = hasher.hexdigest() == digest.hex and file.tell() == status.st_size
                 mode = stat.S_IMODE(status.st_mode)
                 # chmod fails on another user's layout, which is still usable.
                 with suppress(OSError):
-                    os.fchmod(file.fileno(), mode & ~_WRITE_BITS if is_right else mode | stat.S_IWUSR)
-                return status.st_size if is_right else None
+                    os.fchmod(file.fileno(), mode & ~_WRITE_BITS if is_valid else mode | stat.S_IWUSR)
+                return status.st_size if is_valid else None
         except (FileNotFoundError, NotADirectoryError):
             return None
 
-    def held_size(self, digest: Digest, total: int = 0) -> int | None:
+    def valid_size(self, digest: Digest, total: int = 0) -> int | None:
         """Return a stored blob's size, or None if it is missing or corrupt. An unverified blob is hashed.
 
         `total` is the expected size, or 0 if unknown. A read-only file of a different size is hashed again,
         because an interrupted copy of a layout leaves truncated read-only files.
         """
         sealed = self.sealed_size(digest)
-        is_believed = sealed is not None and total in {0, sealed}
-        return sealed if is_believed else self.verified_size(digest)
+        is_trusted = sealed is not None and total in {0, sealed}
+        return sealed if is_trusted else self.verified_size(digest)
 
-    def touch_held(self, digest: Digest, total: int = 0) -> bool:
+    def touch_if_valid(self, digest: Digest, total: int = 0) -> bool:
         """Return whether a blob is present and valid, and restart its `gc` grace period.
 
         `total` is the expected size, or 0 if unknown.
@@ -236,7 +236,7 @@ class LayoutDirectory:
             LockedError: the layout is being changed. Retry.
             OSError: a disk operation failed.
         """
-        if self.held_size(digest, total) is None:
+        if self.valid_size(digest, total) is None:
             return False
         # The lock ensures that `gc` has not already chosen to delete the blob.
         with locked(self.path, is_shared=True):
@@ -246,7 +246,7 @@ class LayoutDirectory:
                 return False
         return True
 
-    def _is_index(self, seen: Signature | None) -> bool:
+    def _is_index_unchanged(self, seen: Signature | None) -> bool:
         return self.index_signature() == seen
 
     def _replace(self, name: str, content: bytes, *, is_due: Callable[[], bool] = lambda: True) -> bool:
@@ -284,13 +284,13 @@ def lock_directory(path: Path, *, is_shared: bool = False) -> int:
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         # The previous holder may have removed the directory, which makes the lock worthless.
-        is_ours = os.path.samestat(path.stat(), os.fstat(descriptor))
+        is_acquired = os.path.samestat(path.stat(), os.fstat(descriptor))
     except (BlockingIOError, FileNotFoundError):
-        is_ours = False
+        is_acquired = False
     except BaseException:
         os.close(descriptor)
         raise
-    if not is_ours:
+    if not is_acquired:
         os.close(descriptor)
         raise LockedError
     return descriptor

@@ -42,7 +42,7 @@ class LayoutConfig:
     root: Path
     """The directory with `oci-layout` and `index.json`."""
 
-    look_interval: float = 1.0
+    poll_interval: float = 1.0
     """Seconds between polls of `index.json`. inotify does not report a vanished mount."""
 
     reconcile_interval: float = 300.0
@@ -58,14 +58,14 @@ class LayoutFollower:
         self._inventory = inventory
         self._manifests = ManifestCache()
         self._images = Images(inventory, self._manifests)
-        self.ingests = Ingests("", inventory, on_commit=self._on_arrival)
+        self.ingests = Ingests("", inventory, on_commit=self._on_blob_file)
         self._disk = DiskWatch(
             self.ingests,
             DiskCallbacks(
                 on_watching=self.reconcile,
-                on_renamed_into_place=self._on_arrival,
+                on_renamed_into_place=self._on_blob_file,
                 on_removal=self.remove_blobs,
-                on_written_in_place=self.doubt,
+                on_written_in_place=self.reverify,
                 on_file=self._on_file,
             ),
         )
@@ -77,27 +77,27 @@ class LayoutFollower:
         self._unverified: dict[Digest, object] = {}
         """Blobs awaiting verification, each with a token that is replaced if the file changes again."""
 
-        self._wrong: dict[Digest, Signature] = {}
+        self._corrupt: dict[Digest, Signature] = {}
         """Files that failed verification. Each is skipped until its inode, size or mtime changes."""
 
-        self._is_compared = trio.Event()
+        self._first_scan_done = trio.Event()
         self._has_unverified = trio.Event()
         self._verifying: dict[Digest, trio.Event] = {}
         self._nursery: trio.Nursery | None = None
-        self._woken = trio.Event()
+        self._wakeup = trio.Event()
 
     def reconcile(self) -> None:
         """Schedule a full rescan."""
         self._reconcile_at = -math.inf
-        self._woken.set()
+        self._wakeup.set()
 
     def remove_blobs(self, digests: Sequence[Digest]) -> None:
         """Remove blobs from the inventory, along with the tags that depend on them."""
         for digest in digests:
-            self._wrong.pop(digest, None)
-        self._judge([digest for digest in digests if self._inventory.remove_blob(digest)])
+            self._corrupt.pop(digest, None)
+        self._check_images_using([digest for digest in digests if self._inventory.remove_blob(digest)])
 
-    def doubt(self, digest: Digest) -> None:
+    def reverify(self, digest: Digest) -> None:
         """Remove a blob from the inventory and queue its file to be hashed again."""
         self.remove_blobs([digest])
         self._unverified[digest] = object()
@@ -109,21 +109,21 @@ class LayoutFollower:
         An unverified blob is hashed immediately. Concurrent callers share that work.
         """
         if self._nursery is None:
-            return await in_thread(lambda: self._layout.held_size(digest))
+            return await in_thread(lambda: self._layout.valid_size(digest))
         # The first scan identifies the read-only files that cannot be trusted.
-        await self._is_compared.wait()
+        await self._first_scan_done.wait()
         if (
             digest not in self._inventory.blobs
             and digest not in self._unverified
-            and not self._is_wrong(digest)
+            and not self._is_known_corrupt(digest)
         ):
-            self._on_arrival(digest)
+            self._on_blob_file(digest)
         while digest in self._unverified and (nursery := self._nursery) is not None:
-            await self._begin_to_verify(digest, nursery).wait()
+            await self._start_verification(digest, nursery).wait()
         return self._inventory.blobs.get(digest)
 
-    def _is_wrong(self, digest: Digest) -> bool:
-        seen = self._wrong.get(digest)
+    def _is_known_corrupt(self, digest: Digest) -> bool:
+        seen = self._corrupt.get(digest)
         return seen is not None and seen == self._layout.blob_signature(digest)
 
     async def run(self) -> None:
@@ -134,70 +134,74 @@ class LayoutFollower:
             self._nursery = nursery
             try:
                 while True:
-                    self._woken = trio.Event()
-                    await self._look()
-                    with trio.move_on_after(self._config.look_interval):
-                        await self._woken.wait()
+                    self._wakeup = trio.Event()
+                    await self._poll()
+                    with trio.move_on_after(self._config.poll_interval):
+                        await self._wakeup.wait()
             finally:
                 self._nursery = None
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         if self._reconcile_at <= trio.current_time():
             await self._reconcile()
-            self._is_compared.set()
+            self._first_scan_done.set()
         signature = await in_thread(self._layout.index_signature)
         if not self._is_index_read or signature is None or signature != self._index_signature:
             await self._read_index()
-        await self._images.judge_all(self._images.unread(), self._load)
+        await self._images.check_all(self._images.unloaded(), self._load)
 
     async def _reconcile(self) -> None:
         self._reconcile_at = trio.current_time() + self._config.reconcile_interval
         try:
-            sealed, others = await in_thread(self._survey)
+            sealed, unverified = await in_thread(self._scan_blobs)
         except ContentStoreUnavailableError as exc:
             log.warning("the image layout cannot be read", reason=str(exc))
             return
-        for number, (digest, size) in enumerate((sealed | others).items(), start=1):
+        for number, (digest, size) in enumerate((sealed | unverified).items(), start=1):
             if digest not in self._unverified and self._inventory.blobs.get(digest) != size:
                 # A sealed blob is checked again, since it may have been deleted after the scan.
-                self._on_arrival(digest) if digest in sealed else self.doubt(digest)
+                self._on_blob_file(digest) if digest in sealed else self.reverify(digest)
             if number % ADD_BURST == 0:
                 await trio.lowlevel.checkpoint()
-        gone = [digest for digest in self._inventory.blobs if digest not in sealed and digest not in others]
-        self.remove_blobs([digest for digest in gone if not self.may_be_there(digest)])
+        missing = [
+            digest for digest in self._inventory.blobs if digest not in sealed and digest not in unverified
+        ]
+        self.remove_blobs([digest for digest in missing if not self.may_exist(digest)])
 
-    def _survey(self) -> tuple[dict[Digest, int], dict[Digest, int]]:
+    def _scan_blobs(self) -> tuple[dict[Digest, int], dict[Digest, int]]:
         """Return two maps of blob sizes: trusted blobs, and blobs that need verification."""
         sealed: dict[Digest, int] = {}
-        others: dict[Digest, int] = {}
-        wrong = {digest for digest in list(self._wrong) if self._is_wrong(digest)}
-        for digest in sorted(self._layout.content.digests() - wrong):
+        unverified: dict[Digest, int] = {}
+        corrupt = {digest for digest in list(self._corrupt) if self._is_known_corrupt(digest)}
+        for digest in sorted(self._layout.content.digests() - corrupt):
             size = self._layout.sealed_size(digest)
             if size is not None:
                 sealed[digest] = size
             elif (size := self._layout.content.blob_size(digest)) is not None:
-                others[digest] = size
-        news = {digest: size for digest, size in sealed.items() if self._inventory.blobs.get(digest) != size}
-        if news:
-            others |= {digest: sealed.pop(digest) for digest in self._wrong_sized(news)}
-        return sealed, others
+                unverified[digest] = size
+        changed = {
+            digest: size for digest, size in sealed.items() if self._inventory.blobs.get(digest) != size
+        }
+        if changed:
+            unverified |= {digest: sealed.pop(digest) for digest in self._wrong_sized(changed)}
+        return sealed, unverified
 
     def _wrong_sized(self, blobs: Mapping[Digest, int]) -> list[Digest]:
         """Return the blobs whose size differs from their descriptor in the index or a manifest."""
         try:
-            waiting = [entry.target for entry in self._layout.read_index().entries]
+            pending = [entry.target for entry in self._layout.read_index().entries]
         except ContentStoreUnavailableError:
             return []
-        promised: dict[Digest, int] = {}
-        while waiting:
-            blob = waiting.pop()
-            if blob.digest in promised:
+        expected: dict[Digest, int] = {}
+        while pending:
+            blob = pending.pop()
+            if blob.digest in expected:
                 continue
-            promised[blob.digest] = blob.size
+            expected[blob.digest] = blob.size
             if blob.media_type in MANIFESTS:
                 with suppress(InvalidManifestError, ContentStoreError):
-                    waiting += self._manifests.get(blob.digest, self._layout.content.read_manifest).children
-        return [digest for digest, size in blobs.items() if promised.get(digest, size) != size]
+                    pending += self._manifests.get(blob.digest, self._layout.content.read_manifest).children
+        return [digest for digest, size in blobs.items() if expected.get(digest, size) != size]
 
     async def _read_index(self) -> None:
         signature = self._layout.index_signature()
@@ -219,8 +223,8 @@ class LayoutFollower:
         self._is_index_read = True
         self._index_signature = signature
         self._has_index_failed = False
-        names = self._images.compare(records)
-        await self._images.judge_all(names, self._load)
+        names = self._images.replace_all(records)
+        await self._images.check_all(names, self._load)
         if {record.name for record in records if record.tag not in self._inventory.tags}.intersection(names):
             # On a network share, inotify does not report another machine's writes.
             self.reconcile()
@@ -257,10 +261,10 @@ class LayoutFollower:
         while True:
             self._has_unverified = trio.Event()
             while self._unverified:
-                await self._begin_to_verify(next(iter(self._unverified)), nursery).wait()
+                await self._start_verification(next(iter(self._unverified)), nursery).wait()
             await self._has_unverified.wait()
 
-    def _begin_to_verify(self, digest: Digest, nursery: trio.Nursery) -> trio.Event:
+    def _start_verification(self, digest: Digest, nursery: trio.Nursery) -> trio.Event:
         """Start verifying a blob unless that is under way, and return the completion event."""
         verified = self._verifying.get(digest)
         if verified is None:
@@ -268,38 +272,38 @@ class LayoutFollower:
             nursery.start_soon(self._verify, digest, self._unverified[digest])
         return verified
 
-    async def _verify(self, digest: Digest, doubt: object) -> None:
+    async def _verify(self, digest: Digest, token: object) -> None:
         try:
-            await self._hash(digest, doubt)
+            await self._hash(digest, token)
         finally:
             self._verifying.pop(digest).set()
 
-    async def _hash(self, digest: Digest, doubt: object) -> None:
+    async def _hash(self, digest: Digest, token: object) -> None:
         size = None
         signature = self._layout.blob_signature(digest)
         try:
             size = await trio.to_thread.run_sync(self._layout.verified_size, digest, abandon_on_cancel=True)
         except OSError as exc:
             log.warning("cannot read a blob to verify its digest", digest=str(digest), reason=str(exc))
-        if self._unverified.get(digest) is not doubt:
+        if self._unverified.get(digest) is not token:
             # The file changed during hashing, so the result is stale.
             return
         del self._unverified[digest]
         if size is not None:
             self._add(digest, size)
         elif signature is not None:
-            self._wrong[digest] = signature
+            self._corrupt[digest] = signature
             log.info("a file in blobs/ does not match its digest and is not shared", digest=str(digest))
 
-    def _on_arrival(self, digest: Digest) -> None:
+    def _on_blob_file(self, digest: Digest) -> None:
         size = self._layout.sealed_size(digest)
         if size is not None:
             self._unverified.pop(digest, None)
             self._add(digest, size)
         else:
-            self.doubt(digest)
+            self.reverify(digest)
 
-    def may_be_there(self, digest: Digest) -> bool:
+    def may_exist(self, digest: Digest) -> bool:
         """Return False only if the blob's file is known to be missing.
 
         This calls stat on the event loop: most requests are misses, and a worker thread costs ten times as
@@ -312,14 +316,14 @@ class LayoutFollower:
 
     def _on_file(self, name: str) -> None:
         if name == INDEX_NAME:
-            self._woken.set()
+            self._wakeup.set()
 
     def _add(self, digest: Digest, size: int) -> None:
         if self._inventory.add_blob(digest, size):
-            self._judge([digest])
+            self._check_images_using([digest])
         self.ingests.finish_commit(digest)
 
-    def _judge(self, digests: Sequence[Digest]) -> None:
+    def _check_images_using(self, digests: Sequence[Digest]) -> None:
         for name in self._images.affected_by(digests):
-            if not self._images.judge(name):
-                self._woken.set()
+            if not self._images.check(name):
+                self._wakeup.set()

@@ -74,7 +74,7 @@ class ImageIndex:
 
     @classmethod
     def parse(cls, data: bytes) -> Self:
-        """Parse the content of `index.json`. Invalid entries are preserved, and described in `errors`.
+        """Parse the content of `index.json`. Invalid entries are preserved, and described in `faults`.
 
         Raises:
             InvalidIndexError: the document is malformed, possibly because it is still being written.
@@ -98,14 +98,16 @@ class ImageIndex:
     @cached_property
     def entries(self) -> tuple[NamedEntry, ...]:
         """The valid entries, in file order."""
-        return tuple(one for one in map(_entry, self._document["manifests"]) if isinstance(one, NamedEntry))
+        return tuple(
+            entry for entry in map(_entry, self._document["manifests"]) if isinstance(entry, NamedEntry)
+        )
 
     @property
     def faults(self) -> tuple[str, ...]:
         """An error message for each invalid entry."""
         parsed = enumerate(map(_entry, self._document["manifests"]), start=1)
         return tuple(
-            f"index entry {number} is skipped: {one}" for number, one in parsed if isinstance(one, str)
+            f"index entry {number} is skipped: {entry}" for number, entry in parsed if isinstance(entry, str)
         )
 
     def with_tag(self, name: TagName, target: Descriptor, updated_at: float) -> ImageIndex:

@@ -38,7 +38,7 @@ class LayoutPuller:
         command += ["--layout", str(self._root), "--mirror", self._mirror]
         with trio.move_on_after(PULL_TIMEOUT):
             try:
-                ended = await trio.run_process(
+                result = await trio.run_process(
                     command,
                     stdin=subprocess.DEVNULL,
                     capture_stdout=True,
@@ -49,8 +49,8 @@ class LayoutPuller:
                 raise PullFailedError(
                     PullProblem.FAILED, f"cannot start the `spegel-gossip pull` subprocess: {exc}"
                 ) from exc
-            if ended.returncode != 0:
-                raise _failure(ended.returncode, ended.stderr)
+            if result.returncode != 0:
+                raise _failure(result.returncode, result.stderr)
             return
         raise PullFailedError(
             PullProblem.TIMED_OUT, f"`spegel-gossip pull` timed out after {PULL_TIMEOUT:.0f} s"

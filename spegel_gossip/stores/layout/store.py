@@ -48,7 +48,7 @@ class LayoutStore(InventoriedStore):
             return self._layout.content.open_blob(digest, size)
         except BlobVanishedError:
             metrics.BLOBS_VANISHED.inc()
-            self._follower.doubt(digest)
+            self._follower.reverify(digest)
             raise
 
     async def open_partial(self, digest: Digest) -> PartialBlob:
@@ -67,7 +67,7 @@ class LayoutStore(InventoriedStore):
         raise ContentNotFoundError(name)
 
     async def _size_from_backend(self, digest: Digest) -> int:
-        size = await self._follower.size(digest) if self._follower.may_be_there(digest) else None
+        size = await self._follower.size(digest) if self._follower.may_exist(digest) else None
         if size is not None:
             return size
         self._layout.check_blobs()

@@ -24,9 +24,9 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.content import ContentMismatchError, ContentNotFoundError
 from spegel_gossip.stores.inventory import digest_of_ref
-from spegel_gossip.stores.layout.collection import DEFAULT_GRACE, Collected, collect
+from spegel_gossip.stores.layout.collection import DEFAULT_GRACE, CollectionResult, collect
 from spegel_gossip.stores.layout.directory import (
-    HASH_STEP,
+    HASH_CHUNK_BYTES,
     LayoutDirectory,
     LockedError,
     T,
@@ -39,8 +39,8 @@ from spegel_gossip.stores.layout.directory import (
 from spegel_gossip.stores.layout.index import ImageIndex
 from spegel_gossip.util.durable import sync_directory
 
-_GROWING = 0o644
-_SEALED = 0o444
+_WRITABLE = 0o644
+_READ_ONLY = 0o444
 
 
 class LayoutIngest:
@@ -89,13 +89,13 @@ class LayoutWriter:
         Raises:
             ContentStoreUnavailableError: the directory contains other files, or is not writable.
         """
-        await self._do(self._layout.create)
+        await self._run(self._layout.create)
 
     async def open_ingest(self, ref: str, digest: Digest, total: int) -> LayoutIngest | None:
         """Start or resume an ingest. Return None if the blob is already stored."""
         if digest_of_ref(ref) != digest:
             raise ValueError(f"the ingest name {ref!r} does not end with the blob's digest {digest}")
-        file = await self._do(partial(open_ingest_file, self._layout, ref, digest, total))
+        file = await self._run(partial(open_ingest_file, self._layout, ref, digest, total))
         if file is None:
             return None
         try:
@@ -109,30 +109,30 @@ class LayoutWriter:
 
     async def tag(self, name: TagName, target: Descriptor) -> None:
         """Point a tag at a stored manifest or index."""
-        if not await self._do(partial(self._layout.touch_held, target.digest)):
+        if not await self._run(partial(self._layout.touch_if_valid, target.digest)):
             raise ContentNotFoundError(target.digest)
-        await self._change(lambda index: index.with_tag(name, target, self._clock()))
+        await self._update_index(lambda index: index.with_tag(name, target, self._clock()))
 
     async def untag(self, name: TagName) -> None:
-        await self._change(lambda index: index.without_tag(name))
+        await self._update_index(lambda index: index.without_tag(name))
 
-    async def gc(self, *, grace: float = DEFAULT_GRACE) -> Collected:
+    async def gc(self, *, grace: float = DEFAULT_GRACE) -> CollectionResult:
         """Remove unreferenced blobs and abandoned ingests that are older than `grace` seconds.
 
         Raises:
             ContentStoreUnavailableError: the layout cannot be read or written.
         """
-        return await self._do(partial(collect, self._layout, before=self._clock() - grace))
+        return await self._run(partial(collect, self._layout, before=self._clock() - grace))
 
-    async def _do(self, work: Callable[[], T]) -> T:
+    async def _run(self, work: Callable[[], T]) -> T:
         return await retry_while_locked(work, self._layout.path)
 
-    async def _change(self, change: Callable[[ImageIndex], ImageIndex]) -> None:
+    async def _update_index(self, change: Callable[[ImageIndex], ImageIndex]) -> None:
         def work() -> None:
             with locked(self._layout.path):
                 self._layout.change_index(change)
 
-        await self._do(work)
+        await self._run(work)
 
 
 class IngestFile:
@@ -154,14 +154,14 @@ class IngestFile:
 
     def rehash(self) -> bool:
         """Hash the next chunk of the existing data, and return whether all of it is hashed."""
-        there = os.fstat(self._data).st_size
-        if self.total and there > self.total:
+        file_size = os.fstat(self._data).st_size
+        if self.total and file_size > self.total:
             os.ftruncate(self._data, 0)
-            there = 0
-        data = os.pread(self._data, min(HASH_STEP, there - self.offset), self.offset)
+            file_size = 0
+        data = os.pread(self._data, min(HASH_CHUNK_BYTES, file_size - self.offset), self.offset)
         self._hasher.update(data)
         self.offset += len(data)
-        return self.offset >= there
+        return self.offset >= file_size
 
     def write(self, data: bytes | memoryview) -> None:
         """Append bytes.
@@ -171,19 +171,19 @@ class IngestFile:
             OSError: the disk failed or is full. Bytes already written are kept.
         """
         self._check_open()
-        left = memoryview(data).cast("B")
-        if self.total and self.offset + len(left) > self.total:
+        remaining = memoryview(data).cast("B")
+        if self.total and self.offset + len(remaining) > self.total:
             self.abort()
             raise ContentMismatchError(self.digest, f"received more than the expected {self.total} bytes")
-        while left:
+        while remaining:
             try:
-                count = os.pwrite(self._data, left, self.offset)
+                count = os.pwrite(self._data, remaining, self.offset)
             except OSError as exc:
                 exc.filename = os.fspath(self._path)
                 raise
-            self._hasher.update(left[:count])
+            self._hasher.update(remaining[:count])
             self.offset += count
-            left = left[count:]
+            remaining = remaining[count:]
 
     def commit(self) -> None:
         """Verify the blob's size and digest, sync its file and move the file into `blobs/`.
@@ -197,7 +197,7 @@ class IngestFile:
             self._verify()
             with suppress(PermissionError):
                 # A network share may forbid chmod. Readers then verify the blob again.
-                os.fchmod(self._data, _SEALED)
+                os.fchmod(self._data, _READ_ONLY)
             # Start the `gc` grace period now.
             os.utime(self._data)
             os.fsync(self._data)
@@ -208,14 +208,14 @@ class IngestFile:
             self.abort()
             raise
         try:
-            self._hand_over()
+            self._move_into_place()
         except BaseException:
             # The target disk may be full. The ingest itself is intact.
             self.keep()
             raise
         self._end()
 
-    def _hand_over(self) -> None:
+    def _move_into_place(self) -> None:
         blob = Path(self._layout.content.blob_path(self.digest))
         try:
             (self._path / "data").replace(blob)
@@ -268,7 +268,7 @@ def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: i
         OSError: a disk operation failed.
     """
     path = layout.ingest_path(digest)
-    if not path.exists() and layout.touch_held(digest, total):
+    if not path.exists() and layout.touch_if_valid(digest, total):
         return None
     path.parent.mkdir(exist_ok=True)
     if layout.content.blobs.is_symlink():
@@ -284,18 +284,18 @@ def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: i
         raise LockedError from exc
     try:
         # Check again under the lock: the previous writer may have just committed the blob.
-        if layout.touch_held(digest, total):
+        if layout.touch_if_valid(digest, total):
             remove_ingest(path)
             os.close(lock)
             return None
         total = total or layout.content.ingest_total(path.name)
         if total:
-            _put(path / "total", str(total))
-        _put(path / "ref", ref)
+            _write_if_changed(path / "total", str(total))
+        _write_if_changed(path / "ref", ref)
         with suppress(FileNotFoundError, PermissionError):
             # The previous writer may have been killed after making the file read-only.
-            (path / "data").chmod(_GROWING)
-        data = os.open(path / "data", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _GROWING)
+            (path / "data").chmod(_WRITABLE)
+        data = os.open(path / "data", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _WRITABLE)
     except BaseException:
         os.close(lock)
         raise
@@ -313,10 +313,10 @@ def _copy(data: Path, blob: Path) -> None:
         blob.unlink(missing_ok=True)
         raise
     with suppress(PermissionError):
-        blob.chmod(_SEALED)
+        blob.chmod(_READ_ONLY)
 
 
-def _put(path: Path, text: str) -> None:
+def _write_if_changed(path: Path, text: str) -> None:
     # This need not be atomic: a `ref` is ignored until it ends with a full digest.
     if not path.exists() or path.read_text() != text:
         path.write_text(text)

@@ -53,7 +53,7 @@ class LayoutBench:
     witness: Witness = field(default_factory=Witness)
 
     def __post_init__(self) -> None:
-        self.store = LayoutStore(LayoutConfig(root=self.root, look_interval=0.1))
+        self.store = LayoutStore(LayoutConfig(root=self.root, poll_interval=0.1))
         self.writer = LayoutWriter(self.root, time.time)
 
     async def put_image(self, artifact: images.Artifact, name: TagName) -> None:

@@ -10,7 +10,7 @@ from spegel_gossip.stores.containerd.config_toml import (
     NEW_PLUGIN,
     PluginTable,
     find_file,
-    in_template,
+    redirect_to_template,
 )
 
 LISTENER = """\
@@ -80,12 +80,14 @@ class TestFilesThatAreMadeAnewFromOthers:
         (tmp_path / "config-v3.toml.tmpl").touch()
         target = PluginTable(plugin=NEW_PLUGIN, file="/config.toml")
 
-        assert in_template(target, tmp_path) == PluginTable(plugin=NEW_PLUGIN, file="/config-v3.toml.tmpl")
+        assert redirect_to_template(target, tmp_path) == PluginTable(
+            plugin=NEW_PLUGIN, file="/config-v3.toml.tmpl"
+        )
 
     def test_one_that_is_not_there_has_to_take_over_all_that_was(self, tmp_path: Path) -> None:
         (tmp_path / "config.toml").write_text(self.MADE)
 
-        target = in_template(PluginTable(plugin=NEW_PLUGIN, file="/config.toml"), tmp_path)
+        target = redirect_to_template(PluginTable(plugin=NEW_PLUGIN, file="/config.toml"), tmp_path)
 
         assert target.file == "/config-v3.toml.tmpl"
         assert "copy of config.toml" in target.note
@@ -95,7 +97,7 @@ class TestFilesThatAreMadeAnewFromOthers:
         (tmp_path / "containerd.toml").write_text("version = 2\n")
         (tmp_path / "containerd-template.toml").write_text("version = 2\n")
 
-        target = in_template(PluginTable(plugin=NEW_PLUGIN, file="/containerd.toml"), tmp_path)
+        target = redirect_to_template(PluginTable(plugin=NEW_PLUGIN, file="/containerd.toml"), tmp_path)
 
         assert target == PluginTable(plugin=NEW_PLUGIN, file="/containerd-template.toml")
 
@@ -103,4 +105,4 @@ class TestFilesThatAreMadeAnewFromOthers:
         (tmp_path / "config.toml").write_text("version = 3\n")
         for name in ("/config.toml", "/absent.toml"):
             target = PluginTable(plugin=NEW_PLUGIN, file=name)
-            assert in_template(target, tmp_path) == target
+            assert redirect_to_template(target, tmp_path) == target

@@ -44,7 +44,7 @@ async def test_a_pull_that_waits_for_a_thread_as_containerd_goes_fails_and_ends_
             await trio.testing.wait_all_tasks_blocked()
             nursery.start_soon(pull)
             await trio.testing.wait_all_tasks_blocked()
-            link.cut("containerd does not answer")
+            link.close("containerd does not answer")
             may_answer.set()
 
     assert not containerd.pull_came.is_set()
@@ -66,7 +66,7 @@ async def test_a_pull_under_way_as_containerd_is_given_up_is_told_as_its_absence
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pull)
             await trio.to_thread.run_sync(containerd.pull_came.wait)
-            link.cut("containerd does not answer")
+            link.close("containerd does not answer")
 
 
 async def test_a_pull_that_containerd_ends_well_is_done(containerd: FakeContainerd) -> None:
@@ -76,4 +76,4 @@ async def test_a_pull_that_containerd_ends_well_is_done(containerd: FakeContaine
     with trio.fail_after(PATIENCE):
         await ContainerdPuller(containerd.config(), link).pull(APP)
 
-    link.cut("done")
+    link.close("done")

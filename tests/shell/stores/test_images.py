@@ -33,7 +33,7 @@ class Desk:
     def put(self, name: str, artifact: lab_images.Artifact, updated_at: float = 1.0) -> None:
         target = Descriptor(root_of(artifact), artifact.root.size, artifact.root.media_type)
         self.images.put(ImageRecord(name, target, updated_at))
-        self.images.judge(name)
+        self.images.check(name)
 
 
 @pytest.mark.parametrize(
@@ -83,15 +83,15 @@ def test_an_image_whose_manifests_were_not_read_is_not_promised() -> None:
     desk, artifact = Desk(), lab_images.index(1)
     desk.hold(artifact)
     desk.put("docker.io/library/app:v1", artifact)
-    assert desk.images.unread() == ["docker.io/library/app:v1"]
+    assert desk.images.unloaded() == ["docker.io/library/app:v1"]
     assert desk.images.affected_by([root_of(artifact)]) == ["docker.io/library/app:v1"]
     assert not desk.inventory.tags
 
     desk.read(artifact)
-    assert desk.images.judge("docker.io/library/app:v1")
+    assert desk.images.check("docker.io/library/app:v1")
 
     assert HUB in desk.inventory.tags
-    assert desk.images.unread() == []
+    assert desk.images.unloaded() == []
 
 
 def test_only_the_images_that_rest_on_a_blob_are_judged_again() -> None:

@@ -122,7 +122,7 @@ async def test_what_an_interrupted_copy_left_is_not_shared(
     if not is_ours:
         # Then it stays read-only, though it is known to be wrong.
         monkeypatch.setattr(os, "fchmod", refuse)
-    bench.store = LayoutStore(LayoutConfig(root=bench.root, look_interval=0.01, reconcile_interval=0.01))
+    bench.store = LayoutStore(LayoutConfig(root=bench.root, poll_interval=0.01, reconcile_interval=0.01))
     nursery.start_soon(bench.store.run, bench.witness.emit)
     await bench.witness.until(lambda: other in bench.witness.blobs)
 
@@ -239,7 +239,7 @@ async def test_a_blob_that_is_hashed_for_longer_than_between_two_comparisons_cou
     data = bytes(128 * MIB)
     blob_path(bench.root, Digest.of(data)).write_bytes(data)
 
-    bench.store = LayoutStore(LayoutConfig(root=bench.root, look_interval=0.001, reconcile_interval=0.001))
+    bench.store = LayoutStore(LayoutConfig(root=bench.root, poll_interval=0.001, reconcile_interval=0.001))
     nursery.start_soon(bench.store.run, bench.witness.emit)
 
     await bench.witness.until(lambda: Digest.of(data) in bench.witness.blobs)

@@ -11,7 +11,7 @@ from shell.stores.layout_bench import blob_path, open_new, put, put_image, ref_o
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.content import ContentStoreUnavailableError
-from spegel_gossip.stores.layout.collection import Collected
+from spegel_gossip.stores.layout.collection import CollectionResult
 from spegel_gossip.stores.layout.writer import LayoutWriter
 
 NAME = TagName("registry.test", "app", "v1")
@@ -133,7 +133,7 @@ async def test_an_ingest_keeps_the_image_that_it_is_for(
         await ingest.keep()
         os.utime(root / "ingest" / f"sha256-{last.digest[7:]}" / "data")
 
-    assert await writer.gc() == Collected((), 0, ())
+    assert await writer.gc() == CollectionResult((), 0, ())
 
     assert held(root) == digests_of(artifact) - {Digest.parse(last.digest)}
     await ingest.keep()

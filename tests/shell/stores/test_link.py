@@ -79,7 +79,7 @@ def test_a_root_that_this_user_may_not_look_into_is_not_waited_for(tmp_path: Pat
     # containerd's own is closed to ordinary users.
     tmp_path.chmod(0o700)
     with as_nobody():
-        assert not ContentRoot(tmp_path / "io.containerd.content.v1.content").is_to_come()
+        assert not ContentRoot(tmp_path / "io.containerd.content.v1.content").is_not_created_yet()
 
 
 def test_no_descriptor_to_be_had_is_told_as_such(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

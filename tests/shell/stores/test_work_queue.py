@@ -11,8 +11,8 @@ async def test_a_comparison_that_falls_due_while_other_things_are_taken_stays(
     autojump_clock: MockClock,
 ) -> None:
     queue = WorkQueue()
-    queue.check(DIGEST)
-    queue.examine("app")
+    queue.add_blob(DIGEST)
+    queue.add_image("app")
     queue.reconcile(after=0.0)
     await trio.sleep(1.0)
 

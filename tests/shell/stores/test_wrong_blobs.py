@@ -51,8 +51,8 @@ class Table:
 async def table(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Table]:
-    monkeypatch.setattr(wrong_blobs, "LOOK_INTERVAL", REST / 4)
-    monkeypatch.setattr(wrong_blobs, "REST_TIMEOUT", REST)
+    monkeypatch.setattr(wrong_blobs, "CHECK_INTERVAL", REST / 4)
+    monkeypatch.setattr(wrong_blobs, "COMMIT_TIMEOUT", REST)
     containerd = FakeContainerd(tmp_path)
     containerd.start()
     table = Table(containerd, nursery)

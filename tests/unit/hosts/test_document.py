@@ -11,9 +11,9 @@ from spegel_gossip.hosts.document import (
     UneditableFileError,
     WantedMirror,
     add_mirror,
-    is_spegels,
+    is_written_by_spegel,
+    lists_mirror,
     mirror_url,
-    names_mirror,
     remove_mirror,
 )
 from spegel_gossip.hosts.values import RegistryUrl
@@ -263,7 +263,7 @@ def test_a_file_that_a_program_wrote_anew_without_our_marks_loses_our_table_alon
 def test_a_table_that_its_owner_wrote_for_our_mirror_is_the_owners() -> None:
     text = f'[host."{MIRROR}"]\n  capabilities = ["pull"]\n[host."http://b"]\n'
 
-    assert names_mirror(text.encode(), MIRROR)
+    assert lists_mirror(text.encode(), MIRROR)
     assert put_into(text) == text.encode()
     assert remove_mirror(text.encode(), MIRROR) == (text.encode(), None)
 
@@ -297,13 +297,13 @@ def test_what_our_table_cannot_be_put_into_is_left_alone_with_a_reason(content: 
 
 
 def test_spegels_files_are_recognised() -> None:
-    assert is_spegels(SPEGEL.encode())
-    assert is_spegels(put_into(SPEGEL))
+    assert is_written_by_spegel(SPEGEL.encode())
+    assert is_written_by_spegel(put_into(SPEGEL))
     # Its prependExisting: what it found follows its own.
     kept = "\n[host.'https://mirror.lan']\ncapabilities = ['pull']\n"
-    assert is_spegels(put_into(SPEGEL + kept))
-    assert not any(is_spegels(FILES[name].encode()) for name in FILES if name != "spegel")
-    assert not is_spegels(b"\xff")
+    assert is_written_by_spegel(put_into(SPEGEL + kept))
+    assert not any(is_written_by_spegel(FILES[name].encode()) for name in FILES if name != "spegel")
+    assert not is_written_by_spegel(b"\xff")
 
 
 @pytest.mark.parametrize(

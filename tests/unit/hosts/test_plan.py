@@ -14,7 +14,7 @@ from spegel_gossip.hosts.plan import (
     is_registry_folder,
     plan_remove,
     plan_write,
-    wanted_in,
+    wanted_folders,
 )
 from spegel_gossip.hosts.values import RegistryUrl
 
@@ -29,7 +29,7 @@ MERGED = add_mirror(THEIRS, WISH, {}, is_new_folder=False)
 OURS = Folder(NEW_FOLDER)
 FOREIGN = Folder(THEIRS)
 BROKEN = Folder(b"[host")
-LINK = Folder(obstacle="hosts.toml is not a regular file")
+LINK = Folder(skip_reason="hosts.toml is not a regular file")
 DIRECTORY = Path("/etc/containerd/certs.d")
 
 
@@ -38,7 +38,7 @@ def beneath(folders: Mapping[str, Folder]) -> dict[Path, Folder]:
 
 
 def wanted(registries: tuple[RegistryUrl, ...], seen: Mapping[Path, Folder]) -> dict[Path, WantedMirror]:
-    return wanted_in(MIRROR, registries, [DIRECTORY], seen)
+    return wanted_folders(MIRROR, registries, [DIRECTORY], seen)
 
 
 def wanted_names(registries: tuple[RegistryUrl, ...], folders: Mapping[str, Folder]) -> list[str]:
@@ -134,8 +134,8 @@ def test_writing_again_does_nothing() -> None:
 
 
 @pytest.mark.parametrize("obstacle", [BROKEN, LINK])
-def test_what_cannot_be_changed_is_left_alone(obstacle: Folder) -> None:
-    seen = beneath({"_default": obstacle, "quay.io": obstacle})
+def test_what_cannot_be_changed_is_left_alone(skip_reason: Folder) -> None:
+    seen = beneath({"_default": skip_reason, "quay.io": skip_reason})
 
     assert plan_write(MIRROR, wanted((), seen), seen) == []
     assert plan_remove(MIRROR, seen) == []
