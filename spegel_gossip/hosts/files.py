@@ -29,6 +29,7 @@ from spegel_gossip.hosts.plan import (
 )
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.backoff import backoff
 
 MIN_REPAIR_DELAY = 0.05
 """Seconds to wait before repairing a file, because other programs rewrite several files in a row."""
@@ -55,7 +56,7 @@ class HostsConfig:
 
     def pause_after(self, repairs: int) -> float:
         """Return the backoff in seconds before a running node repairs the files again."""
-        return min(MIN_REPAIR_DELAY * 2**repairs, self.recheck_interval)
+        return backoff(repairs, first=MIN_REPAIR_DELAY, longest=self.recheck_interval)
 
     @property
     def mirror_url(self) -> str:

@@ -52,3 +52,9 @@ async def test_without_inotify_the_files_are_polled_and_doctor_warns(tmp_path, n
     (finding,) = running.findings()
     assert finding.level is Level.WARN
     assert "fs.inotify" in finding.remedy
+
+
+def test_the_repair_delay_stays_capped_after_days_of_conflict(tmp_path):
+    _, config = configure(tmp_path, 1)
+
+    assert config.pause_after(5_000) == config.recheck_interval
