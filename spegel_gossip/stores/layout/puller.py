@@ -6,7 +6,7 @@ node, and releases the client's memory on exit.
 
 from __future__ import annotations
 
-import re
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -17,12 +17,14 @@ import trio
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
 
-_PROGRAM: Final = "from spegel_gossip.cli.main import main; main()"
-# These match the error messages of the `client` package.
-_UNAUTHORISED = re.compile(
-    r"denied access|requires (credentials|an unsupported auth)|rejected the credentials"
-)
-_UNKNOWN = re.compile(r" does not have ")
+EXIT_UNAUTHORISED: Final = os.EX_NOPERM
+EXIT_UNKNOWN_IMAGE: Final = os.EX_NOINPUT
+
+_PROBLEMS: Final = {
+    EXIT_UNAUTHORISED: PullProblem.UNAUTHORISED,
+    EXIT_UNKNOWN_IMAGE: PullProblem.UNKNOWN_IMAGE,
+}
+_PROGRAM: Final = "from spegel_gossip.cli.pull_worker import main; main()"
 
 
 class LayoutPuller:
@@ -34,7 +36,7 @@ class LayoutPuller:
 
     async def pull(self, image: Reference) -> None:
         """Pull an image. If cancelled, partial blobs remain for the next pull to resume."""
-        command = [sys.executable, "-c", _PROGRAM, "pull", str(image), "--quiet"]
+        command = [sys.executable, "-c", _PROGRAM, str(image), "--quiet"]
         command += ["--layout", str(self._root), "--mirror", self._mirror]
         with trio.move_on_after(PULL_TIMEOUT):
             try:
@@ -59,14 +61,5 @@ class LayoutPuller:
 
 def _failure(status: int, stderr: bytes) -> PullFailedError:
     lines = stderr.decode(errors="replace").strip().splitlines()
-    detail = (
-        lines[-1].removeprefix("spegel-gossip: ")[-MAX_DETAIL:]
-        if lines
-        else f"`spegel-gossip pull` exited with status {status}"
-    )
-    problem = PullProblem.FAILED
-    if _UNAUTHORISED.search(detail):
-        problem = PullProblem.UNAUTHORISED
-    elif _UNKNOWN.search(detail):
-        problem = PullProblem.UNKNOWN_IMAGE
-    return PullFailedError(problem, detail)
+    detail = lines[-1][-MAX_DETAIL:] if lines else f"`spegel-gossip pull` exited with status {status}"
+    return PullFailedError(_PROBLEMS.get(status, PullProblem.FAILED), detail)

@@ -40,7 +40,8 @@ async def test_the_image_comes_through_the_mirror_and_is_whole(nursery: trio.Nur
 
 
 @pytest.mark.parametrize(
-    ("status", "problem"), [(404, PullProblem.UNKNOWN_IMAGE), (401, PullProblem.UNAUTHORISED)]
+    ("status", "problem"),
+    [(404, PullProblem.UNKNOWN_IMAGE), (401, PullProblem.UNAUTHORISED), (400, PullProblem.FAILED)],
 )
 async def test_why_it_failed_is_known(
     status: int, problem: PullProblem, nursery: trio.Nursery, tmp_path: Path
