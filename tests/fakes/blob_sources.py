@@ -25,13 +25,11 @@ class FileReader:
     """A BlobReader over a real file."""
 
     def __init__(self, path: Path) -> None:
-        """Open it."""
         self._fd: int | None = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         self.size = os.fstat(self._fd).st_size
 
     @property
     def is_closed(self) -> bool:
-        """Whether it was closed."""
         return self._fd is None
 
     def fileno(self) -> int | None:
@@ -39,24 +37,22 @@ class FileReader:
         return self._fd
 
     async def read_at(self, offset: int, length: int) -> bytes:
-        """Read from the file."""
         await trio.lowlevel.checkpoint()
         if self._fd is None:
             raise ValueError("read after close")
         return os.pread(self._fd, length, offset)
 
     async def aclose(self) -> None:
-        """Close the descriptor."""
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
 
 
 class MemoryReader:
-    """A BlobReader without a descriptor, as containerd's Read is; may fail at an offset."""
+    """A BlobReader without a file descriptor, like the gRPC reader. It can fail at a chosen offset."""
 
     def __init__(self, data: bytes, *, fail_at: int | None = None, failure: Exception | None = None) -> None:
-        """Hold `data`; from `fail_at` on raise `failure`, or give nothing if that is None."""
+        """Reads from offset `fail_at` onwards raise `failure`, or return no data if it is None."""
         self.size = len(data)
         self.is_closed = False
         self._data = data
@@ -64,23 +60,22 @@ class MemoryReader:
         self._failure = failure
 
     def fileno(self) -> int | None:
-        """There is none."""
+        """Return None, because there is no file."""
         return None
 
     async def read_at(self, offset: int, length: int) -> bytes:
-        """Return a slice."""
         await trio.lowlevel.checkpoint()
         if offset >= self._fail_at and self._failure is not None:
             raise self._failure
         return self._data[offset : min(offset + length, self._fail_at)]
 
     async def aclose(self) -> None:
-        """Remember that it was closed."""
+        """Record that the reader was closed."""
         self.is_closed = True
 
 
 class Then(Enum):
-    """What a scripted source does once it has sent what it was told to."""
+    """The action that a scripted source takes after sending its bytes."""
 
     CLOSE = auto()
     STALL = auto()
@@ -92,10 +87,10 @@ class ScriptedSource:
     """One source of a `ScriptedStream`."""
 
     gives: int | None = None
-    """Bytes it sends; None for all that is left."""
+    """The number of bytes to send, or None for the rest of the blob."""
 
     then: Then = Then.STALL
-    """What follows; a source that gave everything keeps its connection, as keep-alive does."""
+    """The action after sending. By default the connection stays open, as with keep-alive."""
 
     head: int = 0
     """How many of the bytes come along with the response head."""
@@ -103,7 +98,7 @@ class ScriptedSource:
 
 @dataclass(frozen=True, slots=True)
 class ScriptedSegment:
-    """What a scripted source began to send."""
+    """The response body that a scripted source is sending."""
 
     source: str
     head: bytes
@@ -115,18 +110,18 @@ class ScriptedSegment:
         """Return the receiving socket's descriptor."""
         return self.sock.fileno()
 
-    def gather(self, count: int) -> None:  # the port's
-        """Have the socket count as readable from so many bytes on."""
+    def gather(self, count: int) -> None:
+        """Make the socket readable only once `count` bytes are buffered."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
-    def keeps_pace(self, *, waited: float, moved: int) -> bool:  # the port's
-        """Find every pace good enough."""
+    def keeps_pace(self, *, waited: float, moved: int) -> bool:
+        """Accept any transfer rate."""
         return True
 
 
 @dataclass
 class ScriptedStream:
-    """A BlobStream whose sources send real bytes over real sockets, and fail as they are told."""
+    """A BlobStream whose sources send over real sockets and fail as scripted."""
 
     data: bytes
     sources: Sequence[ScriptedSource]
@@ -135,16 +130,16 @@ class ScriptedStream:
     stop: int = -1
     head: bytes = b""
     stall_timeout: float = 0.3
-    """Seconds of silence after which a source that is told to stall is given up."""
+    """Seconds without data after which a stalling source is abandoned."""
 
     delivered: int | None = None
     asked: list[int] = field(default_factory=list)
-    """The offsets from which a segment was asked for."""
+    """The start offset of each requested segment."""
 
     _segments: list[ScriptedSegment] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        """Take the whole blob unless told otherwise."""
+        """Default to the whole blob."""
         self.digest = Digest.of(self.data)
         self.size = len(self.data)
         if self.stop < 0:
@@ -156,7 +151,7 @@ class ScriptedStream:
         return f"source-{len(self.asked) - 1}"
 
     async def next_segment(self, offset: int) -> ScriptedSegment:
-        """Bring the next source in, or raise when the script is over."""
+        """Switch to the next source, or raise if none is left."""
         if len(self.asked) == len(self.sources):
             raise AllHoldersFailedError(self.digest, [f"source-{i}: failed" for i in range(len(self.asked))])
         script = self.sources[len(self.asked)]
@@ -165,7 +160,7 @@ class ScriptedStream:
         given = rest if script.gives is None else rest[: script.gives]
         receiving, sending = await _loopback_pair()
         stalls = script.then is Then.STALL and len(given) < len(rest)
-        # A healthy source is never given up because the machine that runs the test is busy.
+        # A busy test machine must not make a healthy source time out.
         timeout = self.stall_timeout if stalls else HEALTHY_STALL_TIMEOUT
         segment = ScriptedSegment(self.source, given[: script.head], len(rest), timeout, receiving)
         self._segments.append(segment)
@@ -173,7 +168,7 @@ class ScriptedStream:
         return segment
 
     async def aclose(self, *, delivered: int) -> None:
-        """Remember what was delivered, the first time."""
+        """Record the number of delivered bytes on the first call."""
         await trio.lowlevel.checkpoint()
         if self.delivered is None:
             self.delivered = delivered

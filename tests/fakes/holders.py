@@ -1,4 +1,4 @@
-"""Holders for a fetcher to ask: a router that names them, and ones that answer whatever a test wants."""
+"""Fakes for testing the fetcher: a router with fixed results, and peers with scripted responses."""
 
 from __future__ import annotations
 
@@ -17,13 +17,12 @@ from spegel_gossip.swim.address import Address
 
 
 class TableRouter(MemoryRouter):
-    """A Router that names the holders a test gave it, and remembers what it was told of them."""
+    """A Router that returns the holders set by the test, and records the reports about them."""
 
     def __init__(self) -> None:
-        """Know of nobody."""
         super().__init__()
         self.size = 0
-        """What it says of every blob's size."""
+        """The size reported for every blob."""
 
         self.lookups: list[tuple[Digest, Purpose]] = []
         self.misses: list[tuple[Digest, str]] = []
@@ -34,11 +33,10 @@ class TableRouter(MemoryRouter):
         self._answers: list[Sequence[Peer]] = [()]
 
     def name_holders(self, *answers: Sequence[Peer]) -> None:
-        """Answer the first lookup with the first of `answers`, and so on; the last one stays."""
+        """Set the results of successive lookups. The last result repeats."""
         self._answers = list(answers)
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
-        """Return the holders that were named."""
         await trio.lowlevel.checkpoint()
         self.lookups.append((digest, purpose))
         holders = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
@@ -47,15 +45,12 @@ class TableRouter(MemoryRouter):
         return Holders(digest, tuple(holders), self.size)
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Remember it."""
         self.misses.append((digest, holder))
 
     def report_unreachable(self, holder: str) -> None:
-        """Remember it."""
         self.unreachable.append(holder)
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Remember it."""
         if seconds < 0:
             raise ValueError(f"{holder}: a transfer of {seconds} s")
         self.transfers.append((holder, moved_bytes))
@@ -63,7 +58,7 @@ class TableRouter(MemoryRouter):
 
 @dataclass(frozen=True, slots=True)
 class RawAnswer:
-    """What a scripted holder sends, byte for byte."""
+    """The exact response that a scripted holder sends."""
 
     status: int
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -76,7 +71,7 @@ class RawAnswer:
     """Seconds between two pieces, and before the first."""
 
     def encode(self) -> bytes:
-        """Return the answer's head as it travels; nothing is added, Content-Length neither."""
+        """Encode the response head without adding any header, not even Content-Length."""
         lines = [
             f"HTTP/1.1 {self.status} Whatever",
             *(f"{name}: {value}" for name, value in self.headers.items()),
@@ -85,10 +80,10 @@ class RawAnswer:
 
 
 class ScriptedHolder:
-    """A TCP server that answers each request as a test says, whoever asks."""
+    """A TCP server that sends scripted responses, without authenticating the client."""
 
     def __init__(self, name: str, answer: Callable[[str], RawAnswer | None]) -> None:
-        """Take what makes an answer of a request head; None means silence."""
+        """`answer` maps a request head to a response, or to None for no response."""
         self.name = name
         self.requests: list[str] = []
         self._answer = answer
@@ -96,7 +91,7 @@ class ScriptedHolder:
 
     @property
     def peer(self) -> Peer:
-        """How the router names it."""
+        """The `Peer` by which the router refers to this server."""
         return Peer(self.name, "", (Address("127.0.0.1", self._listener.getsockname()[1]),))
 
     async def run(self) -> None:
@@ -105,7 +100,7 @@ class ScriptedHolder:
         await trio.serve_listeners(self._serve, [listener])
 
     def close(self) -> None:
-        """Stop to listen."""
+        """Stop listening."""
         self._listener.close()
 
     async def _serve(self, stream: trio.SocketStream) -> None:

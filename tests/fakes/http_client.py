@@ -1,4 +1,4 @@
-"""A plain HTTP/1.1 client for tests: sends what it is told, normalizes nothing."""
+"""A minimal HTTP/1.1 client for tests, which sends requests without normalising them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import trio
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """One answer, as it came."""
+    """An HTTP response as received."""
 
     status: int
     headers: Mapping[str, str]
@@ -24,7 +24,7 @@ class Reply:
     """Whether the connection ended before the body did."""
 
     def json(self) -> Any:
-        """Return the body as a document."""
+        """Parse the body as JSON."""
         return json.loads(self.body)
 
 
@@ -48,7 +48,7 @@ class HttpClient:
         headers: Sequence[tuple[str, str]] = (),
         body: bytes = b"",
     ) -> Reply:
-        """Send a request and read its answer to the end."""
+        """Send a request and read the whole response."""
         if self._connection.our_state is h11.DONE:
             self._connection.start_next_cycle()
         all_headers = [("Host", "registry.test"), *headers]
@@ -62,7 +62,7 @@ class HttpClient:
         return await self._read()
 
     async def begin(self, target: str) -> None:
-        """Send a GET and read no more than the first bytes of its answer; then only `aclose` is left."""
+        """Send a GET and read only the start of the response. The client can then only be closed."""
         await self._send(h11.Request(method="GET", target=target, headers=[("Host", "registry.test")]))
         await self._stream.receive_some(1)
 

@@ -1,4 +1,4 @@
-"""Other nodes that live in memory: a router that knows them and a fetcher that gets what they have."""
+"""An in-memory router and fetcher that simulate the rest of the cluster."""
 
 from __future__ import annotations
 
@@ -27,10 +27,9 @@ STALL_TIMEOUT = 10.0
 
 
 class MemoryRouter:
-    """A Router over a table; remembers what it was told."""
+    """A Router that looks tags up in a table and records the calls made to it."""
 
     def __init__(self) -> None:
-        """Know of nothing."""
         self.is_reachable = True
         self.tags: dict[TagName, TagHolders] = {}
         self.lacking: list[tuple[Digest, ...]] = []
@@ -41,60 +40,56 @@ class MemoryRouter:
         """What `tag_observed_at` returns."""
 
     def add_tag(self, name: TagName, digest: Digest, *, observed_at: float) -> None:
-        """Let the cluster know a tag."""
+        """Add a tag to the simulated cluster."""
         self.tags[name] = TagHolders(name, digest, observed_at, ())
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
-        """Know of no blob: a `MemoryFetcher` does not ask."""
+        """Return no holders. `MemoryFetcher` does not use this lookup."""
         await trio.lowlevel.checkpoint()
         raise self._failure(digest)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        """Return what was added."""
         await trio.lowlevel.checkpoint()
         if name not in self.tags or not self.is_reachable:
             raise self._failure(name)
         return self.tags[name]
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
-        """Remember what."""
         self.lacking.append(tuple(parts))
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Remember the answer."""
         self.told.append((name, observed_at))
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
-        """Return what a test says of it."""
         return self.observed.get((name, digest), 0.0)
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Nobody draws a conclusion here."""
+        """Ignore the report."""
 
     def report_unreachable(self, holder: str) -> None:
-        """Nobody draws a conclusion here."""
+        """Ignore the report."""
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Nobody draws a conclusion here."""
+        """Ignore the report."""
 
     def _failure(self, key: Key) -> NoHolderError | OwnersUnreachableError:
         return NoHolderError(key) if self.is_reachable else OwnersUnreachableError(key)
 
 
 class MemoryFetcher:
-    """A BlobFetcher whose other nodes have what a test gave them."""
+    """A BlobFetcher that serves the blobs added by the test, as if from peers."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
-        """Know of nothing; the nursery runs the senders."""
+        """`nursery` runs the tasks that send blobs."""
         self.asked: list[Digest] = []
-        """The digests that other nodes were asked for, whatever came of it."""
+        """All requested digests, whether or not the request succeeded."""
 
         self.leasable: list[Digest] = []
-        """Those of them whose failure would have let this node fetch them from upstream."""
+        """The requested digests for which the caller allowed a fetch lease."""
 
         self.streams: list[ScriptedStream] = []
         self.failure: Callable[[Digest], Exception] = NoHolderError
-        """What is raised for what nobody has."""
+        """Builds the exception to raise for an unknown blob."""
 
         self._nursery = nursery
         self._blobs: dict[Digest, tuple[bytes, Sequence[ScriptedSource]]] = {}
@@ -102,7 +97,7 @@ class MemoryFetcher:
     def add_blob(
         self, data: bytes, *, digest: Digest | None = None, sources: Sequence[ScriptedSource] = WHOLE
     ) -> Digest:
-        """Let another node have a blob, sent as `sources` say."""
+        """Make a blob available from peers that behave as `sources` specifies."""
         digest = digest or Digest.of(data)
         self._blobs[digest] = (data, sources)
         return digest
@@ -114,7 +109,7 @@ class MemoryFetcher:
         start: int = 0,
         stop: int | None = None,
     ) -> ScriptedStream:
-        """Begin to send a part of a blob."""
+        """Start streaming a range of a blob."""
         data, sources = await self._find(digest)
         if start and start >= len(data):
             raise InvalidRangeError(f"bytes={start}-", len(data))

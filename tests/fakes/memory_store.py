@@ -1,7 +1,6 @@
-"""A content store that lives in memory: what the rooms are tested with.
+"""An in-memory content store for testing the other components.
 
-It passes the conformance tests of the port, as containerd's store does, so that a
-test that uses it says something about the real one.
+It passes the same conformance tests as the real stores.
 """
 
 from __future__ import annotations
@@ -42,8 +41,8 @@ class MemoryStore:
         """Start empty and available.
 
         Args:
-            has_descriptors: False makes blobs that can be had by `read_at` only, as
-                where containerd's content root is not mounted
+            has_descriptors: if False, blobs are readable only with `read_at`, as when containerd's content
+                directory is not mounted
         """
         self._has_descriptors = has_descriptors
         self._data: dict[Digest, bytes] = {}
@@ -57,7 +56,7 @@ class MemoryStore:
         self._woken = trio.Event()
         self._is_followed = False
 
-    # What a test does to it.
+    # Methods for tests to change the content.
 
     def add_blob(self, data: bytes) -> Digest:
         """Commit a blob and return its digest."""
@@ -66,71 +65,62 @@ class MemoryStore:
         return digest
 
     def remove_blob(self, digest: Digest) -> None:
-        """Drop a blob, as a garbage collection does; readers that are open go on."""
+        """Remove a blob, as garbage collection does. Open readers keep working."""
         del self._data[digest]
         del self._blobs[digest]
         self._tell(BlobRemoved(digest))
         self._judge_tags()
 
     def tag(self, name: TagName, target: Descriptor, *, updated_at: float = 0.0) -> None:
-        """Let a tag name a manifest; it shows once the whole image is here."""
+        """Point a tag at a manifest. The tag is published once its image is complete."""
         self._images[name] = TagChanged(name, target, updated_at)
         self._judge_tags()
 
     def untag(self, name: TagName) -> None:
-        """Forget a tag."""
         del self._images[name]
         self._judge_tags()
 
     def begin_ingest(self, digest: Digest, *, total: int = 0) -> MemoryIngest:
-        """Begin to receive a blob; `total` is 0 where the size is not known."""
+        """Start a blob download. `total` is 0 if the size is unknown."""
         ingest = MemoryIngest(self, digest, total)
         self._ingests[digest] = ingest
         self._progress(ingest)
         return ingest
 
     def set_availability(self, availability: Availability) -> None:
-        """Let the store go or come back."""
+        """Simulate an outage of the store, or its recovery."""
         self._availability = availability
         self._tell(AvailabilityChanged(availability))
 
-    # The port.
+    # The ContentStore interface.
 
     def availability(self) -> Availability:
-        """Return whether the store can be used now."""
         return self._availability
 
     def blobs(self) -> Mapping[Digest, int]:
-        """Return the held blobs with their sizes."""
         return self._blobs
 
     def tags(self) -> Mapping[TagName, TagChanged]:
-        """Return the tags whose images are whole here."""
         return self._tags
 
     def partials(self) -> Mapping[Digest, PartialStatus]:
-        """Return the open ingests."""
         return self._partials
 
     async def size(self, digest: Digest) -> int:
-        """Return the size of a held blob in bytes."""
         await trio.lowlevel.checkpoint()
         return len(self._read(digest))
 
     async def open(self, digest: Digest) -> MemoryReader:
-        """Open a held blob."""
         await trio.lowlevel.checkpoint()
         return MemoryReader(self._read(digest), has_descriptor=self._has_descriptors)
 
     async def open_partial(self, digest: Digest) -> MemoryPartial:
-        """Open the ingest of a blob that is still arriving."""
         await trio.lowlevel.checkpoint()
         if digest not in self._ingests:
             raise ContentNotFoundError(digest)
         return MemoryPartial(self._ingests[digest])
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Return what a tag names here, only while its whole image is here."""
         await trio.lowlevel.checkpoint()
         if name in self._tags:
             return self._tags[name]
@@ -139,7 +129,7 @@ class MemoryStore:
         raise ContentNotFoundError(name)
 
     async def run(self, emit: Emit) -> None:
-        """Emit what is held, then every change, until cancelled."""
+        """Emit the current content, and then every change, until cancelled."""
         self._news = [
             AvailabilityChanged(self._availability),
             *(BlobAdded(digest, size) for digest, size in self._blobs.items()),
@@ -158,7 +148,7 @@ class MemoryStore:
         finally:
             self._is_followed = False
 
-    # How changes become events.
+    # Event delivery.
 
     def _read(self, digest: Digest) -> bytes:
         if digest in self._data and self._availability.is_readable:
@@ -206,14 +196,14 @@ class MemoryStore:
         return parse_manifest_untrusted(self._data[digest])
 
     def _tell(self, event: ContentEvent) -> None:
-        # Without a follower nothing is kept: `run` begins with the inventory.
+        # Events before `run` are not needed, because it starts by emitting the whole inventory.
         if self._is_followed:
             self._news.append(event)
             self._woken.set()
 
 
 class MemoryIngest:
-    """A blob that a test lets arrive, piece by piece."""
+    """A blob download that the test advances step by step."""
 
     def __init__(self, store: MemoryStore, digest: Digest, total: int) -> None:
         self.digest = digest
@@ -226,23 +216,22 @@ class MemoryIngest:
 
     @property
     def status(self) -> PartialStatus:
-        """How far it is."""
         total = len(self._data) if self._is_committed else self.total
         return PartialStatus(len(self._data), total)
 
     @property
     def is_alive(self) -> bool:
-        """Whether it still arrives, or has arrived."""
+        """Whether the download is in progress or committed, rather than aborted."""
         return self._is_open or self._is_committed
 
     def write(self, data: bytes) -> None:
-        """Let more bytes arrive."""
+        """Append downloaded bytes."""
         self._data += data
         os.pwrite(self.descriptor, data, len(self._data) - len(data))
-        self._store._progress(self)  # one class in two halves
+        self._store._progress(self)  # the two classes share their state
 
     def commit(self) -> None:
-        """Make it a held blob; like containerd, only if the digest is right."""
+        """Commit the blob. As in containerd, this fails if the digest does not match."""
         if not self.digest.matches(bytes(self._data)):
             raise ValueError(f"{len(self._data)} bytes do not have the digest {self.digest}")
         self._is_committed = True
@@ -250,11 +239,11 @@ class MemoryIngest:
         self._close()
 
     def keep(self) -> None:
-        """Stop writing; another pull may go on."""
+        """Stop writing, but keep the data so that another pull can resume."""
         self._store._tell(PartialLeft(self.digest))
 
     def abort(self) -> None:
-        """Give it up."""
+        """Discard the download."""
         self._close()
 
     def _close(self) -> None:
@@ -264,7 +253,7 @@ class MemoryIngest:
 
 
 class MemoryPartial:
-    """An open ingest, as the port shows it."""
+    """The `PartialBlob` view of a `MemoryIngest`."""
 
     def __init__(self, ingest: MemoryIngest) -> None:
         self._ingest = ingest
@@ -272,30 +261,26 @@ class MemoryPartial:
 
     @property
     def total(self) -> int:
-        """The full size in bytes; 0 if unknown."""
         return self._ingest.status.total
 
     def fileno(self) -> int:
-        """The descriptor of the growing file."""
         return self._descriptor
 
     def poll(self) -> PartialStatus | None:
-        """Return how far it is now, or None once it was aborted."""
         return self._ingest.status if self._ingest.is_alive else None
 
     async def change(self) -> None:
-        """Return soon: it may have changed."""
+        """Return after a short wait, so that the caller polls again."""
         await trio.sleep(0.01)
 
     async def aclose(self) -> None:
-        """Release the descriptor."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
 
 class MemoryReader:
-    """An open blob; its bytes are its own, whatever happens to the store."""
+    """An open blob, which stays readable after it is removed from the store."""
 
     def __init__(self, data: bytes, *, has_descriptor: bool) -> None:
         self._data = data
@@ -306,20 +291,16 @@ class MemoryReader:
 
     @property
     def size(self) -> int:
-        """Bytes in the whole blob."""
         return len(self._data)
 
     def fileno(self) -> int | None:
-        """The descriptor of a file with the blob's bytes, or None."""
         return None if self._descriptor < 0 else self._descriptor
 
     async def read_at(self, offset: int, length: int) -> bytes:
-        """Return up to `length` bytes from `offset`."""
         await trio.lowlevel.checkpoint()
         return self._data[offset : offset + length]
 
     async def aclose(self) -> None:
-        """Release the descriptor."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1

@@ -1,4 +1,4 @@
-"""What of a file is in memory."""
+"""Inspects and evicts a file's pages in the page cache."""
 
 import ctypes
 import mmap
@@ -9,11 +9,11 @@ LIBC = ctypes.CDLL(None)
 
 
 def cached_pages(path: Path) -> list[bool]:
-    """Tell of each page whether it is in the page cache."""
+    """Return, for each page of a file, whether it is in the page cache."""
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         pages = ctypes.create_string_buffer(-(-size // mmap.PAGESIZE))
-        # Private, so that ctypes takes it for writable and tells its address; nothing is touched.
+        # ctypes gives the address only of a writable mapping. A private one qualifies, and is never touched.
         with mmap.mmap(file.fileno(), size, flags=mmap.MAP_PRIVATE) as mapped:
             start = ctypes.c_char.from_buffer(mapped)
             failed = LIBC.mincore(ctypes.c_void_p(ctypes.addressof(start)), ctypes.c_size_t(size), pages)
@@ -23,7 +23,7 @@ def cached_pages(path: Path) -> list[bool]:
 
 
 def evict(path: Path) -> None:
-    """Have the kernel forget a file; what was not written yet is written first."""
+    """Flush a file and evict it from the page cache."""
     with path.open("rb") as file:
         os.fsync(file.fileno())
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

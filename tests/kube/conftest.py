@@ -1,4 +1,4 @@
-"""A cluster for each containerd that a file is about, and our release in it."""
+"""Fixtures for a k3s cluster per containerd version, with the chart installed."""
 
 from collections.abc import Iterator
 
@@ -15,7 +15,7 @@ NODES = 3
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    # A file says with CONTAINERD, VALUES of the chart and HAS_DNS what it is about, if not usual.
+    # A test module can override the defaults with CONTAINERD, VALUES (for the chart) and HAS_DNS.
     if "containerd_version" in metafunc.fixturenames:
         version = getattr(metafunc.module, "CONTAINERD", EMBEDDED)
         metafunc.parametrize("containerd_version", [version], scope="session")
@@ -23,7 +23,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="session")
 def cluster(containerd_version: str) -> Iterator[KubeCluster]:
-    """Three nodes, and our image in their registry."""
+    """A cluster of three nodes, with the mirror's image in its registry."""
     if reason := missing_for_cluster(containerd_version):
         not_run(reason)
     archive = image_archive()
@@ -34,7 +34,7 @@ def cluster(containerd_version: str) -> Iterator[KubeCluster]:
 
 @pytest.fixture(scope="module")
 def installed(cluster: KubeCluster, request: pytest.FixtureRequest) -> Iterator[Release]:
-    """Our release, ready on all nodes; taken away again if no test has done so."""
+    """The release, ready on all nodes. It is uninstalled afterwards unless a test has done so."""
     if not getattr(request.module, "HAS_DNS", True):
         cluster.dns.stop()
     release = Release(cluster, IMAGE)
@@ -47,7 +47,7 @@ def installed(cluster: KubeCluster, request: pytest.FixtureRequest) -> Iterator[
 
 @pytest.fixture
 def release(cluster: KubeCluster, installed: Release) -> Iterator[Release]:
-    """Our release on nodes that all run, with a registry that runs and counts from here."""
+    """The release, with all nodes and the registry running and the registry's counters reset."""
     cluster.registry.start()
     installed.wait_ready(len(cluster.nodes))
     cluster.registry.forget()

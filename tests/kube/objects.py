@@ -1,14 +1,14 @@
-"""Kubernetes objects that the cases apply: pods and DaemonSets that only have to be pulled and started."""
+"""Pods and DaemonSets for the tests, which only need to be pulled and started."""
 
 from collections.abc import Mapping
 from typing import Any
 
 GRACE = 1
-"""Seconds that a pod of ours gets to end; pause ends at once."""
+"""The termination grace period of test pods in seconds. pause exits immediately."""
 
 
 def pod(name: str, image: str, *, node: str) -> dict[str, Any]:
-    """A pod on one node that waits."""
+    """An idle pod that is bound to one node."""
     containers = [{"name": "app", "image": image, "imagePullPolicy": "IfNotPresent"}]
     spec = {"nodeName": node, "containers": containers, "terminationGracePeriodSeconds": GRACE}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": _named(name), "spec": spec}
@@ -22,7 +22,7 @@ def scheduled_pod(name: str, image: str, *, labels: Mapping[str, str]) -> dict[s
 
 
 def daemon_set(name: str, image: str) -> dict[str, Any]:
-    """The same on every node."""
+    """A DaemonSet that runs an idle pod on every node."""
     labels = {"app": name}
     containers = [{"name": "app", "image": image, "imagePullPolicy": "IfNotPresent"}]
     template = {
@@ -34,7 +34,7 @@ def daemon_set(name: str, image: str) -> dict[str, Any]:
 
 
 def is_rolled_out(found: Mapping[str, Any], count: int) -> bool:
-    """Whether a DaemonSet has so many pods, all of its newest template, all ready."""
+    """Whether a DaemonSet has `count` pods that are all up to date and ready."""
     status = found.get("status", {})
     wanted = ("desiredNumberScheduled", "numberReady", "updatedNumberScheduled")
     is_observed = status.get("observedGeneration") == found["metadata"]["generation"]

@@ -1,4 +1,4 @@
-"""Our release in a cluster: installed, upgraded, looked at from outside, and taken away."""
+"""Installs, upgrades, inspects and uninstalls the Helm release in a test cluster."""
 
 import http.client
 import json
@@ -26,7 +26,7 @@ _LABEL = f"app.kubernetes.io/name={NAME}"
 
 
 class Release:
-    """The DaemonSet and what belongs to it."""
+    """The mirror's DaemonSet and its related objects."""
 
     def __init__(self, cluster: KubeCluster, image: str) -> None:
         self._cluster = cluster
@@ -45,8 +45,8 @@ class Release:
         self.wait_ready(len(self._cluster.nodes))
 
     def remember_hosts(self) -> None:
-        """Take the hosts.toml files of now for those that are to be there in the end."""
-        # All nodes are made alike, those that are added later too.
+        """Snapshot the hosts.toml files as the state that an uninstall must restore."""
+        # All nodes start with the same files, including nodes added later.
         self._hosts_before = self._cluster.nodes[0].hosts_files()
 
     def begin_upgrade(self, *values: str, image: str | None = None) -> None:
@@ -64,12 +64,12 @@ class Release:
         wait_until(self.is_upgraded, what="the upgrade to be rolled out", timeout=ROLLED_OUT_TIMEOUT)
 
     def uninstall(self) -> None:
-        """Take it away, as an operator does; helm waits for what it starts."""
+        """Run `helm uninstall`, which waits for the cleanup hook."""
         self._cluster.helm("uninstall", NAME, "-n", NAMESPACE)
         self.is_installed = False
 
     def leave_without_helm(self) -> None:
-        """Take it away by kubectl alone, as docs/installation.md says."""
+        """Uninstall with kubectl alone, following docs/installation.md."""
         rendering = ("template", *self._chart(), "--set=cluster.key.existingSecret=spegel-gossip-key")
         cleanup = self._cluster.helm(*rendering, "--show-only=templates/cleanup.yaml")
         everything = self._cluster.helm(*rendering, "--no-hooks")
@@ -85,7 +85,7 @@ class Release:
         self.is_installed = False
 
     def wait_gone(self) -> None:
-        """Wait until nothing of it is left, the pods of its hook neither: they are told to end, and do."""
+        """Wait until all of the release's objects are gone, including the hook's pods."""
         wait_until(
             lambda: holds_yet(lambda: self._left() == []),
             what="nothing to be left of the release",
@@ -102,7 +102,7 @@ class Release:
         ]
 
     def changed_nodes(self) -> list[str]:
-        """The nodes whose hosts.toml files are not what was to be there in the end."""
+        """The nodes whose hosts.toml files differ from the snapshot."""
         nodes = self._cluster.nodes
         return [node.name for node in nodes if node.hosts_files() != self._hosts_before]
 
@@ -114,13 +114,13 @@ class Release:
         return [NAME, str(CHART), "-n", NAMESPACE, files, *(f"--set={one}" for one in chosen)]
 
     def wait_ready(self, count: int) -> None:
-        """Wait until the DaemonSet is ready on so many nodes and all of these know each other."""
+        """Wait until the mirror is ready on `count` nodes that have all discovered each other."""
         self.wait_rolled_out(NAME, count, namespace=NAMESPACE)
         for node in self._cluster.nodes:
             self.wait_members(node, count)
 
     def wait_rolled_out(self, name: str, count: int, *, namespace: str = "default") -> None:
-        """Wait until a DaemonSet is ready on so many nodes."""
+        """Wait until a DaemonSet is ready on `count` nodes."""
         try:
             wait_until(
                 lambda: holds_yet(lambda: self._is_rolled_out(name, count, namespace)),
@@ -135,7 +135,7 @@ class Release:
         return is_rolled_out(self._cluster.get("daemonset", name, "-n", namespace), count)
 
     def wait_members(self, node: KubeNode, count: int) -> None:
-        """Wait until a node counts so many members alive."""
+        """Wait until a node sees `count` live members."""
         wait_until(
             lambda: self.alive(node) == count,
             what=f"{node.name} to count {count} members alive",
@@ -154,7 +154,7 @@ class Release:
             raise
 
     def wait_holder(self, node: KubeNode, reference: str, holder: str) -> None:
-        """Wait until a node finds another as a holder of an image, whichever owner it asks."""
+        """Wait until `node` finds `holder` for an image, whichever ring owner it queries."""
 
         def is_found() -> bool:
             named = self._admin(node, f"/holders?{urlencode({'key': reference})}").get("named_by", {})
@@ -166,7 +166,7 @@ class Release:
         )
 
     def _admin(self, node: KubeNode, path: str) -> dict[str, Any]:
-        # By the socket in the state directory, which is there on the pods' network and on the node's alike.
+        # Use the admin socket, which works with both pod and host networking.
         connection = http.client.HTTPConnection("localhost")
         connection.sock = link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         link.settimeout(PATIENCE)
@@ -180,7 +180,7 @@ class Release:
         return document
 
     def leases(self) -> list[dict[str, Any]]:
-        """What each node says of the leases that it gave."""
+        """The fetch leases that each node reports having granted."""
         return [self._admin(node, "/leases") for node in self._cluster.nodes]
 
     def alive(self, node: KubeNode) -> int:
@@ -189,12 +189,12 @@ class Release:
         return sum(one["state"] == "alive" for one in members)
 
     def pods(self) -> Mapping[str, Any]:
-        """Our pods by their node."""
+        """The mirror's pods, by node name."""
         found = self._cluster.get("pods", "-n", NAMESPACE)["items"]
         return {one["spec"]["nodeName"]: one for one in found}
 
     def restarts(self) -> int:
-        """How often the containers of our pods were started again."""
+        """The total restart count of the mirror's containers."""
         statuses = [one["status"].get("containerStatuses", []) for one in self.pods().values()]
         return sum(one["restartCount"] for each in statuses for one in each)
 
@@ -208,7 +208,7 @@ class Release:
         return self._cluster.kubectl("exec", "-n", NAMESPACE, pod, "-c", "mirror", "--", *argv)
 
     def describe(self) -> str:
-        """What Kubernetes says of our pods, and their logs."""
+        """Return the status and logs of the mirror's pods, for failure reports."""
         where = ("-n", NAMESPACE, "-l", _LABEL)
         said = []
         for question in (("describe", "pods"), ("logs", "--all-containers", "--tail=40", "--prefix")):

@@ -1,4 +1,4 @@
-"""What Spegel does to the certs.d of its node: in its init container, and in the hook of its removal."""
+"""Simulates the changes that Spegel's init container and uninstall hook make to a node's certs.d."""
 
 import shutil
 from pathlib import Path
@@ -11,7 +11,7 @@ _PORT = 30020
 
 
 class Spegel:
-    """Spegel on one node, set up to keep what it found (`prependExisting`); no mirror of it runs."""
+    """Spegel's file changes on one node, with `prependExisting`. No Spegel process runs."""
 
     def __init__(self, node: KubeNode) -> None:
         self._node = node
@@ -21,14 +21,14 @@ class Spegel:
         return self._node.machine.path(self._node.runtime.hosts)
 
     def start(self) -> None:
-        """A pod of it starts: everything is moved away at the first time, and thrown away at every other."""
+        """Simulate a pod start. Existing files are backed up the first time, and deleted after that."""
         backup = self._top / BACKUP
         if not backup.exists():
             backup.mkdir()
             for found in self._others():
                 found.rename(backup / found.name)
         self._clear()
-        # Below its own table it repeats those of the file it found.
+        # Spegel appends the original file's hosts after its own.
         existing = self.found().partition("\n\n")[2]
         folder = self._top / HOST
         folder.mkdir()
@@ -38,11 +38,11 @@ class Spegel:
         )
 
     def found(self) -> str:
-        """The registry's file as Spegel found it: what it writes and puts back is made of that."""
+        """Return the registry's original hosts.toml from Spegel's backup."""
         return (self._top / BACKUP / HOST / "hosts.toml").read_text()
 
     def uninstall(self) -> None:
-        """Its hook puts back what was moved away."""
+        """Simulate the uninstall hook, which restores the backup."""
         self._clear()
         for saved in (self._top / BACKUP).iterdir():
             saved.rename(self._top / saved.name)

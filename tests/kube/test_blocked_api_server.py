@@ -1,4 +1,4 @@
-"""No pod of ours reaches the API server: a NetworkPolicy that k3s enforces, or the node's own firewall."""
+"""The mirror without access to the API server, blocked by a NetworkPolicy or by the node's firewall."""
 
 import json
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ except OSError:
     print("cut off")
 """
 
-# Pods of the node's network are no policy's business, so there the node drops what goes to the Service.
+# NetworkPolicies do not apply to host-network pods, so the node's firewall drops their traffic.
 FIREWALL = ("iptables", "-t", "raw", "-I", "OUTPUT", "-d", API_SERVICE, "-j", "DROP")
 _PEERS = [{"podSelector": {}}]
 POLICY = {
@@ -45,7 +45,7 @@ POLICY = {
 
 @dataclass(frozen=True)
 class Case:
-    """Where our pods are, and whether they are told to ask the API server for members."""
+    """The pods' network mode, and whether they use the API server for discovery."""
 
     is_on_host: bool
     asks_api_server: bool
@@ -64,7 +64,7 @@ def case(request: pytest.FixtureRequest) -> Case:
 
 @pytest.fixture
 def blocked(cluster: KubeCluster, case: Case) -> Iterator[Release]:
-    """Our release, installed where its pods reach DNS and each other, and the API server least of all."""
+    """A release whose pods can reach DNS and each other, but not the API server."""
     release = Release(cluster, IMAGE)
     cluster.registry.start()
     cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}, POLICY)
@@ -83,12 +83,12 @@ def blocked(cluster: KubeCluster, case: Case) -> Iterator[Release]:
 
 
 def is_cut_off(release: Release, node: KubeNode) -> bool:
-    """Whether our pod there tries in vain; a policy takes hold a moment after its pod has started."""
+    """Whether the node's pod cannot reach the API server. A policy applies shortly after a pod starts."""
     return release.execute(node, "/usr/bin/python3.11", "-c", CONNECT).strip() == "cut off"
 
 
 def names_api_server(release: Release, node: KubeNode) -> bool:
-    """Whether `status` has a complaint about the API server; the node is ready either way."""
+    """Whether `status` reports a problem with the API server. The node is ready either way."""
     status = json.loads(release.command(node, "status", "--json"))
     assert (status["ready"], status["reasons"]) == (True, [])
     return any(one["check"] == "api-server" and one["level"] != "ok" for one in status["findings"])
@@ -104,7 +104,7 @@ def test_a_release_without_the_api_server_pulls_restarts_and_is_upgraded(
             partial(is_cut_off, release, node),
             what=f"our pod on {node.name} to be cut off from the API server",
         )
-    # It matters to those alone who are to ask it.
+    # Only nodes that use the API server for discovery report the problem.
     wait_until(
         lambda: names_api_server(release, first) == case.asks_api_server,
         what="status to say what it cannot reach",
@@ -121,7 +121,7 @@ def test_a_release_without_the_api_server_pulls_restarts_and_is_upgraded(
     release.wait_rolled_out("blocked", len(cluster.nodes))
     for node in others:
         assert cluster.registry.requests(client=node.address) == []
-        # Other machines find nothing at that port of the node.
+        # The mirror port is not reachable from other machines.
         assert not first.reaches(node.address, MIRROR_PORT)
     cluster.kubectl("delete", "daemonset/blocked", "--wait=false")
 

@@ -1,4 +1,4 @@
-"""A release that finds its members by EndpointSlices alone: no name of the cluster resolves."""
+"""A release that discovers its members through EndpointSlices alone, with cluster DNS stopped."""
 
 from kube.objects import pod
 from kube.release import Release
@@ -13,13 +13,13 @@ HAS_DNS = False
 
 
 def test_every_node_finds_the_others_by_their_endpoint_slices(cluster: KubeCluster, release: Release) -> None:
-    # Waited for by the fixture: that all are ready and know each other.
+    # The fixture has already waited until all nodes are ready and have discovered each other.
     assert sorted(release.pods()) == [node.name for node in cluster.nodes]
     assert not cluster.nodes[0].reaches(cluster.dns.address, 53)
     assert release.restarts() == 0
 
 
-def test_the_first_pod_of_a_new_node_starts_while_the_api_server_is_gone_for_the_others(
+def test_a_new_node_starts_its_first_pod_while_the_others_cannot_reach_the_api_server(
     cluster: KubeCluster, release: Release
 ) -> None:
     holder, *others = cluster.nodes
@@ -43,11 +43,9 @@ def test_the_first_pod_of_a_new_node_starts_while_the_api_server_is_gone_for_the
         cluster.wait_node(node, is_ready=True)
 
 
-def test_whoever_leaves_without_helm_finds_every_nodes_hosts_files_as_they_were(
-    cluster: KubeCluster, release: Release
-) -> None:
+def test_uninstalling_without_helm_restores_the_hosts_files(cluster: KubeCluster, release: Release) -> None:
     assert release.changed_nodes() == [node.name for node in cluster.nodes]
-    # The Job finds the pods that clean by name.
+    # The uninstall Job finds the cleanup pods through DNS.
     cluster.dns.start(cluster.server.kubeconfig())
 
     release.leave_without_helm()

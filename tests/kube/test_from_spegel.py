@@ -1,4 +1,4 @@
-"""The way from Spegel, as docs/installation.md has it, on nodes whose certs.d Spegel has taken over."""
+"""Migration from Spegel as in docs/installation.md, on nodes whose certs.d Spegel manages."""
 
 from kube.documents import code_block
 from kube.release import IMAGE, Release
@@ -31,7 +31,7 @@ def wait_ours(nodes: list[KubeNode]) -> None:
     )
 
 
-def test_pulls_work_at_every_step_from_spegel_to_us_and_nothing_of_either_is_left_in_the_end(
+def test_pulls_work_throughout_the_migration_from_spegel_and_no_files_are_left(
     cluster: KubeCluster,
 ) -> None:
     release = Release(cluster, IMAGE)
@@ -44,7 +44,7 @@ def test_pulls_work_at_every_step_from_spegel_to_us_and_nothing_of_either_is_lef
     first, *others = cluster.nodes
 
     def pull_everywhere(reference: str) -> None:
-        # The first by Spegel's file and ours from the registry, the others from it.
+        # The first node pulls from the registry, and the others pull from the first node.
         cluster.registry.start()
         first.pull(reference)
         for node in others:
@@ -54,7 +54,7 @@ def test_pulls_work_at_every_step_from_spegel_to_us_and_nothing_of_either_is_lef
             node.pull(reference)
         cluster.registry.start()
 
-    # 1: side by side, we before it.
+    # 1: both are installed, and this mirror is listed first.
     release.install()
     for node in cluster.nodes:
         text = registry_file(node)
@@ -63,8 +63,8 @@ def test_pulls_work_at_every_step_from_spegel_to_us_and_nothing_of_either_is_lef
         assert "uninstall Spegel" in " ".join(release.command(node, "hosts", "show").split())
     pull_everywhere(references[0])
 
-    # 2: a pod of Spegel starts again on one node; on the others it goes, with its hook. Either is the
-    # end of what we wrote there, though we may be back before anybody looks.
+    # 2: Spegel restarts on one node and is uninstalled on the others. Both remove the mirror's entry,
+    # although the mirror may restore it before the test can see that.
     assert not any(OURS in spegel.found() for spegel in spegels.values())
     spegels[first.name].start()
     for node in others:
@@ -73,7 +73,7 @@ def test_pulls_work_at_every_step_from_spegel_to_us_and_nothing_of_either_is_lef
     assert [node.name for node in cluster.nodes if has_spegel(node)] == [first.name]
     pull_everywhere(references[1])
 
-    # 3: on the one node it has gone without its hook.
+    # 3: on the remaining node, Spegel is removed without its hook.
     first.machine.run("sh", "-ec", code_block("docs/installation.md", "mv _backup"))
     wait_ours([first])
     for node in cluster.nodes:

@@ -40,7 +40,7 @@ def exported(node: KubeNode, path: Path) -> Path:
 
 
 def wait_mirrored(node: KubeNode) -> None:
-    """Wait until containerd of a node asks our mirror."""
+    """Wait until a node's containerd is configured to use the mirror."""
     ours = f"127.0.0.1:{MIRROR_PORT}".encode()
     wait_until(
         lambda: ours in node.hosts_files().get(f"{HOST}/hosts.toml", b""),
@@ -59,7 +59,7 @@ def test_every_pull_succeeds_while_k3s_grows_from_one_node_and_loses_it(growing:
     cluster.registry.stop()
     archive = exported(first, cluster.directory / "node-images.tar")
 
-    # Two more join while the registry is away, one after the other.
+    # Two more nodes join, one at a time, while the registry is down.
     for _ in range(2):
         (new,) = cluster.add_nodes(role="server", images={"node-images": archive})
         release.wait_ready(len(cluster.nodes))
@@ -76,7 +76,7 @@ def test_every_pull_succeeds_while_k3s_grows_from_one_node_and_loses_it(growing:
         release.wait_members(node, len(cluster.nodes))
     third.pull(references[1])
 
-    # k3s is restarted on one node after the other, and writes its hosts.toml anew.
+    # Restart k3s on each node in turn, which rewrites its hosts.toml.
     for node in cluster.nodes:
         node.stop_k3s()
         node.start_k3s()

@@ -1,4 +1,4 @@
-"""The chart and a real API server: what it takes, what helm keeps, what the ServiceAccount may do."""
+"""The chart against a real API server: validation, key retention and ServiceAccount permissions."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ from kubelab.cluster import KubeCluster
 from lab.process import CommandError
 
 CHART = str(Path(__file__).resolve().parents[2] / "deploy" / "chart")
-# No pod of these releases is to run.
+# Prevents the pods of these releases from being scheduled.
 NOWHERE = ("--no-hooks", "--set-string=nodeSelector.nowhere=true")
 ACCOUNT = "mirror-spegel-gossip"
 
@@ -29,7 +29,7 @@ def key_of(cluster: KubeCluster, namespace: str) -> str:
 
 
 @pytest.mark.parametrize("variant", list(VARIANTS))
-def test_every_variant_of_the_chart_is_taken(cluster: KubeCluster, variant: str) -> None:
+def test_the_api_server_accepts_every_variant_of_the_chart(cluster: KubeCluster, variant: str) -> None:
     settings = ("--set", "cluster.key.existingSecret=a-key", *VARIANTS[variant])
     rendered = cluster.helm("template", "mirror", CHART, "--namespace", "default", *settings)
     objects = [one for one in yaml.safe_load_all(rendered) if one and one["apiVersion"] not in CUSTOM]
@@ -42,7 +42,7 @@ def test_every_variant_of_the_chart_is_taken(cluster: KubeCluster, variant: str)
     assert len(printed.split()) == len(objects)
 
 
-def test_a_key_is_made_once_and_outlives_upgrades_and_the_release(
+def test_the_key_is_generated_once_and_survives_upgrades_and_uninstall(
     cluster: KubeCluster, namespace: str
 ) -> None:
     where = ("mirror", CHART, "--namespace", namespace, *NOWHERE)
@@ -57,7 +57,7 @@ def test_a_key_is_made_once_and_outlives_upgrades_and_the_release(
     assert key_of(cluster, namespace) == first
 
 
-def test_a_key_goes_with_the_release_when_asked(cluster: KubeCluster, namespace: str) -> None:
+def test_the_key_is_deleted_with_the_release_on_request(cluster: KubeCluster, namespace: str) -> None:
     remove = ("--set", "cleanup.removeKey=true")
     cluster.helm("install", "mirror", CHART, "--namespace", namespace, *NOWHERE, *remove)
     cluster.helm("uninstall", "mirror", "--namespace", namespace, "--no-hooks")

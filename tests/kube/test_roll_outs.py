@@ -1,4 +1,4 @@
-"""Roll-outs to three nodes with our release on them, and what happens to nodes meanwhile."""
+"""Roll-outs to three nodes that run the mirror, including node and registry failures."""
 
 from collections import Counter
 
@@ -28,7 +28,7 @@ def app(seed: int, size: int = 4 * MIB) -> Artifact:
 
 
 def test_every_module_can_be_imported_in_the_image(cluster: KubeCluster, release: Release) -> None:
-    # What was left out of Python and of the dependencies must be missed by nobody.
+    # No module may depend on the parts of Python and the libraries that the image omits.
     python = ("/usr/bin/python3.11", "-I", "-W", "error::ImportWarning")
     release.execute(cluster.nodes[-1], *python, "-c", IMPORT_ALL)
 
@@ -38,7 +38,7 @@ def test_an_image_that_is_new_to_all_nodes_is_fetched_from_the_registry_once(
 ) -> None:
     image = app(7, 16 * MIB)
     reference = cluster.push(image, "team/herd", "v1")
-    # Slow enough for all kubelets to want it while it is on its way to the first.
+    # Slow enough that all kubelets request the image before the first download finishes.
     cluster.registry.namespace.limit_bandwidth(HERD_MEGABITS)
     cluster.registry.forget()
 
@@ -110,7 +110,7 @@ def test_a_pod_without_a_pull_secret_cannot_run_a_private_image_that_the_cluster
     cluster.kubectl("delete", "pod/owner", "--wait=false")
 
 
-def test_pulls_go_on_while_k3s_is_stopped_on_the_server(cluster: KubeCluster, release: Release) -> None:
+def test_pulls_continue_while_k3s_is_stopped_on_the_server(cluster: KubeCluster, release: Release) -> None:
     server, *others = cluster.nodes
     reference = cluster.push(app(3), "team/stopped", "v1")
     server.pull(reference)
@@ -118,7 +118,7 @@ def test_pulls_go_on_while_k3s_is_stopped_on_the_server(cluster: KubeCluster, re
         release.wait_holder(node, reference, server.name)
     cluster.registry.stop()
 
-    # With the API server goes the containerd of the only node that has the image.
+    # This stops both the API server and the containerd of the only node that has the image.
     server.stop_k3s()
     for node in others:
         node.pull(reference)
@@ -130,7 +130,7 @@ def test_pulls_go_on_while_k3s_is_stopped_on_the_server(cluster: KubeCluster, re
     assert release.restarts() == 0
 
 
-def test_a_node_comes_back_after_a_power_cut_with_what_it_had(cluster: KubeCluster, release: Release) -> None:
+def test_a_node_keeps_its_content_after_a_power_cut(cluster: KubeCluster, release: Release) -> None:
     cut, *others = cluster.nodes[::-1]
     reference = cluster.push(app(5), "team/power", "v1")
     cut.pull(reference)
@@ -147,9 +147,7 @@ def test_a_node_comes_back_after_a_power_cut_with_what_it_had(cluster: KubeClust
     others[0].pull(reference)
 
 
-def test_uninstall_leaves_every_nodes_hosts_files_as_they_were(
-    cluster: KubeCluster, release: Release
-) -> None:
+def test_uninstall_restores_the_hosts_files_on_every_node(cluster: KubeCluster, release: Release) -> None:
     assert release.changed_nodes() == [node.name for node in cluster.nodes]
 
     release.uninstall()

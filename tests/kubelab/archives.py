@@ -1,4 +1,4 @@
-"""Images that run, made from a few files, as OCI archives; and any such archive as something to push."""
+"""Builds small runnable images, and reads and writes them as OCI archives."""
 
 import io
 import json
@@ -12,12 +12,12 @@ from lab.images import CONFIG, LAYER, MANIFEST, Artifact, Blob
 
 
 def program_image(program: Path, *, layers: Mapping[int, int] | None = None, note: str = "") -> Artifact:
-    """An image whose entry point is a static program.
+    """Build an image whose entry point is a static program.
 
     Args:
-        program: the file
-        layers: size in bytes, by the seed of what is in it, of further layers
-        note: makes another image of it
+        program: the executable
+        layers: extra layers, as a map from random seed to size in bytes
+        note: arbitrary text that gives the image a different digest
     """
     blobs = [Blob.of(LAYER, _tar(program.name, program.read_bytes()))]
     for seed, size in (layers or {}).items():
@@ -32,7 +32,7 @@ def program_image(program: Path, *, layers: Mapping[int, int] | None = None, not
 
 
 def with_note(artifact: Artifact, note: str) -> Artifact:
-    """Another image with the same layers, which does the same."""
+    """Return an equivalent image with the same layers but a different digest."""
     config, *layers = artifact.blobs
     changed = json.loads(config.head)
     changed["config"]["Labels"] = {**changed["config"].get("Labels", {}), "note": note}
@@ -62,7 +62,7 @@ def write_archive(artifact: Artifact, path: Path, name: str) -> None:
 
 
 def read_archive(path: Path) -> Artifact:
-    """The image of one platform that is in an OCI archive."""
+    """Read a single-platform image from an OCI archive."""
     with tarfile.open(path) as archive:
 
         def content(digest: str) -> bytes:

@@ -1,4 +1,4 @@
-"""One cgroup of ours in every hierarchy of cgroup v1: what a node leaves behind is in it and ends with it."""
+"""Creates a cgroup in every v1 hierarchy, so that all of a node's processes can be cleaned up."""
 
 import os
 import signal
@@ -12,9 +12,9 @@ ROOT = Path("/sys/fs/cgroup")
 
 
 def own_cgroups() -> dict[str, Path]:
-    """This process's cgroup by the controllers of its hierarchy, as /proc/self/cgroup writes them.
+    """Return this process's cgroups, keyed by controllers as in /proc/self/cgroup.
 
-    Empty where there is cgroup v2 alone.
+    The result is empty on a host with only cgroup v2.
     """
     found = {}
     for line in Path("/proc/self/cgroup").read_text().splitlines():
@@ -25,7 +25,7 @@ def own_cgroups() -> dict[str, Path]:
 
 
 class Cgroup:
-    """A directory of the same name in every hierarchy, below the one this process is in."""
+    """A child of this process's cgroup, with the same name in every hierarchy."""
 
     def __init__(self, name: str) -> None:
         own = own_cgroups()
@@ -37,20 +37,20 @@ class Cgroup:
             _inherit_cpuset(own["cpuset"], name)
 
     def argv(self, *argv: str) -> list[str]:
-        """The command that runs `argv` in it."""
+        """Return a command that runs `argv` in this cgroup."""
         enter = 'for file in $0; do echo $$ > "$file"; done; exec "$@"'
         files = " ".join(str(path / "cgroup.procs") for path in self._paths)
         return ["bash", "-c", enter, files, *argv]
 
     def delete(self) -> None:
-        """End what is left in it and below it, and remove it."""
+        """Kill the processes in this cgroup and its descendants, and remove it."""
         for top in self._paths:
             for directory, _, _ in os.walk(top, topdown=False):
                 _remove(Path(directory))
 
 
 def _inherit_cpuset(parent: Path, name: str) -> None:
-    # A cpuset without processors or memory takes no process, and a new one has neither.
+    # A new cpuset has no CPUs or memory nodes, and accepts no process until it does.
     for file in ("cpuset.cpus", "cpuset.mems"):
         directory = parent
         for part in Path(name).parts:

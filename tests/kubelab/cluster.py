@@ -1,4 +1,4 @@
-"""`KubeCluster`: the registry, the cluster's DNS and the nodes, put together and taken down."""
+"""Sets up and tears down a test cluster: its registry, DNS server and nodes."""
 
 import json
 import os
@@ -51,7 +51,7 @@ def missing_for_cluster(containerd: str) -> str | None:
 
 
 def holds_yet(condition: Callable[[], bool]) -> bool:
-    """Whether it holds; where kubectl failed, it does not yet: a busy API server lets a question time out."""
+    """Evaluate a condition, treating a kubectl failure as False because a busy API server can time out."""
     try:
         return condition()
     except (CommandError, subprocess.TimeoutExpired):
@@ -59,19 +59,19 @@ def holds_yet(condition: Callable[[], bool]) -> bool:
 
 
 class KubeCluster:
-    """Nodes `n1`, `n2`, ... that are ready inside the `with` block, and gone after it, however it ends.
+    """A context manager for a cluster of ready nodes named `n1`, `n2` and so on.
 
-    The first is a server, the others are agents unless told otherwise. The nodes reach the registry as
+    The first node is a k3s server, and the others are agents by default. The nodes reach the registry as
     `registry.lab`.
     """
 
     def __init__(self, *, nodes: int, containerd: str, config: Mapping[str, object] | None = None) -> None:
-        """Describe a cluster.
+        """Configure a cluster without starting it.
 
         Args:
-            nodes: how many there are at first
+            nodes: the initial number of nodes
             containerd: `kubelab.runtime.EMBEDDED`, a version, or "debian"
-            config: what k3s is told on servers, beyond what it is told on all of ours
+            config: extra k3s settings for the servers
         """
         self.nodes: list[KubeNode] = []
         self.runtime = runtime(containerd)
@@ -85,7 +85,7 @@ class KubeCluster:
         with ExitStack() as stack:
             self.network = stack.enter_context(Network())
             self.directory = self._scratch(stack)
-            # Whatever has not ended by itself when all else is closed is in here.
+            # Kills any process that is still running after the rest of the teardown.
             stack.callback(Cgroup(self.network.prefix).delete)
             self.registry = Registry(self._namespace("reg", _REGISTRY), self.directory)
             stack.callback(self.registry.stop)
@@ -110,7 +110,7 @@ class KubeCluster:
 
     @property
     def server(self) -> KubeNode:
-        """A server that is switched on."""
+        """A running server node."""
         return next(one for one in self._servers if one.machine.is_running)
 
     @property
@@ -126,7 +126,7 @@ class KubeCluster:
         images: Mapping[str, Path] | None = None,
         config: Mapping[str, object] | None = None,
     ) -> list[KubeNode]:
-        """Return new nodes that run and are ready; `images` are archives that they find on their disk."""
+        """Add nodes and wait until they are ready. `images` are archives to preload on them."""
         new = []
         for _ in range(count):
             self._added += 1
@@ -158,7 +158,7 @@ class KubeCluster:
         return {
             **joins,
             "flannel-backend": "none",
-            # They are images from the internet.
+            # These add-ons need images from the internet.
             "disable": ["coredns", "local-storage", "metrics-server", "servicelb", "traefik"],
             "disable-helm-controller": True,
             "cluster-dns": self.dns.address,
@@ -167,7 +167,7 @@ class KubeCluster:
         }
 
     def start_nodes(self, nodes: Sequence[KubeNode]) -> None:
-        """Switch nodes on and wait until they are ready."""
+        """Boot nodes and wait until they are ready."""
         for node in nodes:
             node.begin_start()
         for node in nodes:
@@ -176,9 +176,9 @@ class KubeCluster:
             self.wait_node(node, is_ready=True)
 
     def remove_node(self, node: KubeNode) -> None:
-        """Switch a node off for good and delete its object."""
+        """Power a node off permanently and delete its Node object."""
         node.machine.power_off()
-        # Servers elect another leader first when it was theirs.
+        # If the node was the leader, the other servers must first elect a new one.
         wait_until(
             lambda: holds_yet(lambda: bool(self.kubectl("delete", "node", node.name, "--wait=false"))),
             what=f"node {node.name} to be deleted",
@@ -188,7 +188,7 @@ class KubeCluster:
         node.machine.delete()
 
     def wait_node(self, node: KubeNode, *, is_ready: bool, timeout: float = READY_TIMEOUT) -> None:
-        """Wait until Kubernetes thinks this of the node."""
+        """Wait until the node's Ready condition matches `is_ready`."""
         wait_until(
             lambda: holds_yet(lambda: self._is_ready(node) == is_ready),
             what=f"node {node.name} to be {'ready' if is_ready else 'not ready'}",
@@ -216,7 +216,7 @@ class KubeCluster:
             try:
                 printed.append(self._client("helm", *arguments, timeout=HELM_TIMEOUT))
             except CommandError as error:
-                # helm looks for that before anything else.
+                # helm checks the connection before it changes anything.
                 if "cluster unreachable" in str(error):
                     return False
                 raise
@@ -241,13 +241,13 @@ class KubeCluster:
             kubeconfig.write_text(self.server.kubeconfig())
         except FileNotFoundError:
             raise CommandError(argv, 1, "no server has written its kubeconfig yet") from None
-        # Their caches would stay behind in the home of whoever runs the tests.
+        # Keep the tools' caches out of the user's home directory.
         environment = (f"HOME={self.directory}", f"KUBECONFIG={kubeconfig}")
         path = f"PATH={program('helm').parent}:{program('kubectl').parent}:{os.environ['PATH']}"
         return self.workstation.argv("env", f"--chdir={ROOT}", *environment, path, *argv)
 
     def get(self, *arguments: str) -> Any:
-        """One object, or a list of objects."""
+        """Run `kubectl get` and return the parsed object or list."""
         return json.loads(self.kubectl("get", *arguments, "-o", "json"))
 
     def apply(self, *objects: Mapping[str, Any]) -> None:
@@ -257,7 +257,7 @@ class KubeCluster:
         )
 
     def describe(self) -> str:
-        """What Kubernetes says, and the ends of all logs."""
+        """Return the cluster's state and the tail of every log, for failure reports."""
         try:
             said = self.kubectl("get", "pods,nodes,events", "-A", "-o", "wide")
         except CommandError as error:
@@ -266,7 +266,7 @@ class KubeCluster:
 
     def _namespace(self, name: str, host: int) -> Namespace:
         namespace = self.network.add(name, host, open_ports=[])
-        # Kubernetes' own ports are many: nothing is filtered but what a test black-holes.
+        # Kubernetes uses many ports, so accept everything that a test does not block explicitly.
         namespace.run("iptables", "-P", "INPUT", "ACCEPT")
         namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")
         return namespace
@@ -292,7 +292,7 @@ class KubeCluster:
             node.machine.delete()
 
     def _scratch(self, stack: ExitStack) -> Path:
-        # In memory: the datastore and all containerds write to the disk at once otherwise.
+        # Use tmpfs, because the datastore and all containerds would otherwise compete for the disk.
         path = Path(tempfile.mkdtemp(prefix=f"{self.network.prefix}-"))
         stack.callback(shutil.rmtree, path, ignore_errors=True)
         path.chmod(0o755)
@@ -302,6 +302,6 @@ class KubeCluster:
 
 
 def _unmount(path: Path) -> None:
-    # Lazily: a process that is ending may hold it for a moment longer.
+    # Unmount lazily, because an exiting process may still be using the mount.
     if os.path.ismount(path):
         run("umount", "-l", str(path))

@@ -1,4 +1,4 @@
-"""CoreDNS beside the nodes: k3s brings its own as an image from the internet."""
+"""Runs CoreDNS outside the nodes, because the CoreDNS bundled with k3s needs an image from the internet."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ _READY_PORT = 8181
 
 
 class ClusterDns:
-    """The names of a cluster, at an address of its own."""
+    """The cluster's DNS server, which has its own IP address."""
 
     def __init__(self, namespace: Namespace, directory: Path) -> None:
         self.namespace = namespace
@@ -19,11 +19,11 @@ class ClusterDns:
 
     @property
     def address(self) -> str:
-        """Where pods ask it."""
+        """The IP address to which pods send DNS queries."""
         return self.namespace.address
 
     def start(self, kubeconfig: str) -> None:
-        """Start it and wait until it answers; nothing happens when it runs."""
+        """Start CoreDNS unless it is running, and wait until it responds."""
         if self._process is not None:
             return
         admin = self._directory / "dns.conf"
@@ -43,7 +43,7 @@ class ClusterDns:
         )
 
     def stop(self) -> None:
-        """Stop it: no name of the cluster resolves any more."""
+        """Stop CoreDNS, so that cluster names no longer resolve."""
         if self._process is not None:
             self._process.kill()
             self._process = None

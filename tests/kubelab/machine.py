@@ -15,7 +15,7 @@ BIN = Path("/opt/kubelab/bin")
 _BOOT = Path(__file__).with_name("machine.sh")
 
 _PLAIN = ("var/lib/containerd", "var/lib/kubelet", "var/lib/rancher", "var/log")
-"""Not on an overlay: containerd's snapshots are overlays themselves, and none stands on another."""
+"""Directories kept off the overlay, because containerd's overlay snapshots cannot be stacked on it."""
 
 # What a kubelet sets when it starts (setupKernelTunables in pkg/kubelet/cm).
 _SYSCTLS = {
@@ -26,13 +26,13 @@ _SYSCTLS = {
     "kernel/keys/root_maxkeys": "1000000",
     "kernel/keys/root_maxbytes": "25000000",
 }
-# Each program is in the machine's own cgroups and leaves its process id, as the machine counts.
+# Moves a program into the machine's cgroups, and records its PID in the machine's namespace.
 _ENTER = 'for file in /sys/fs/cgroup/*/cgroup.procs; do echo $$ >"$file"; done; exec "$@"'
 _ENTER_AS_DAEMON = f'echo $$ >"/run/programs/$0"; {_ENTER}'
 
 
 class Machine:
-    """Its disk is a directory and survives `power_off`; `delete` forgets it."""
+    """A simulated machine. Its disk is a directory that survives `power_off` and is removed by `delete`."""
 
     def __init__(self, name: str, namespace: Namespace, directory: Path, cgroup: Cgroup) -> None:
         self.name = name
@@ -44,7 +44,7 @@ class Machine:
         self._daemons: dict[str, Process] = {}
 
     def prepare(self, binds: Mapping[Path, Path]) -> None:
-        """Make its disk: the host's files, and over them each source of `binds` at its target."""
+        """Create the machine's disk: an overlay of the host's files, plus the bind mounts in `binds`."""
         for top in ("etc", "opt", "var"):
             (self.directory / "upper" / top).mkdir(parents=True)
             (self.directory / "work" / top).mkdir(parents=True)
@@ -66,7 +66,7 @@ class Machine:
 
     @property
     def is_running(self) -> bool:
-        """Whether it was booted and not powered off since."""
+        """Whether the machine is powered on."""
         return self._init_pid != 0
 
     def path(self, path: Path) -> Path:
@@ -74,11 +74,11 @@ class Machine:
         return Path(f"/proc/{self._init_pid}/root") / path.relative_to("/")
 
     def write(self, path: Path, text: str) -> None:
-        """Write a file below /etc, /opt or /var, whether it runs or not."""
+        """Write a file under /etc, /opt or /var, whether or not the machine is running."""
         self._made(path).write_text(text)
 
     def copy(self, source: Path, path: Path) -> None:
-        """Copy a file of the host there, as `write` does."""
+        """Copy a file from the host to the machine, under the same rules as `write`."""
         shutil.copy(source, self._made(path))
 
     def _made(self, path: Path) -> Path:
@@ -87,7 +87,7 @@ class Machine:
         return file
 
     def begin_boot(self) -> None:
-        """Switch it on."""
+        """Start booting the machine, without waiting."""
         unshare = ("unshare", "--cgroup", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child")
         boot = (
             "bash",
@@ -109,7 +109,7 @@ class Machine:
         self._init = Process(self._cgroup.argv(*argv), log=self.directory / "boot.log")
 
     def wait_booted(self) -> None:
-        """Wait until its init runs."""
+        """Wait until the machine's init process is running."""
         init = self._init
         if init is None:
             raise RuntimeError(f"machine {self.name} was not switched on")
@@ -129,21 +129,21 @@ class Machine:
         )
 
     def run(self, *argv: str, timeout: float = PATIENCE) -> str:
-        """Run a command on it to its end and return what it printed."""
+        """Run a command on the machine and return its output."""
         return run(*self._argv(_ENTER, "run", *argv), timeout=timeout)
 
     def start(self, name: str, *argv: str) -> Process:
-        """Start a program that goes on running; `name` ends it."""
+        """Start a background program. `name` identifies it to `stop` and `is_up`."""
         log = self.directory / f"{name}.log"
         self._daemons[name] = process = Process(self._argv(_ENTER_AS_DAEMON, name, *argv), log=log)
         return process
 
     def is_up(self, name: str) -> bool:
-        """Whether a program that was started runs."""
+        """Whether the named background program is running."""
         return name in self._daemons and self._daemons[name].is_running()
 
     def stop(self, name: str) -> None:
-        """SIGTERM to a program that was started; nothing happens when it does not run."""
+        """Send SIGTERM to the named background program, if it is running."""
         process = self._daemons.pop(name, None)
         if process is None or not process.is_running():
             return
@@ -152,7 +152,7 @@ class Machine:
         process.wait()
 
     def power_off(self) -> None:
-        """End every process of it at once, as a power cut does; its mounts go with them."""
+        """Simulate a power cut by killing all of the machine's processes, which also removes its mounts."""
         if self._init_pid:
             with suppress(ProcessLookupError):
                 os.kill(self._init_pid, signal.SIGKILL)
@@ -163,7 +163,7 @@ class Machine:
         self._init_pid = 0
 
     def delete(self) -> None:
-        """Power off for good, and forget the disk but for the logs."""
+        """Power the machine off and delete its disk, keeping only the logs."""
         self.power_off()
         self._cgroup.delete()
         for part in ("upper", "work", "var", "tmp"):
@@ -171,12 +171,12 @@ class Machine:
 
     @property
     def logs(self) -> list[Path]:
-        """What its programs have written."""
+        """The log files of the machine's programs."""
         containerd = self.directory / "var/lib/rancher/k3s/agent/containerd/containerd.log"
         return [*sorted(self.directory.glob("*.log")), *([containerd] if containerd.exists() else [])]
 
     def describe(self) -> str:
-        """The ends of its logs."""
+        """Return the tail of each log."""
         return "\n".join(tail(log) for log in self.logs)
 
     def _on_disk(self, path: Path) -> Path:

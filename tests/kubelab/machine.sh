@@ -1,7 +1,7 @@
 #!/bin/bash
-# The boot of a machine: makes the fresh namespaces that this runs in its own, then becomes its init.
+# Boots a simulated machine: sets up the new namespaces that this script runs in, then executes INIT.
 #   machine.sh DIRECTORY NAME INIT PLAIN,... HIERARCHY...
-# PLAIN are the directories that lie on no overlay, HIERARCHY those of cgroup v1, as /proc/self/cgroup names them.
+# PLAIN lists the directories kept off the overlay. Each HIERARCHY is a cgroup v1 name from /proc/self/cgroup.
 set -euo pipefail
 directory=$1 name=$2 init=$3 plain=$4
 shift 4
@@ -17,7 +17,7 @@ for hierarchy in "$@"; do
     *) mount -t cgroup -o "$hierarchy" cgroup "$point" ;;
     esac
 done
-# The host's files, copied when they are written.
+# A copy-on-write view of the host's files.
 for top in etc opt var; do
     mount -t overlay -o "lowerdir=/$top,upperdir=$directory/upper/$top,workdir=$directory/work/$top" overlay "/$top"
 done
@@ -27,7 +27,7 @@ for path in ${plain//,/ }; do
 done
 mount -t tmpfs -o mode=755 run /run
 mkdir /run/lock /run/programs
-# The kubelet sets these for the whole host; here it finds files.
+# The kubelet would set these sysctls for the whole host, so replace them with plain files.
 (cd "$directory/sysctl" && find . -type f) | while read -r path; do
     mount --bind "$directory/sysctl/$path" "/proc/sys/$path"
 done

@@ -18,7 +18,7 @@ _REGISTRIES = Path("/etc/rancher/k3s/registries.yaml")
 _KUBECONFIG = Path("/etc/rancher/k3s/k3s.yaml")
 _IMAGES = Path("/var/lib/rancher/k3s/agent/images")
 
-# For machines whose memory and disk are shared: nothing is evicted, no image collected.
+# The nodes share the host's memory and disk, so disable eviction and image garbage collection.
 _KUBELET = (
     *("cgroups-per-qos=false", "enforce-node-allocatable=", "fail-cgroupv1=false", "fail-swap-on=false"),
     *("eviction-hard=memory.available<0%", "image-gc-high-threshold=100"),
@@ -26,7 +26,7 @@ _KUBELET = (
 
 
 class KubeNode:
-    """Its name is the Kubernetes node's; what it has on disk survives a power cut."""
+    """A Kubernetes node on a simulated machine, whose disk survives a power cut."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class KubeNode:
 
     @property
     def address(self) -> str:
-        """Its address, in Kubernetes' words its InternalIP."""
+        """The node's InternalIP."""
         return self.namespace.address
 
     def prepare(
@@ -57,13 +57,13 @@ class KubeNode:
         registries: Mapping[str, str],
         images: Mapping[str, Path],
     ) -> None:
-        """Make its disk, with everything configured and nothing started.
+        """Create the node's disk and configuration without starting anything.
 
         Args:
             role: `server` or `agent`
-            config: what k3s is told beyond what every node is
+            config: extra k3s settings for this node
             registries: the endpoint of each registry, by name
-            images: archives that are imported when the node starts for the first time, by name
+            images: archives to import at the first start, by name
         """
         self._role = role
         names = ("k3s", "runc", "pause")
@@ -90,7 +90,7 @@ class KubeNode:
             **self.runtime.files,
         }
         if not self.runtime.is_embedded:
-            # Only its own containerd is told by k3s. containerd 1.6 refuses a file without a host.
+            # k3s configures only its embedded containerd. containerd 1.6 rejects a file without a host.
             for name, url in registries.items():
                 table = f'[host."{url}"]\n  capabilities = ["pull", "resolve"]\n'
                 texts[self.runtime.hosts / name / "hosts.toml"] = f'server = "{url}"\n\n{table}'
@@ -100,7 +100,7 @@ class KubeNode:
             self.machine.copy(archive, _IMAGES / f"{name}.tar")
 
     def begin_start(self) -> None:
-        """Switch the machine on."""
+        """Start booting the machine, without waiting."""
         self.machine.begin_boot()
 
     def finish_start(self) -> None:
@@ -119,13 +119,13 @@ class KubeNode:
         self._wait_containerd("k3s")
 
     def stop_k3s(self) -> None:
-        """Stop k3s, as its service does; pods run on, k3s's own containerd ends."""
+        """Stop k3s as its service does. Pods keep running, but the embedded containerd exits."""
         self.machine.stop("k3s")
 
     def _start_containerd(self) -> None:
         self.machine.start("containerd", *self.runtime.argv)
         self._wait_containerd("containerd")
-        # What k3s does for its own.
+        # Import the images, as k3s does for its embedded containerd.
         known = self.ctr("images", "ls", "-q")
         for archive in sorted(self.machine.path(_IMAGES).glob("*.tar")) if PAUSE_IMAGE not in known else []:
             ways = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
@@ -146,7 +146,7 @@ class KubeNode:
             return False
 
     def kubeconfig(self) -> str:
-        """The administrator's, of a server, for whoever is beside it."""
+        """Return this server's admin kubeconfig, for use from outside the node."""
         text = self.machine.path(_KUBECONFIG).read_text()
         return text.replace("127.0.0.1", self.address)
 
@@ -156,11 +156,11 @@ class KubeNode:
         return self.machine.run("ctr", address, "-n", "k8s.io", *arguments, timeout=timeout)
 
     def pull(self, reference: str, *, timeout: float = _PULL_TIMEOUT) -> None:
-        """Pull as the kubelet does, for images that no pod is to start."""
+        """Pull an image as the kubelet does, without starting a pod."""
         self._crictl("pull", reference, timeout=timeout)
 
     def remove_image(self, reference: str) -> None:
-        """Remove an image and what only it needed, as the kubelet does."""
+        """Remove an image and its unshared layers, as the kubelet does."""
         self._crictl("rmi", reference)
 
     def _crictl(self, *arguments: str, timeout: float = PATIENCE) -> None:
@@ -168,7 +168,7 @@ class KubeNode:
         self.machine.run("crictl", endpoint, f"--timeout={timeout:g}s", *arguments, timeout=timeout)
 
     def reaches(self, address: str, port: int) -> bool:
-        """Whether somebody accepts connections there."""
+        """Whether this node can open a TCP connection to the address and port."""
         try:
             self.namespace.connect(address, port, timeout=2.0).close()
         except OSError:
@@ -176,7 +176,7 @@ class KubeNode:
         return True
 
     def hosts_files(self) -> dict[str, bytes]:
-        """Everything in the directory of hosts.toml files, by path from there."""
+        """Return the content of every file in the hosts directory, by relative path."""
         top = self.machine.path(self.runtime.hosts)
         return {
             str(one.relative_to(top)): one.read_bytes() for one in sorted(top.rglob("*")) if one.is_file()
@@ -184,7 +184,7 @@ class KubeNode:
 
 
 def _cni_config(pods: str) -> str:
-    """A bridge for the pods of one node, whose subnet is `pods`, and hostPort."""
+    """Return the CNI configuration for a bridge with the subnet `pods` and hostPort support."""
     ipam = {"type": "host-local", "ranges": [[{"subnet": pods}]], "routes": [{"dst": "0.0.0.0/0"}]}
     bridge = {"type": "bridge", "bridge": "cni0", "isGateway": True, "ipMasq": False, "hairpinMode": True}
     plugins = [{**bridge, "ipam": ipam}, {"type": "portmap", "capabilities": {"portMappings": True}}]

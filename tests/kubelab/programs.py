@@ -1,4 +1,4 @@
-"""Where the programs of a cluster are: in .tools/, built by scripts/build-k3s, or Debian's."""
+"""Locates the cluster's executables, which scripts/build-k3s builds into .tools/ or Debian provides."""
 
 import shutil
 from pathlib import Path
@@ -26,10 +26,10 @@ class ProgramMissingError(RuntimeError):
 
 
 def program(name: str) -> Path:
-    """The path of a program.
+    """Return the path of a program.
 
     Raises:
-        ProgramMissingError: it is not here.
+        ProgramMissingError: the program is not installed.
     """
     if name in _BUILT:
         path = TOOLS / _BUILT[name] / name
@@ -44,10 +44,10 @@ def program(name: str) -> Path:
 
 
 def cni_directory() -> Path:
-    """Where the CNI plugins are.
+    """Return the directory of the CNI plugins.
 
     Raises:
-        ProgramMissingError: there are none.
+        ProgramMissingError: the plugins are not installed.
     """
     for directory in _CNI_DIRECTORIES:
         if (directory / "bridge").exists():

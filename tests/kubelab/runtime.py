@@ -1,4 +1,4 @@
-"""The containerd of a node: the one in k3s, or another beside it (`--container-runtime-endpoint`)."""
+"""A node's containerd: embedded in k3s, or external (`--container-runtime-endpoint`)."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -7,7 +7,7 @@ from kubelab.programs import ProgramMissingError, program
 from lab.containerd import ContainerdMissingError, containerd_build
 
 EMBEDDED = "k3s"
-"""Its name where versions of containerd are chosen."""
+"""The version name that selects the containerd embedded in k3s."""
 
 PAUSE_IMAGE = "pause.lab/pause:1"
 _SHIM = "containerd-shim-runc-v2"
@@ -21,7 +21,7 @@ _IMPORTED = Path("/etc/containerd/lab.toml")
 
 @dataclass(frozen=True)
 class Runtime:
-    """Where it has its files on the node, what it is told, and its programs by name."""
+    """The paths, configuration files and executables of a node's containerd."""
 
     programs: dict[str, Path]
     socket: Path
@@ -30,19 +30,19 @@ class Runtime:
 
     is_embedded: bool
     files: dict[Path, str] = field(default_factory=dict)
-    """Its configuration, by path."""
+    """The content of containerd's configuration files, by path."""
 
     @property
     def argv(self) -> list[str]:
-        """The command that runs it, where k3s does not."""
+        """The command that starts an external containerd."""
         return ["containerd", f"--config={EXTERNAL_CONFIG}"]
 
 
 def runtime(version: str) -> Runtime:
-    """The containerd in k3s, one of .tools/, or the system's own for "debian".
+    """Return the containerd embedded in k3s, a version from .tools/, or the system's for "debian".
 
     Raises:
-        ProgramMissingError: it is not here.
+        ProgramMissingError: that version is not installed.
     """
     if version == EMBEDDED:
         k3s = program("k3s")

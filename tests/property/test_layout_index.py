@@ -20,7 +20,7 @@ from spegel_gossip.stores.layout.index import (
     InvalidIndexError,
 )
 
-# Docker Hub's names of one component are never written so.
+# Exclude single-component Docker Hub names, which are normalised to `library/`.
 tag_names = all_tag_names.filter(lambda name: tag_of(str(name)) == name)
 targets = st.builds(
     Descriptor, digests, st.integers(0, 2**63 - 1), st.sampled_from(["application/a", "application/b"])
@@ -33,7 +33,7 @@ values = st.recursive(
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(texts, inner, max_size=3),
     max_leaves=5,
 )
-# Near to an entry, so that every field is wrong now and then and the rest right.
+# Nearly valid entries, so that each field is sometimes the only invalid one.
 entries = st.fixed_dictionaries(
     {},
     optional={
@@ -57,18 +57,18 @@ def tagged(index: ImageIndex) -> dict[TagName, Descriptor]:
 
 
 @given(st.one_of(st.binary(max_size=64), values.map(lambda value: json.dumps(value).encode())))
-def test_bytes_that_are_no_index_are_refused_and_nothing_else_happens(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_invalid_index(data: bytes) -> None:
     with suppress(InvalidIndexError):
         ImageIndex.parse(data)
 
 
-def test_a_document_nested_without_end_is_refused() -> None:
+def test_a_deeply_nested_document_is_rejected() -> None:
     with pytest.raises(InvalidIndexError):
         ImageIndex.parse(b"[" * 100_000)
 
 
 @given(documents)
-def test_odd_entries_are_not_shown_and_not_lost(document: dict[str, Any]) -> None:
+def test_invalid_entries_are_hidden_but_preserved(document: dict[str, Any]) -> None:
     index = ImageIndex.parse(json.dumps(document).encode())
 
     for entry in index.entries:
@@ -78,7 +78,7 @@ def test_odd_entries_are_not_shown_and_not_lost(document: dict[str, Any]) -> Non
 
 
 @given(documents, tag_names, targets, times)
-def test_a_tag_that_was_set_names_its_target_and_the_others_what_they_did(
+def test_setting_a_tag_leaves_the_other_tags_unchanged(
     document: dict[str, Any], name: TagName, target: Descriptor, now: float
 ) -> None:
     before = ImageIndex.parse(json.dumps(document).encode())
@@ -92,7 +92,7 @@ def test_a_tag_that_was_set_names_its_target_and_the_others_what_they_did(
 
 
 @given(st.lists(st.tuples(tag_names, targets), max_size=6))
-def test_tags_are_set_and_taken_away_as_in_a_dictionary(pairs: list[tuple[TagName, Descriptor]]) -> None:
+def test_tags_behave_like_a_dictionary(pairs: list[tuple[TagName, Descriptor]]) -> None:
     index = ImageIndex.empty()
     for name, target in pairs:
         index = index.with_tag(name, target, 0)
@@ -104,7 +104,7 @@ def test_tags_are_set_and_taken_away_as_in_a_dictionary(pairs: list[tuple[TagNam
 
 
 @given(tag_names, digests)
-def test_the_full_name_counts_wherever_it_stands(name: TagName, digest: Digest) -> None:
+def test_the_full_name_is_read_from_either_annotation(name: TagName, digest: Digest) -> None:
     def index(**annotations: str) -> ImageIndex:
         keys = {"ref": REF_NAME, "containerd": CONTAINERD_NAME}
         entry = {
@@ -122,5 +122,5 @@ def test_the_full_name_counts_wherever_it_stands(name: TagName, digest: Digest) 
 
 
 def same(one: object, other: object) -> bool:
-    # NaN is not itself; as text it is.
+    # Compare as text, because NaN is not equal to itself.
     return json.dumps(one, sort_keys=True) == json.dumps(other, sort_keys=True)

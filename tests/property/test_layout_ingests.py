@@ -33,7 +33,7 @@ def opened(layout: LayoutDirectory, total: int) -> IngestFile | None:
 # Each example syncs to disk several times.
 @settings(max_examples=50)
 @given(steps, st.sampled_from([0, len(WHOLE)]))
-def test_whatever_writers_do_the_blob_is_right_or_not_there(steps: list[tuple[str, int]], total: int) -> None:
+def test_a_blob_is_always_valid_or_absent(steps: list[tuple[str, int]], total: int) -> None:
     with TemporaryDirectory() as directory:
         layout = LayoutDirectory(Path(directory))
         layout.create()
@@ -62,7 +62,7 @@ def test_whatever_writers_do_the_blob_is_right_or_not_there(steps: list[tuple[st
             except ContentMismatchError:
                 assert written != WHOLE or step == "wrong"
                 written = b""
-            # Every ending may be followed by another writer; that one goes on with what is there.
+            # However an ingest ends, the next writer resumes from the data on disk.
             assert not blob.exists() or blob.read_bytes() == WHOLE
             file = opened(layout, total)
         assert (file is None) == blob.exists()

@@ -32,7 +32,7 @@ registries = st.sampled_from(
 )
 tag_names = st.builds(TagName, registries, repositories, tags)
 
-# Texts near the grammar reach further than random ones.
+# Nearly valid paths cover more code than random text.
 near_paths = st.lists(
     st.one_of(
         st.sampled_from(
@@ -47,7 +47,7 @@ near_paths = st.lists(
 
 
 @given(digests)
-def test_a_digest_survives_its_text(digest: Digest) -> None:
+def test_a_digest_round_trips(digest: Digest) -> None:
     assert Digest.parse(str(digest)) == digest
 
 
@@ -57,12 +57,12 @@ def test_only_the_same_bytes_match_a_digest(data: bytes, other: bytes) -> None:
 
 
 @given(tag_names)
-def test_a_tag_name_survives_its_text(name: TagName) -> None:
+def test_a_tag_name_round_trips(name: TagName) -> None:
     assert TagName.parse(str(name)) == name
 
 
 @given(tag_names, st.none() | digests)
-def test_a_reference_survives_its_text(name: TagName, digest: Digest | None) -> None:
+def test_a_reference_round_trips(name: TagName, digest: Digest | None) -> None:
     text = str(name) if digest is None else f"{name}@{digest}"
     reference = Reference.parse(text)
 
@@ -73,7 +73,7 @@ def test_a_reference_survives_its_text(name: TagName, digest: Digest | None) -> 
 
 
 @given(near_paths | st.text())
-def test_a_name_is_parsed_or_refused_and_nothing_else(text: str) -> None:
+def test_parsing_a_name_raises_only_the_documented_errors(text: str) -> None:
     for parse in (Reference.parse, TagName.parse):
         try:
             parsed = parse(text)
@@ -96,14 +96,14 @@ def test_every_well_formed_request_is_understood(
 
 
 @given(near_paths | st.text(), st.none() | registries | st.text())
-def test_a_request_is_parsed_or_refused_and_nothing_else(path: str, ns: str | None) -> None:
+def test_parsing_a_request_raises_only_the_documented_errors(path: str, ns: str | None) -> None:
     try:
         request = parse_request_untrusted(path, ns, default_registry="docker.io")
     except (UnknownEndpointError, InvalidReferenceError, InvalidDigestError):
         return
     assert isinstance(request, get_args(DistributionRequest))
     if not isinstance(request, ApiRequest):
-        # What was accepted can be a path of a file system and the value of a header.
+        # An accepted name is safe to use in a file path and in a header.
         assert ".." not in request.repository.split("/")
         assert f"{request.registry}/{request.repository}".isascii()
         assert f"{request.registry}/{request.repository}".isprintable()

@@ -18,9 +18,7 @@ near_headers = st.lists(
 
 
 @given(near_headers | st.text() | st.none(), sizes)
-def test_a_header_gives_bytes_of_the_blob_or_all_or_416_and_nothing_else(
-    header: str | None, size: int
-) -> None:
+def test_any_header_gives_a_valid_range_the_whole_blob_or_416(header: str | None, size: int) -> None:
     try:
         part = parse_range(header, size)
     except InvalidRangeError:
@@ -45,6 +43,6 @@ def test_a_suffix_selects_what_a_negative_slice_does(count: int, size: int) -> N
 
 
 @given(near_headers, sizes)
-def test_to_ignore_a_header_does_not_depend_on_the_size(header: str, size: int) -> None:
+def test_whether_a_header_is_ignored_does_not_depend_on_the_size(header: str, size: int) -> None:
     if parse_range_header(header) is None:
         assert parse_range(header, size) is None

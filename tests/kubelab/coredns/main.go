@@ -1,4 +1,4 @@
-// CoreDNS with the four plugins that a cluster of the tests uses: all of them would be built for twice as long.
+// CoreDNS with only the four plugins that the tests use, which halves the build time.
 package main
 
 import (

@@ -1,4 +1,4 @@
-"""What every content store must do, as tests; a store's own file says how to put things into it.
+"""Conformance tests that every content store must pass.
 
 A subclass of `StoreConformance` in a test file, and an async fixture `bench` there, run all of it
 against one store.
@@ -33,11 +33,11 @@ from spegel_gossip.stores.content import (
 
 MIB = 1024 * 1024
 PATIENCE = 15.0
-"""Seconds for news to arrive: containerd syncs to disk before it lists a blob; threefold slack."""
+"""Seconds to wait for an event. It is generous because containerd syncs before it lists a blob."""
 
 
 class IngestInHand(Protocol):
-    """A blob that a test lets arrive."""
+    """A blob download that the test controls."""
 
     async def write(self, data: bytes) -> None: ...
 
@@ -49,7 +49,7 @@ class IngestInHand(Protocol):
 
 
 class Witness:
-    """Hears every event, and keeps the inventory that they add up to."""
+    """Records every store event, and rebuilds the inventory from them."""
 
     def __init__(self) -> None:
         self.events: list[ContentEvent] = []
@@ -88,7 +88,7 @@ class Witness:
 
 
 class Bench(Protocol):
-    """A running store, its witness, and the hands to change what it holds."""
+    """A running store, its event recorder, and methods that change its content."""
 
     store: ContentStore
     witness: Witness
@@ -134,7 +134,7 @@ async def read_all(store: ContentStore, digest: Digest) -> bytes:
 
 
 async def begin_half(bench: Bench) -> tuple[IngestInHand, Digest]:
-    """Let a first MiB of two arrive, and be seen to."""
+    """Write the first half of a 2 MiB blob, and wait until the store reports the progress."""
     data = os.urandom(2 * MIB)
     digest = Digest.of(data)
     ingest = await bench.begin_ingest(digest, len(data))
@@ -144,13 +144,13 @@ async def begin_half(bench: Bench) -> tuple[IngestInHand, Digest]:
 
 
 class StoreConformance:
-    """The promises of `content.ContentStore`."""
+    """The contract of `content.ContentStore`."""
 
     @pytest.fixture
     def name(self, bench: Bench) -> TagName:
         return TagName("registry.test", f"image-{bench.seed}", "v1")
 
-    async def test_a_blob_that_was_committed_is_told_and_can_be_read(self, bench: Bench) -> None:
+    async def test_a_committed_blob_is_reported_and_readable(self, bench: Bench) -> None:
         data = os.urandom(3 * MIB + 17)
         digest = Digest.of(data)
 
@@ -179,7 +179,7 @@ class StoreConformance:
         assert await reader.read_at(2_000, 1) == b""
         await reader.aclose()
 
-    async def test_what_is_not_there_is_not_found(self, bench: Bench, name: TagName) -> None:
+    async def test_missing_content_raises_not_found(self, bench: Bench, name: TagName) -> None:
         absent = Digest.of(os.urandom(8))
 
         with pytest.raises(ContentNotFoundError):
@@ -208,7 +208,7 @@ class StoreConformance:
             await bench.store.open(digest)
 
     @pytest.mark.parametrize("kind", ["image", "index", "helm", "artifact"])
-    async def test_a_tag_resolves_while_its_whole_image_is_here(
+    async def test_a_tag_resolves_while_its_image_is_complete(
         self, bench: Bench, name: TagName, kind: str
     ) -> None:
         make = {
@@ -227,7 +227,7 @@ class StoreConformance:
         assert (tag.target.digest, tag.target.size) == (root_of(artifact), artifact.root.size)
         assert {Digest.parse(one) for one in artifact.digests} <= set(bench.store.blobs())
 
-    async def test_a_tag_goes_with_the_first_layer_and_returns_with_the_last(
+    async def test_a_tag_is_removed_with_any_layer_and_restored_with_the_last(
         self, bench: Bench, name: TagName
     ) -> None:
         artifact = images.image(bench.seed, [0, 0])
@@ -244,7 +244,7 @@ class StoreConformance:
         await bench.put_blob(content_of(lost))
         await bench.witness.until(lambda: name in bench.witness.tags)
 
-    async def test_an_index_keeps_its_tag_while_one_platform_is_whole(
+    async def test_an_index_keeps_its_tag_while_one_platform_is_complete(
         self, bench: Bench, name: TagName
     ) -> None:
         artifact = images.index(bench.seed, layers=1)
@@ -271,7 +271,7 @@ class StoreConformance:
 
         assert (await bench.store.resolve(name)).target.digest == root_of(after)
 
-    async def test_an_image_that_was_removed_takes_its_tag_along(self, bench: Bench, name: TagName) -> None:
+    async def test_removing_an_image_removes_its_tag(self, bench: Bench, name: TagName) -> None:
         await bench.put_image(images.image(bench.seed), name)
         await bench.witness.until(lambda: name in bench.witness.tags)
 
@@ -281,7 +281,7 @@ class StoreConformance:
         with pytest.raises(ContentNotFoundError):
             await bench.store.resolve(name)
 
-    async def test_an_ingest_is_seen_to_open_to_grow_and_to_become_a_blob(self, bench: Bench) -> None:
+    async def test_an_ingest_reports_its_start_progress_and_commit(self, bench: Bench) -> None:
         data = os.urandom(4 * MIB)
         digest = Digest.of(data)
         witness = bench.witness
@@ -303,7 +303,7 @@ class StoreConformance:
         await partial.aclose()
         await partial.aclose()
         assert digest not in bench.store.partials()
-        # Nobody may think in between that nothing of it is here.
+        # The blob must never appear to be missing between the two events.
         order = [
             event
             for event in witness.events
@@ -329,7 +329,7 @@ class StoreConformance:
         assert os.pread(partial.fileno(), MIB, 0) == data
         await partial.aclose()
 
-    async def test_an_ingest_that_nobody_writes_to_any_more_stays_and_is_told(self, bench: Bench) -> None:
+    async def test_an_abandoned_ingest_is_kept_and_reported(self, bench: Bench) -> None:
         ingest, digest = await begin_half(bench)
         assert PartialLeft(digest) not in bench.witness.events
 
@@ -338,7 +338,7 @@ class StoreConformance:
         await bench.witness.until(lambda: PartialLeft(digest) in bench.witness.events)
         assert bench.store.partials()[digest].total == 2 * MIB
 
-    async def test_a_commit_is_not_told_as_an_end(self, bench: Bench) -> None:
+    async def test_a_commit_is_not_reported_as_abandoned(self, bench: Bench) -> None:
         data = os.urandom(2 * MIB)
         digest = Digest.of(data)
         ingest = await bench.begin_ingest(digest, len(data))
@@ -362,7 +362,7 @@ class StoreConformance:
         with pytest.raises(ContentNotFoundError):
             await bench.store.open_partial(digest)
 
-    async def test_what_is_held_is_served_while_the_service_is_away(
+    async def test_stored_blobs_are_served_while_the_backend_is_down(
         self, bench: Bench, name: TagName
     ) -> None:
         artifact = images.image(bench.seed)
@@ -383,14 +383,14 @@ class StoreConformance:
         await bench.witness.until(lambda: bench.store.availability().is_connected)
         assert name in bench.store.tags()
 
-    async def test_the_events_add_up_to_the_inventory(self, bench: Bench, name: TagName) -> None:
+    async def test_replaying_the_events_reproduces_the_inventory(self, bench: Bench, name: TagName) -> None:
         artifact = images.index(bench.seed)
         await bench.put_image(artifact, name)
         await bench.witness.until(lambda: name in bench.witness.tags)
         await bench.remove_blob(Digest.parse(artifact.blobs[0].digest))
         await bench.witness.until(lambda: Digest.parse(artifact.blobs[0].digest) not in bench.witness.blobs)
 
-        # What is known already may still have to be told: a collection takes more than that one blob.
+        # Events may still be queued, because garbage collection removes more than one blob.
         await bench.witness.until(
             lambda: bench.witness.blobs == bench.store.blobs() and bench.witness.tags == bench.store.tags()
         )

@@ -1,14 +1,14 @@
-"""Which files this process has open, of one test: others may leave some to the garbage collector."""
+"""Counts open files per directory, because other tests may leave descriptors to the garbage collector."""
 
 from contextlib import suppress
 from pathlib import Path
 
 
 def descriptors_below(directory: Path) -> int:
-    """Return how many of this process's descriptors are of what is, or was, in a directory."""
+    """Count this process's descriptors for files under a directory, including deleted files."""
     count = 0
     for descriptor in Path("/proc/self/fd").iterdir():
-        # The one that lists them is gone by now.
+        # The descriptor used for the listing is already closed.
         with suppress(FileNotFoundError):
             count += str(descriptor.readlink()).startswith(f"{directory}/")
     return count

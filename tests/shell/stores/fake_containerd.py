@@ -1,4 +1,4 @@
-"""A containerd of a few lines: gRPC over a directory, for what a real one cannot be made to do."""
+"""A minimal containerd gRPC server, for situations that cannot be provoked in a real one."""
 
 import queue
 import shutil
@@ -37,7 +37,7 @@ LIST_STEP = 100
 
 
 class FakeContainerd:
-    """What it holds is what a test put there; it says nothing of it unless told to."""
+    """Serves the content that a test adds, and emits events only on request."""
 
     def __init__(self, directory: Path) -> None:
         self.root = directory / "root"

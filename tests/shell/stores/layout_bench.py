@@ -1,4 +1,4 @@
-"""A layout store that runs, and the writer that changes what it holds."""
+"""A running layout store, with a writer that changes its content."""
 
 import time
 from dataclasses import dataclass, field

@@ -1,8 +1,8 @@
-"""Processes that write one image layout together until they are killed.
+"""Processes that write to one image layout concurrently until they are killed.
 
-Run as a program it is their parent: it imports everything once, then makes a fresh process for each
-line on its standard input, `ROOT SEED SECONDS STEPS`, and answers each with a line when that one is dead. A
-scribbler is killed after so many seconds, or just before so many file operations, whichever comes first.
+Run as a program, this module forks one writer for each `ROOT SEED SECONDS STEPS` line on standard input, and
+prints a line when that writer has died. A writer is killed after SECONDS, or just before file operation
+number STEPS, whichever comes first.
 """
 
 import json
@@ -71,12 +71,12 @@ async def put(writer: LayoutWriter, rng: random.Random, data: bytes) -> None:
                 await ingest.write(data[ingest.offset : ingest.offset + rng.randrange(1, MAX_BLOB)])
             await ingest.commit()
         except ContentMismatchError:
-            # Whoever began it was killed over wrong bytes: from the beginning, then.
+            # The previous writer was killed after writing corrupt data, so start over.
             continue
 
 
 async def leave(writer: LayoutWriter, rng: random.Random, data: bytes) -> None:
-    """Begin and end it in another way than by success."""
+    """Start an ingest and end it without a successful commit."""
     digest = Digest.of(data)
     ingest = await writer.open_ingest(f"layer-{digest}", digest, len(data))
     if ingest is None:
@@ -122,7 +122,7 @@ async def scribble_until_killed(root: Path, seed: str) -> None:
 
 
 def kill_before(steps: int) -> None:
-    """Have this process killed just before its next so many file operations."""
+    """Kill this process just before file operation number `steps`."""
     left = steps
 
     def count(event: str, _args: object) -> None:
@@ -150,7 +150,7 @@ def main() -> None:
         with suppress(ProcessLookupError):
             os.kill(child, signal.SIGKILL)
         _, status = os.waitpid(child, 0)
-        # Anything but a kill is a scribbler that failed.
+        # Any exit other than a kill means that the writer failed.
         print("killed" if os.WIFSIGNALED(status) else f"ended with {status}", flush=True)  # noqa: T201
 
 

@@ -19,7 +19,7 @@ DIGEST = Digest.of(DATA)
 
 
 class Shelf:
-    """A store over the directory of a containerd that never answers: ingests need only the disk."""
+    """A store whose containerd never responds. Tracking ingests needs only the disk."""
 
     def __init__(self, directory: Path, nursery: trio.Nursery) -> None:
         self.containerd = FakeContainerd(directory)
@@ -62,7 +62,7 @@ async def shelf(tmp_path: Path, nursery: trio.Nursery) -> AsyncIterator[Shelf]:
     shelf.containerd.stop()
 
 
-async def test_an_ingest_of_before_is_seen_without_containerd(shelf: Shelf) -> None:
+async def test_an_existing_ingest_is_found_without_containerd(shelf: Shelf) -> None:
     shelf.ingest("one", f"k8s.io/1/layer-{DIGEST}", total=20, data=DATA[:5])
 
     await shelf.follow()
@@ -71,9 +71,7 @@ async def test_an_ingest_of_before_is_seen_without_containerd(shelf: Shelf) -> N
 
 
 @pytest.mark.parametrize("prefix", ["layer-", "manifest-", "config-", "index-", ""])
-async def test_the_digest_at_the_end_of_the_ref_counts_whatever_is_before_it(
-    shelf: Shelf, prefix: str
-) -> None:
+async def test_the_digest_is_taken_from_the_end_of_the_ref(shelf: Shelf, prefix: str) -> None:
     await shelf.follow()
     shelf.ingest("one", f"k8s.io/12/{prefix}{DIGEST}", total=20, data=DATA[:5])
 
@@ -84,7 +82,7 @@ async def test_the_digest_at_the_end_of_the_ref_counts_whatever_is_before_it(
     "ref",
     [f"other/1/layer-{DIGEST}", f"layer-{DIGEST}", "k8s.io/1/upload-42", f"k8s.io/1/layer-{DIGEST}-more", ""],
 )
-async def test_other_ingests_are_nobodys(shelf: Shelf, ref: str) -> None:
+async def test_unrelated_ingests_are_ignored(shelf: Shelf, ref: str) -> None:
     shelf.ingest("odd", ref, total=20, data=DATA[:5])
     other = Digest.of(b"other")
     shelf.ingest("one", f"k8s.io/1/layer-{other}", total=7, data=b"")
@@ -105,7 +103,7 @@ async def test_a_total_that_is_written_late_is_found(shelf: Shelf) -> None:
     await shelf.until_status(PartialStatus(5, 20))
 
 
-async def test_of_two_ingests_of_a_blob_the_one_that_is_further_counts(shelf: Shelf) -> None:
+async def test_the_more_advanced_of_two_ingests_is_used(shelf: Shelf) -> None:
     await shelf.follow()
     ahead = shelf.ingest("ahead", f"k8s.io/1/layer-{DIGEST}", total=20, data=DATA[:15])
     shelf.ingest("behind", f"k8s.io/2/upload-{DIGEST}", total=20, data=DATA[:5])
@@ -116,7 +114,7 @@ async def test_of_two_ingests_of_a_blob_the_one_that_is_further_counts(shelf: Sh
     await shelf.until_status(PartialStatus(5, 20))
 
 
-async def test_an_ingest_that_begins_again_is_told_with_its_smaller_offset(shelf: Shelf) -> None:
+async def test_a_restarted_ingest_reports_its_lower_offset(shelf: Shelf) -> None:
     await shelf.follow()
     directory = shelf.ingest("one", f"k8s.io/1/layer-{DIGEST}", total=20, data=DATA[:15])
     await shelf.until_status(PartialStatus(15, 20))
@@ -126,7 +124,7 @@ async def test_an_ingest_that_begins_again_is_told_with_its_smaller_offset(shelf
     await shelf.until_status(PartialStatus(0, 20))
 
 
-async def test_a_commit_that_containerd_does_not_confirm_is_no_partial_for_ever(
+async def test_an_unconfirmed_commit_eventually_stops_being_partial(
     shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(follower, "BLOB_RETRIES", 3)
@@ -146,7 +144,7 @@ async def test_a_commit_that_containerd_does_not_confirm_is_no_partial_for_ever(
     assert DIGEST not in shelf.store.blobs()
 
 
-async def test_an_ingest_is_opened_before_its_news(shelf: Shelf) -> None:
+async def test_an_ingest_can_be_opened_before_its_event(shelf: Shelf) -> None:
     await shelf.follow()
     directory = shelf.ingest("one", f"k8s.io/1/layer-{DIGEST}", total=20, data=DATA[:5])
 
@@ -158,7 +156,7 @@ async def test_an_ingest_is_opened_before_its_news(shelf: Shelf) -> None:
     await partial.aclose()
 
 
-async def test_a_kernel_without_inotify_to_spare_is_done_without(
+async def test_the_store_polls_when_inotify_is_exhausted(
     shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse() -> None:
@@ -177,8 +175,8 @@ async def test_a_kernel_without_inotify_to_spare_is_done_without(
     assert news == [PartialChanged(DIGEST, PartialStatus(5, 20)), PartialRemoved(DIGEST)]
 
 
-async def test_the_first_ingest_of_all_is_seen_as_its_store_is_made(shelf: Shelf) -> None:
-    # containerd 2 makes its content directory with it.
+async def test_the_ingest_that_creates_the_content_directory_is_seen(shelf: Shelf) -> None:
+    # containerd 2 creates its content directory with the first ingest.
     shutil.rmtree(shelf.containerd.content)
     await shelf.follow()
     with pytest.raises(ContentNotFoundError):

@@ -24,7 +24,7 @@ def containerd(tmp_path: Path) -> Iterator[FakeContainerd]:
     fake.stop()
 
 
-async def test_a_pull_that_waits_for_a_thread_as_containerd_goes_fails_and_ends_nothing_else(
+async def test_a_queued_pull_fails_cleanly_when_the_connection_closes(
     containerd: FakeContainerd,
 ) -> None:
     link = Link(containerd.config())
@@ -50,7 +50,7 @@ async def test_a_pull_that_waits_for_a_thread_as_containerd_goes_fails_and_ends_
     assert not containerd.pull_came.is_set()
 
 
-async def test_a_pull_under_way_as_containerd_is_given_up_is_told_as_its_absence(
+async def test_a_running_pull_reports_unavailable_when_the_connection_closes(
     containerd: FakeContainerd,
 ) -> None:
     link = Link(containerd.config())
@@ -69,7 +69,7 @@ async def test_a_pull_under_way_as_containerd_is_given_up_is_told_as_its_absence
             link.close("containerd does not answer")
 
 
-async def test_a_pull_that_containerd_ends_well_is_done(containerd: FakeContainerd) -> None:
+async def test_a_successful_pull_returns(containerd: FakeContainerd) -> None:
     link = Link(containerd.config())
     await link.connect()
 

@@ -40,7 +40,7 @@ class Table:
 
 
 class LargestTurn(trio.abc.Instrument):
-    """How many blobs came or went at most in one turn of the loop, while all others waited."""
+    """Records the largest number of blobs added or removed without yielding to the event loop."""
 
     def __init__(self, store: ContainerdStore) -> None:
         self.blobs = 0
@@ -63,7 +63,7 @@ async def table(tmp_path: Path, nursery: trio.Nursery) -> AsyncIterator[Table]:
     containerd.stop()
 
 
-async def test_odd_images_are_skipped_and_the_others_are_shared(table: Table) -> None:
+async def test_invalid_images_are_skipped_and_the_others_are_shared(table: Table) -> None:
     table.put(images.image(1), NAME)
     nonsense = table.containerd.add_blob(b"not a manifest")
     table.containerd.add_image("registry.test/nonsense:v1", str(nonsense), 14)
@@ -98,7 +98,7 @@ async def test_an_image_whose_manifest_was_damaged_is_shared_once_it_was_pulled_
     await table.witness.until(lambda: TAG in table.witness.tags)
 
 
-async def test_what_is_listed_but_not_on_disk_is_not_held(table: Table) -> None:
+async def test_a_listed_blob_that_is_missing_on_disk_is_not_shared(table: Table) -> None:
     table.put(images.image(1), NAME)
     ghost = Digest.of(b"ghost")
     table.containerd.listed[str(ghost)] = 5
@@ -110,7 +110,7 @@ async def test_what_is_listed_but_not_on_disk_is_not_held(table: Table) -> None:
         await table.store.open(ghost)
 
 
-async def test_a_miss_and_a_hit_ask_containerd_nothing(table: Table) -> None:
+async def test_hits_and_misses_make_no_call_to_containerd(table: Table) -> None:
     held = table.containerd.add_blob(b"held")
     await table.follow()
     before = table.containerd.infos
@@ -122,7 +122,7 @@ async def test_a_miss_and_a_hit_ask_containerd_nothing(table: Table) -> None:
     assert table.containerd.infos == before
 
 
-async def test_a_file_that_containerd_has_not_listed_yet_is_looked_for_again(table: Table) -> None:
+async def test_the_lookup_of_an_unlisted_file_is_retried(table: Table) -> None:
     await table.follow()
     digest = table.containerd.add_file(b"renamed, and the database is still syncing")
     await trio.to_thread.run_sync(table.containerd.wait_for_infos, 3)
@@ -133,13 +133,13 @@ async def test_a_file_that_containerd_has_not_listed_yet_is_looked_for_again(tab
     await table.witness.until(lambda: digest in table.witness.blobs)
 
 
-async def test_a_comparison_of_all_does_not_end_the_search_for_what_is_not_listed_yet(table: Table) -> None:
+async def test_a_reconciliation_does_not_cancel_retries_for_unlisted_blobs(table: Table) -> None:
     await table.follow()
     digest = table.containerd.add_file(b"renamed, and the database is still syncing")
     await trio.to_thread.run_sync(table.containerd.wait_for_infos, 1)
     compared = table.containerd.lists
 
-    # As at a first pull, when each directory that comes is a reason to compare.
+    # As in a first pull, each new directory triggers a reconciliation.
     (table.containerd.content / "blobs" / "sha512").mkdir()
     await trio.to_thread.run_sync(table.containerd.wait_for_lists, compared + 1)
     table.containerd.listed[str(digest)] = 42
@@ -147,14 +147,14 @@ async def test_a_comparison_of_all_does_not_end_the_search_for_what_is_not_liste
     await table.witness.until(lambda: digest in table.witness.blobs)
 
 
-async def test_an_image_is_found_by_its_event_even_where_its_layers_brought_no_news(table: Table) -> None:
+async def test_an_image_event_is_enough_when_its_layers_produce_no_events(table: Table) -> None:
     artifact = images.image(1)
     for blob in (*artifact.blobs, *artifact.manifests):
         table.containerd.add_file(content_of(blob))
     await table.follow()
     assert TAG not in table.store.tags()
 
-    # Another namespace had pulled it: no file comes, containerd only lists what is there already.
+    # Another namespace already pulled the image, so no new file appears.
     table.put(artifact, NAME)
     table.containerd.tell("/images/create", NAME)
 
@@ -165,7 +165,7 @@ async def test_an_image_is_found_by_its_event_even_where_its_layers_brought_no_n
 async def test_only_images_whose_names_have_a_registry_are_reported(table: Table) -> None:
     by_digest, by_tag = images.image(1), images.image(2)
     table.put(by_digest, f"registry.test:5000/team/pinned@{by_digest.root.digest}")
-    # As the CRI plugin names what it pulled by a tag.
+    # The CRI plugin creates these names for an image pulled by tag.
     table.put(by_tag, NAME)
     table.put(by_tag, f"registry.test/app@{by_tag.root.digest}")
     table.put(by_tag, by_tag.blobs[-1].digest)
@@ -190,7 +190,7 @@ async def test_a_tag_resolves_before_its_event(table: Table) -> None:
     await table.witness.until(lambda: TAG in table.witness.tags)
 
 
-async def test_what_is_held_is_served_before_all_of_it_was_listed(table: Table) -> None:
+async def test_blobs_are_served_before_the_initial_listing_completes(table: Table) -> None:
     image = images.image(1)
     table.put(image, NAME)
     table.containerd.lists_blobs.clear()
@@ -208,7 +208,7 @@ async def test_what_is_held_is_served_before_all_of_it_was_listed(table: Table) 
 
 
 async def test_a_root_that_is_not_this_containerds_is_not_read(table: Table, tmp_path: Path) -> None:
-    # The exported path exists in this mount namespace, but other blobs lie there.
+    # The exported path exists in this mount namespace, but holds other blobs.
     elsewhere = tmp_path / "elsewhere"
     (elsewhere / "blobs" / "sha256").mkdir(parents=True)
     table.containerd.exported_root = str(elsewhere)
@@ -219,7 +219,7 @@ async def test_a_root_that_is_not_this_containerds_is_not_read(table: Table, tmp
     assert await read_all(table.store, held) == b"held"
 
 
-async def test_a_content_root_that_vanishes_is_no_miss(table: Table) -> None:
+async def test_a_vanished_content_root_is_unavailable_rather_than_a_miss(table: Table) -> None:
     held = table.containerd.add_blob(b"held")
     await table.follow()
 
@@ -252,15 +252,15 @@ async def test_ten_thousand_blobs_do_not_stall_the_loop(table: Table) -> None:
     shutil.rmtree(directory)
     await table.witness.until(lambda: not table.witness.blobs and not table.witness.tags)
 
-    # Applied in one go, a listing of so many takes 150 ms on a slow core.
+    # Without yielding, a listing of this size blocks a slow core for 150 ms.
     assert 0 < turns.blobs <= MANY // 10
 
 
-async def test_news_that_the_kernel_dropped_is_made_up_for(table: Table) -> None:
+async def test_the_store_recovers_from_an_inotify_overflow(table: Table) -> None:
     directory = table.containerd.content / "blobs" / "sha256"
     await table.follow()
     source = table.containerd.add_file(b"source")
-    # In one turn of the loop, so that nobody reads the queue.
+    # Do not yield to the event loop, so that the inotify queue overflows.
     for number in range(QUEUE_LIMIT + 10):
         (directory / f"stray-{number % 100}").hardlink_to(directory / source.hex)
         (directory / f"stray-{number % 100}").unlink()
@@ -280,7 +280,7 @@ async def test_a_first_pull_makes_the_directories_and_is_seen(table: Table) -> N
     await table.witness.until(lambda: first in table.witness.blobs)
 
 
-async def test_a_content_root_that_comes_with_the_first_pull_is_read_from_then_on(table: Table) -> None:
+async def test_a_content_root_created_by_the_first_pull_is_used(table: Table) -> None:
     shutil.rmtree(table.containerd.content)
     await table.follow()
 
@@ -296,7 +296,7 @@ async def test_a_content_root_that_comes_with_the_first_pull_is_read_from_then_o
     assert table.store.availability().is_readable
 
 
-async def test_a_namespace_that_does_not_exist_is_named_with_the_remedy(table: Table) -> None:
+async def test_a_missing_namespace_is_reported_with_a_remedy(table: Table) -> None:
     table.containerd.namespaces = ["moby"]
 
     await table.follow()
@@ -307,7 +307,7 @@ async def test_a_namespace_that_does_not_exist_is_named_with_the_remedy(table: T
     assert "--containerd-namespace" in reason
 
 
-async def test_a_containerd_that_never_pulled_is_no_reason_for_concern(table: Table) -> None:
+async def test_a_containerd_that_never_pulled_is_healthy(table: Table) -> None:
     table.containerd.namespaces = []
 
     await table.follow()
@@ -326,13 +326,13 @@ async def test_an_event_that_cannot_be_parsed_is_skipped(table: Table) -> None:
     await table.witness.until(lambda: TAG in table.witness.tags)
 
 
-async def test_what_changed_between_two_subscriptions_is_found(table: Table) -> None:
+async def test_changes_between_two_subscriptions_are_found(table: Table) -> None:
     held = table.containerd.add_blob(b"held")
     await table.follow()
     table.put(images.image(1), NAME)
     del table.containerd.listed[str(held)]
 
-    # No event tells of either: as at the end of every reconcile interval.
+    # Neither change produces an event, as can happen between two subscriptions.
     table.containerd.end_subscription()
 
     await table.witness.until(lambda: TAG in table.witness.tags and held not in table.witness.blobs)

@@ -19,7 +19,7 @@ async def reader(tmp_path: Path) -> AsyncIterator[FileReader]:
     await reader.aclose()
 
 
-async def test_a_read_that_is_given_up_before_its_thread_begins_keeps_no_descriptor(
+async def test_a_read_cancelled_before_its_thread_starts_leaks_no_descriptor(
     reader: FileReader, tmp_path: Path
 ) -> None:
     await reader.read_at(0, 3)

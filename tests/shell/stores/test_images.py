@@ -14,7 +14,7 @@ HUB = TagName("docker.io", "library/app", "v1")
 
 
 class Desk:
-    """Images with everything they need at hand."""
+    """An `Images` table with its inventory and manifest cache."""
 
     def __init__(self) -> None:
         self.inventory = Inventory(Availability(is_connected=True, is_readable=True))
@@ -51,11 +51,11 @@ class Desk:
         ("", None),
     ],
 )
-def test_an_images_name_is_a_tag_only_if_it_names_one(name: str, tag: TagName | None) -> None:
+def test_only_tagged_image_names_yield_a_tag(name: str, tag: TagName | None) -> None:
     assert tag_of(name) == tag
 
 
-def test_the_digest_of_a_ref_stands_at_its_end() -> None:
+def test_the_digest_is_taken_from_the_end_of_a_ref() -> None:
     digest = Digest("sha256", HEX)
 
     assert digest_of_ref(f"k8s.io/1/layer-{digest}") == digest
@@ -63,7 +63,7 @@ def test_the_digest_of_a_ref_stands_at_its_end() -> None:
     assert digest_of_ref("k8s.io/1/upload") is None
 
 
-def test_of_two_names_for_one_tag_the_newer_speaks_and_the_older_takes_over() -> None:
+def test_the_newer_alias_wins_and_the_older_takes_over_after_its_removal() -> None:
     desk, old, new = Desk(), lab_images.image(1), lab_images.image(2)
     for artifact in (old, new):
         desk.hold(artifact)
@@ -79,7 +79,7 @@ def test_of_two_names_for_one_tag_the_newer_speaks_and_the_older_takes_over() ->
     assert HUB not in desk.inventory.tags
 
 
-def test_an_image_whose_manifests_were_not_read_is_not_promised() -> None:
+def test_an_image_with_unloaded_manifests_is_not_published() -> None:
     desk, artifact = Desk(), lab_images.index(1)
     desk.hold(artifact)
     desk.put("docker.io/library/app:v1", artifact)
@@ -94,7 +94,7 @@ def test_an_image_whose_manifests_were_not_read_is_not_promised() -> None:
     assert desk.images.unloaded() == []
 
 
-def test_only_the_images_that_rest_on_a_blob_are_judged_again() -> None:
+def test_only_images_that_depend_on_a_blob_are_rechecked() -> None:
     desk = Desk()
     base, derived = lab_images.derived_images(1, shared_layers=[0], own_layers=[0])
     for name, artifact in (("base", base), ("derived", derived)):
@@ -112,10 +112,10 @@ def test_only_the_images_that_rest_on_a_blob_are_judged_again() -> None:
     assert desk.images.affected_by([Digest("sha256", HEX)]) == []
 
 
-def test_a_manifest_that_is_dropped_as_soon_as_it_is_read_is_returned(
+def test_a_manifest_evicted_immediately_is_still_returned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # As many other threads may do it.
+    # Simulate eviction by other threads.
     monkeypatch.setattr("spegel_gossip.stores.images.MAX_MANIFESTS_CACHED", 0)
     image = lab_images.image(1).root
 

@@ -17,7 +17,7 @@ DIGEST = Digest.of(b"the bytes of a layer")
 
 
 class CountingRoot(ContentRoot):
-    """Knows which ingests were looked at."""
+    """Records which ingests were read."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -58,9 +58,7 @@ def begin(root: ContentRoot, name: str, ref: str) -> Path:
     return directory
 
 
-async def test_a_miss_looks_at_none_of_the_ingests_that_were_left_behind(
-    root: CountingRoot, ingests: Ingests
-) -> None:
+async def test_a_miss_does_not_read_abandoned_ingests(root: CountingRoot, ingests: Ingests) -> None:
     for number in range(20):
         begin(root, f"old-{number}", f"k8s.io/1/layer-{Digest.of(bytes([number]))}")
         begin(root, f"foreign-{number}", f"elsewhere/1/layer-{DIGEST}")
@@ -78,9 +76,7 @@ async def test_a_miss_looks_at_none_of_the_ingests_that_were_left_behind(
     await growing.aclose()
 
 
-async def test_an_id_that_comes_again_with_another_ref_is_looked_at_again(
-    root: CountingRoot, ingests: Ingests
-) -> None:
+async def test_a_reused_id_with_another_ref_is_read_again(root: CountingRoot, ingests: Ingests) -> None:
     directory = begin(root, "one", f"elsewhere/1/layer-{DIGEST}")
     ingests.scan(root)
     for file in directory.iterdir():
@@ -104,7 +100,7 @@ async def test_an_ingest_that_cannot_be_read_hides_no_other(
     assert inventory.partials == {DIGEST: PartialStatus(5, 20)}
 
 
-def test_a_disk_that_cannot_be_listed_is_not_taken_for_a_miss(root: CountingRoot, ingests: Ingests) -> None:
+def test_an_unlistable_directory_is_not_treated_as_a_miss(root: CountingRoot, ingests: Ingests) -> None:
     root.ingests.rmdir()
     root.ingests.symlink_to(root.ingests)
 
@@ -112,7 +108,7 @@ def test_a_disk_that_cannot_be_listed_is_not_taken_for_a_miss(root: CountingRoot
         ingests.open(root, DIGEST)
 
 
-async def test_a_total_that_was_written_after_the_first_look_is_known_to_whoever_opens_it(
+async def test_open_sees_a_total_written_after_the_first_scan(
     root: CountingRoot, ingests: Ingests, inventory: Inventory
 ) -> None:
     directory = begin(root, "one", f"k8s.io/1/layer-{DIGEST}")
@@ -126,7 +122,7 @@ async def test_a_total_that_was_written_after_the_first_look_is_known_to_whoever
 
 
 @pytest.mark.parametrize("total", ["9" * 20, "-1", "many", "\u0663"])
-async def test_a_total_that_cannot_be_is_none(
+async def test_an_invalid_total_counts_as_unknown(
     root: CountingRoot, ingests: Ingests, inventory: Inventory, total: str
 ) -> None:
     directory = begin(root, "one", f"k8s.io/1/layer-{DIGEST}")

@@ -1,4 +1,4 @@
-"""What other programs do to a layout while a node follows it."""
+"""Changes that other programs make to a layout while a node watches it."""
 
 import json
 import os
@@ -65,10 +65,10 @@ async def test_a_blob_that_another_program_moved_in_is_hashed_and_sealed(bench: 
     assert blob_path(bench.root, digest).stat().st_mode & 0o222 == 0
 
 
-async def test_a_file_that_is_not_what_its_name_says_is_never_held(bench: LayoutBench) -> None:
+async def test_a_file_that_does_not_match_its_digest_is_never_shared(bench: LayoutBench) -> None:
     digest = Digest.of(b"right")
     blob_path(bench.root, digest).write_bytes(b"wrong")
-    # The other comes after it, through the same hands.
+    # Files are verified in order, so this one is processed after the first.
     other = Digest.of(b"other")
     blob_path(bench.root, other).write_bytes(b"other")
     await bench.witness.until(lambda: other in bench.witness.blobs)
@@ -77,7 +77,7 @@ async def test_a_file_that_is_not_what_its_name_says_is_never_held(bench: Layout
     with pytest.raises(ContentNotFoundError):
         await bench.store.open(digest)
 
-    # Our writer puts the right one in its place.
+    # The writer replaces the corrupt file.
     await put(bench.writer, b"right")
     await bench.witness.until(lambda: digest in bench.witness.blobs)
     assert await read_all(bench.store, digest) == b"right"
@@ -87,11 +87,11 @@ def until_writable(path: Path) -> None:
     wait_until(lambda: path.stat().st_mode & stat.S_IWUSR != 0, what=f"{path} to lose its seal", timeout=30.0)
 
 
-async def test_a_wrong_file_is_not_believed_later_for_being_read_only(
+async def test_a_corrupt_file_is_not_trusted_after_becoming_read_only(
     bench: LayoutBench, nursery: trio.Nursery
 ) -> None:
     digest, other = Digest.of(b"right"), Digest.of(b"other")
-    # What is left of an unpacking that was broken off.
+    # Simulate an interrupted extraction.
     descriptor = os.open(blob_path(bench.root, digest), os.O_WRONLY | os.O_CREAT, 0o444)
     os.write(descriptor, b"rig")
     os.close(descriptor)
@@ -107,7 +107,7 @@ async def test_a_wrong_file_is_not_believed_later_for_being_read_only(
 
 
 @pytest.mark.parametrize("is_ours", [True, False])
-async def test_what_an_interrupted_copy_left_is_not_shared(
+async def test_files_truncated_by_an_interrupted_copy_are_not_shared(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, is_ours: bool
 ) -> None:
     artifact = images.image(3, [0, MIB])
@@ -120,7 +120,7 @@ async def test_what_an_interrupted_copy_left_is_not_shared(
     os.truncate(blob_path(bench.root, layer), 1000)
     blob_path(bench.root, layer).chmod(0o444)
     if not is_ours:
-        # Then it stays read-only, though it is known to be wrong.
+        # The file then stays read-only although it is known to be corrupt.
         monkeypatch.setattr(os, "fchmod", refuse)
     bench.store = LayoutStore(LayoutConfig(root=bench.root, poll_interval=0.01, reconcile_interval=0.01))
     nursery.start_soon(bench.store.run, bench.witness.emit)
@@ -128,7 +128,7 @@ async def test_what_an_interrupted_copy_left_is_not_shared(
 
     with pytest.raises(ContentNotFoundError):
         await bench.store.open(layer)
-    # Nor is it after another comparison.
+    # The blob is not shared after another rescan either.
     blob_path(bench.root, Digest.of(b"later")).write_bytes(b"later")
     await bench.witness.until(lambda: Digest.of(b"later") in bench.witness.blobs)
     assert layer not in [event.digest for event in bench.witness.events if isinstance(event, BlobAdded)]
@@ -143,10 +143,10 @@ def refuse(*_: object) -> None:
     raise PermissionError
 
 
-async def test_a_blob_that_is_written_in_place_counts_when_it_is_whole(bench: LayoutBench) -> None:
+async def test_a_blob_written_in_place_is_shared_once_complete(bench: LayoutBench) -> None:
     data = random.Random(2).randbytes(2 * MIB)
     digest = Digest.of(data)
-    # As tar unpacks a layout of ours: read-only from the start.
+    # tar creates the file read-only before writing its content.
     descriptor = os.open(blob_path(bench.root, digest), os.O_WRONLY | os.O_CREAT, 0o444)
     os.write(descriptor, data[:MIB])
     other = await put(bench.writer, b"other")
@@ -161,7 +161,7 @@ async def test_a_blob_that_is_written_in_place_counts_when_it_is_whole(bench: La
     assert await read_all(bench.store, digest) == data
 
 
-async def test_a_blob_that_somebody_overwrites_is_held_no_more(bench: LayoutBench) -> None:
+async def test_an_overwritten_blob_is_withdrawn(bench: LayoutBench) -> None:
     digest = await put(bench.writer, b"the bytes")
     await bench.witness.until(lambda: digest in bench.witness.blobs)
 
@@ -173,7 +173,7 @@ async def test_a_blob_that_somebody_overwrites_is_held_no_more(bench: LayoutBenc
         await bench.store.open(digest)
 
 
-async def test_a_layout_unpacked_over_a_followed_one_is_shared(bench: LayoutBench, tmp_path: Path) -> None:
+async def test_a_layout_unpacked_over_a_watched_one_is_shared(bench: LayoutBench, tmp_path: Path) -> None:
     packed = LayoutBench(tmp_path / "packed", 1)
     await packed.writer.create()
     await packed.put_image(images.image(1, [0, 3 * MIB]), NAME)
@@ -186,19 +186,17 @@ async def test_a_layout_unpacked_over_a_followed_one_is_shared(bench: LayoutBenc
     assert bench.witness.blobs == bench.store.blobs()
 
 
-async def test_what_was_there_before_the_node_is_found_at_its_start(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
+async def test_existing_content_is_found_at_startup(tmp_path: Path, nursery: trio.Nursery) -> None:
     bench = LayoutBench(tmp_path / "layout", 1)
     await bench.writer.create()
     artifact = images.index(1)
     await bench.put_image(artifact, NAME)
     for blob in artifact.blobs[:2]:
-        # As skopeo leaves them.
+        # skopeo leaves blobs writable.
         blob_path(bench.root, Digest.parse(blob.digest)).chmod(0o644)
     half = await open_new(bench.writer, Digest.of(b"half"), 4)
     await half.write(b"ha")
-    # Without anybody who follows, it is found when asked for.
+    # A store that is not running looks the blob up on demand.
     assert await bench.store.size(root_of(artifact)) == artifact.root.size
 
     nursery.start_soon(bench.store.run, bench.witness.emit)
@@ -229,10 +227,10 @@ async def test_an_index_that_is_being_written_loses_no_tag(bench: LayoutBench) -
     assert NAME in bench.store.tags()
 
 
-async def test_a_blob_that_is_hashed_for_longer_than_between_two_comparisons_counts(
+async def test_hashing_may_take_longer_than_the_reconcile_interval(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As on a share, where a blob that is right cannot be sealed.
+    # On a network share, chmod can fail even for a valid blob.
     monkeypatch.setattr(os, "fchmod", refuse)
     bench = LayoutBench(tmp_path / "layout", 1)
     await bench.writer.create()
@@ -245,11 +243,11 @@ async def test_a_blob_that_is_hashed_for_longer_than_between_two_comparisons_cou
     await bench.witness.until(lambda: Digest.of(data) in bench.witness.blobs)
 
 
-async def test_what_another_machine_writes_to_a_share_is_shared_at_once(
+async def test_remote_writes_to_a_network_share_are_found_promptly(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class NoNews(Inotify):
-        """The kernel tells of this machine's own writes alone."""
+        """Simulates a network share, where inotify reports only local writes."""
 
         def read(self) -> Iterator[FileEvent]:
             list(super().read())
@@ -266,7 +264,7 @@ async def test_what_another_machine_writes_to_a_share_is_shared_at_once(
     await bench.witness.until(lambda: NAME in bench.witness.tags)
 
 
-async def test_a_layout_that_vanishes_and_returns_is_followed_again(bench: LayoutBench) -> None:
+async def test_a_layout_that_vanishes_and_returns_is_watched_again(bench: LayoutBench) -> None:
     await bench.put_image(images.image(1), NAME)
     await bench.witness.until(lambda: NAME in bench.witness.tags)
     away = bench.root.with_name("away")
@@ -281,7 +279,7 @@ async def test_a_layout_that_vanishes_and_returns_is_followed_again(bench: Layou
     assert await read_all(bench.store, root_of(images.image(1))) == content_of(images.image(1).root)
 
 
-async def test_a_layout_that_is_replaced_by_another_is_that_one(bench: LayoutBench, tmp_path: Path) -> None:
+async def test_a_replaced_layout_is_reloaded(bench: LayoutBench, tmp_path: Path) -> None:
     before = await put(bench.writer, b"in the first")
     await bench.witness.until(lambda: before in bench.witness.blobs)
     other = LayoutBench(tmp_path / "other", 1)
@@ -292,12 +290,12 @@ async def test_a_layout_that_is_replaced_by_another_is_that_one(bench: LayoutBen
     other.root.rename(bench.root)
     await bench.witness.until(lambda: NAME in bench.witness.tags and before not in bench.witness.blobs)
 
-    # And it is watched: this is no full comparison's doing.
+    # The new layout is watched too: no full rescan is due.
     after = await put(bench.writer, b"in the second")
     await bench.witness.until(lambda: after in bench.witness.blobs)
 
 
-async def test_another_process_is_seen_at_once(bench: LayoutBench) -> None:
+async def test_writes_by_another_process_are_seen_promptly(bench: LayoutBench) -> None:
     program = """
 import sys, time, trio
 from pathlib import Path
@@ -352,7 +350,7 @@ async def test_skopeo_reads_what_we_wrote(bench: LayoutBench, tmp_path: Path, ma
 async def test_what_skopeo_writes_is_shared(bench: LayoutBench, tmp_path: Path) -> None:
     source = LayoutBench(tmp_path / "source", 1)
     await source.writer.create()
-    # skopeo would compress what is not.
+    # skopeo would compress uncompressed layers.
     artifact = images.image(1, [0, MIB], compressed=True)
     await source.put_image(artifact, NAME)
     await bench.put_image(images.image(2), TagName("docker.io", "library/other", "latest"))
@@ -367,7 +365,7 @@ async def test_what_skopeo_writes_is_shared(bench: LayoutBench, tmp_path: Path) 
     for blob in (*artifact.blobs, artifact.root):
         assert await read_all(bench.store, Digest.parse(blob.digest)) == content_of(blob)
     assert not (await bench.writer.gc(grace=0)).blobs
-    # And ours goes on in what skopeo wrote.
+    # The writer can add to a layout that skopeo wrote.
     await bench.put_image(images.image(3), NAME)
     names = {e["annotations"]["org.opencontainers.image.ref.name"] for e in entries(bench.root)}
     assert names == {"docker.io/library/other:latest", "quay.io/a/b:v2", str(NAME)}
@@ -378,7 +376,7 @@ def entries(root: Path) -> list[dict[str, dict[str, str]]]:
     return found
 
 
-def test_a_tag_that_another_program_writes_while_ours_is_on_its_way_is_not_lost(tmp_path: Path) -> None:
+def test_a_tag_written_concurrently_by_another_program_is_not_lost(tmp_path: Path) -> None:
     layout = LayoutDirectory(tmp_path / "layout")
     layout.create()
     target = Descriptor(Digest.of(b"x"), 1, "application/vnd.oci.image.manifest.v1+json")
@@ -386,7 +384,7 @@ def test_a_tag_that_another_program_writes_while_ours_is_on_its_way_is_not_lost(
     faster = iter([True, True])
 
     def change(index: ImageIndex) -> ImageIndex:
-        # skopeo knows no lock: it may write between our read and our rename.
+        # skopeo takes no lock, so it may write between our read and our rename.
         if next(faster, False):
             in_place = layout.read_index().with_tag(theirs, target, 1.0)
             (layout.path / INDEX_NAME).write_bytes(in_place.encode() + b"\n")
@@ -397,7 +395,7 @@ def test_a_tag_that_another_program_writes_while_ours_is_on_its_way_is_not_lost(
     assert {entry.tag for entry in layout.read_index().entries} == {NAME, theirs}
 
 
-def test_another_program_that_writes_without_end_does_not_keep_ours_out(tmp_path: Path) -> None:
+def test_a_continuous_external_writer_does_not_starve_tagging(tmp_path: Path) -> None:
     layout = LayoutDirectory(tmp_path / "layout")
     layout.create()
     target = Descriptor(Digest.of(b"x"), 1, "application/vnd.oci.image.manifest.v1+json")

@@ -67,7 +67,7 @@ def unpacked(tmp_path: Path, content: bytes) -> LayoutDirectory:
         pytest.param(zstd, marks=pytest.mark.skipif(shutil.which("zstd") is None, reason="needs zstd")),
     ],
 )
-def test_an_archive_is_the_layout_that_was_put_in(
+def test_an_archive_unpacks_to_the_original_layout(
     tmp_path: Path, pack: Callable[[bytes], bytes], prefix: str
 ) -> None:
     layout = unpacked(tmp_path, pack(tar(layout_files(prefix))))
@@ -78,7 +78,7 @@ def test_an_archive_is_the_layout_that_was_put_in(
     assert all(layout.sealed_size(digest) for digest in layout.content.digests())
 
 
-def test_what_docker_saved_before_it_wrote_layouts_becomes_one(tmp_path: Path) -> None:
+def test_a_legacy_docker_archive_is_converted_to_a_layout(tmp_path: Path) -> None:
     config, *layers = (b"".join(blob.chunks()) for blob in IMAGE.blobs)
     saved = {
         "Config": "c.json",
@@ -110,12 +110,12 @@ def test_what_docker_saved_before_it_wrote_layouts_becomes_one(tmp_path: Path) -
         tar({**layout_files(), f"blobs/sha256/{'0' * 64}": b"another"}),
     ],
 )
-def test_what_is_no_whole_archive_of_images_is_a_sentence(tmp_path: Path, content: bytes) -> None:
+def test_an_invalid_archive_gives_a_clear_error(tmp_path: Path, content: bytes) -> None:
     with pytest.raises(ContentStoreUnavailableError, match="archive"):
         unpacked(tmp_path, content)
 
 
-def test_nothing_is_written_outside(tmp_path: Path) -> None:
+def test_nothing_is_written_outside_the_target_directory(tmp_path: Path) -> None:
     unpacked(tmp_path, tar({**layout_files(), "../../escaped": b"x", "/escaped": b"x"}))
 
     assert {path.name for path in tmp_path.iterdir()} == {"archive", "layout"}

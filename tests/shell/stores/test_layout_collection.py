@@ -29,7 +29,7 @@ def held(root: Path) -> set[Digest]:
 
 
 def age(root: Path) -> None:
-    """Everything was put here two hours ago."""
+    """Backdate all files by two hours."""
     then = time.time() - 2 * HOUR
     for path in (*root.glob("blobs/*/*"), *root.glob("ingest/*/data"), *root.glob("ingest/*")):
         os.utime(path, (then, then))
@@ -52,9 +52,7 @@ async def put_parts(writer: LayoutWriter, *blobs: images.Blob) -> None:
         await put(writer, content_of(blob))
 
 
-async def test_nothing_goes_while_an_entry_of_the_index_cannot_be_understood(
-    writer: LayoutWriter, root: Path
-) -> None:
+async def test_nothing_is_removed_if_an_index_entry_is_invalid(writer: LayoutWriter, root: Path) -> None:
     await put_image(writer, IMAGE, NAME)
     index = json.loads((root / "index.json").read_text())
     index["manifests"][0]["size"] = "660"
@@ -70,7 +68,7 @@ async def test_nothing_goes_while_an_entry_of_the_index_cannot_be_understood(
 @pytest.mark.parametrize(
     "artifact", [IMAGE, images.index(1), images.helm_chart(1)], ids=["image", "index", "helm"]
 )
-async def test_what_a_tag_reaches_stays_and_the_rest_goes(
+async def test_only_unreachable_blobs_are_removed(
     writer: LayoutWriter, root: Path, artifact: images.Artifact
 ) -> None:
     await put_image(writer, artifact, NAME)
@@ -97,7 +95,7 @@ async def test_an_entry_without_a_name_is_kept_too(writer: LayoutWriter, root: P
     assert held(root) == digests_of(IMAGE)
 
 
-async def test_what_is_young_stays_with_the_image_it_belongs_to(writer: LayoutWriter, root: Path) -> None:
+async def test_a_recent_blob_keeps_its_whole_image(writer: LayoutWriter, root: Path) -> None:
     await put_parts(writer, IMAGE.root, IMAGE.blobs[0], *OTHER.manifests, *OTHER.blobs)
     age(root)
     await put_parts(writer, IMAGE.blobs[1])
@@ -107,7 +105,7 @@ async def test_what_is_young_stays_with_the_image_it_belongs_to(writer: LayoutWr
     assert held(root) == {Digest.parse(blob.digest) for blob in (IMAGE.root, *IMAGE.blobs[:2])}
 
 
-async def test_what_was_asked_for_is_young_again(writer: LayoutWriter, root: Path) -> None:
+async def test_reusing_a_blob_restarts_its_grace_period(writer: LayoutWriter, root: Path) -> None:
     await put_parts(writer, IMAGE.root, *IMAGE.blobs)
     age(root)
 
@@ -119,9 +117,7 @@ async def test_what_was_asked_for_is_young_again(writer: LayoutWriter, root: Pat
 
 
 @pytest.mark.parametrize("is_running", [True, False])
-async def test_an_ingest_keeps_the_image_that_it_is_for(
-    writer: LayoutWriter, root: Path, is_running: bool
-) -> None:
+async def test_an_ingest_keeps_its_whole_image(writer: LayoutWriter, root: Path, is_running: bool) -> None:
     artifact = images.index(1)
     last = artifact.blobs[1]
     others = [blob for blob in (*artifact.manifests, *artifact.blobs) if blob is not last]
@@ -139,7 +135,7 @@ async def test_an_ingest_keeps_the_image_that_it_is_for(
     await ingest.keep()
 
 
-async def test_a_blob_is_young_from_its_commit_on(writer: LayoutWriter, root: Path) -> None:
+async def test_the_grace_period_starts_at_the_commit(writer: LayoutWriter, root: Path) -> None:
     first = await open_new(writer, root_of(IMAGE), IMAGE.root.size)
     await first.write(content_of(IMAGE.root))
     await first.keep()
@@ -152,7 +148,7 @@ async def test_a_blob_is_young_from_its_commit_on(writer: LayoutWriter, root: Pa
     assert held(root) == {root_of(IMAGE)}
 
 
-async def test_an_old_ingest_that_nobody_writes_goes(writer: LayoutWriter, root: Path) -> None:
+async def test_an_old_abandoned_ingest_is_removed(writer: LayoutWriter, root: Path) -> None:
     ingest = await open_new(writer, root_of(IMAGE), 100)
     await ingest.write(b"half")
     age(root)
@@ -164,7 +160,7 @@ async def test_an_old_ingest_that_nobody_writes_goes(writer: LayoutWriter, root:
     assert list((root / "ingest").iterdir()) == []
 
 
-async def test_nothing_goes_while_the_index_cannot_be_read(writer: LayoutWriter, root: Path) -> None:
+async def test_nothing_is_removed_if_the_index_is_unreadable(writer: LayoutWriter, root: Path) -> None:
     await put_image(writer, IMAGE, NAME)
     age(root)
     (root / "index.json").write_text('{"manifests": [')

@@ -1,4 +1,4 @@
-"""Which entries of a layout's index are images of their own, as other programs write them."""
+"""Finding the top-level images in the `index.json` files that other programs write."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -44,7 +44,7 @@ async def test_platforms_beside_their_index_are_part_of_it(tmp_path: Path, root:
 
     assert str(find_image(layout, REFERENCE, None).target.digest) == INDEX.root.digest
     assert len(ServedLayout(layout).listed()) == 1
-    # Whoever wants one of them alone can still say so.
+    # A single platform can still be selected by its digest.
     arm64 = INDEX.manifests[1].digest
     assert str(find_image(layout, REFERENCE, arm64).target.digest) == arm64
 
@@ -69,7 +69,7 @@ def test_images_without_names_stay_images(tmp_path: Path) -> None:
         find_image(layout, REFERENCE, None)
 
 
-def test_a_tag_alone_is_that_of_any_repository(tmp_path: Path) -> None:
+def test_a_bare_tag_matches_any_repository(tmp_path: Path) -> None:
     layout = layout_of(tmp_path, [named(INDEX.root, "v1"), named(OTHER.root, "v2")])
 
     assert str(find_image(layout, REFERENCE, None).target.digest) == OTHER.root.digest
@@ -87,7 +87,7 @@ def test_an_image_is_found_by_its_name_in_another_registry(tmp_path: Path, kept:
     assert str(found.target.digest) == OTHER.root.digest
 
 
-def test_the_tag_of_another_repository_is_no_reason_to_push_its_image(tmp_path: Path) -> None:
+def test_push_does_not_match_a_tag_of_another_repository(tmp_path: Path) -> None:
     # As `docker save app:v2 other:v1` writes them.
     full = {"io.containerd.image.name": "docker.io/library/app:v2", "org.opencontainers.image.ref.name": "v2"}
     layout = layout_of(tmp_path, [INDEX.root.descriptor(annotations=full), named(OTHER.root, "other:v1")])
@@ -96,7 +96,7 @@ def test_the_tag_of_another_repository_is_no_reason_to_push_its_image(tmp_path: 
         find_image(layout, REFERENCE, None)
 
 
-async def test_the_tag_of_another_repository_is_no_reason_to_serve_its_image(tmp_path: Path) -> None:
+async def test_serve_does_not_match_a_tag_of_another_repository(tmp_path: Path) -> None:
     full = {"io.containerd.image.name": "docker.io/library/app:v2", "org.opencontainers.image.ref.name": "v2"}
     served = ServedLayout(layout_of(tmp_path, [OTHER.root.descriptor(annotations=full)]))
 
@@ -113,7 +113,7 @@ async def test_the_tag_of_another_repository_is_no_reason_to_serve_its_image(tmp
         ({"mediaType": 1}, "mediaType"),
     ],
 )
-def test_an_entry_that_cannot_be_used_is_told_of(
+def test_an_invalid_entry_is_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], change: Mapping[str, object], told: str
 ) -> None:
     layout = layout_of(tmp_path, [INDEX.root.descriptor(), {**OTHER.root.descriptor(), **change}])

@@ -11,7 +11,7 @@ from spegel_gossip.stores.layout.directory import LockedError, lock_directory, l
 
 
 class ChangedMeanwhile(PosixPath):
-    """A directory to which something happens just after it was opened and locked."""
+    """A directory that is modified just after it is opened and locked."""
 
     what: Callable[[Path], None]
 
@@ -26,7 +26,7 @@ def replace(path: Path) -> None:
 
 
 @pytest.mark.parametrize("what", [replace, Path.rmdir], ids=["replaced", "removed"])
-def test_a_lock_on_a_directory_that_is_no_more_is_none(tmp_path: Path, what: Callable[[Path], None]) -> None:
+def test_a_lock_on_a_removed_directory_is_not_acquired(tmp_path: Path, what: Callable[[Path], None]) -> None:
     path = ChangedMeanwhile(tmp_path / "ingest")
     path.what = what
     path.mkdir()
@@ -44,7 +44,7 @@ def test_one_writer_or_many_readers_hold_a_lock(tmp_path: Path) -> None:
     os.close(lock_directory(tmp_path))
 
 
-async def test_patience_ends_with_the_lock(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_retrying_ends_when_the_lock_is_released(tmp_path: Path, nursery: trio.Nursery) -> None:
     held = lock_directory(tmp_path)
     got = trio.Event()
 

@@ -25,7 +25,7 @@ async def started(nursery: trio.Nursery, script: Script) -> ScriptedRegistry:
     return registry
 
 
-async def test_the_image_comes_through_the_mirror_and_is_whole(nursery: trio.Nursery, tmp_path: Path) -> None:
+async def test_the_image_is_pulled_through_the_mirror(nursery: trio.Nursery, tmp_path: Path) -> None:
     mirror = await started(nursery, serving(IMAGE))
     puller: ImagePuller = LayoutPuller(tmp_path / "layout", mirror=mirror.url)
     tag = TagName.parse("registry.example.com/team/app:v1")
@@ -43,7 +43,7 @@ async def test_the_image_comes_through_the_mirror_and_is_whole(nursery: trio.Nur
     ("status", "problem"),
     [(404, PullProblem.UNKNOWN_IMAGE), (401, PullProblem.UNAUTHORISED), (400, PullProblem.FAILED)],
 )
-async def test_why_it_failed_is_known(
+async def test_failures_are_classified(
     status: int, problem: PullProblem, nursery: trio.Nursery, tmp_path: Path
 ) -> None:
     def refuse(asked: Asked) -> Told:
@@ -60,7 +60,7 @@ async def test_why_it_failed_is_known(
     assert "\n" not in caught.value.detail
 
 
-async def test_a_pull_that_is_given_up_ends_its_process(nursery: trio.Nursery, tmp_path: Path) -> None:
+async def test_a_cancelled_pull_ends_its_process(nursery: trio.Nursery, tmp_path: Path) -> None:
     asked_once = trio.Event()
 
     def hold(asked: Asked) -> Told:

@@ -21,14 +21,14 @@ from spegel_gossip.stores.layout.store import LayoutStore
 from spegel_gossip.stores.layout.writer import LayoutWriter
 
 PARENTS = 2
-"""As many scribblers write at the same time."""
+"""The number of concurrent writer processes."""
 
 CONTENT = scribblers.everything()
 LONG = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 class Parent:
-    """A process that makes scribblers."""
+    """A process that forks writers."""
 
     def __init__(self) -> None:
         path = [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")]
@@ -64,7 +64,7 @@ def parents() -> Iterator[list[Parent]]:
 
 
 class Reader:
-    """A node that follows the layout meanwhile, and reads every blob the moment it is told of it."""
+    """Watches the layout during the test, and reads every blob as soon as it is reported."""
 
     def __init__(self, root: Path) -> None:
         self.store = LayoutStore(LayoutConfig(root=root))
@@ -91,7 +91,7 @@ def check(root: Path) -> None:
 
 
 def age(root: Path) -> None:
-    """Let `gc` take what is not tagged."""
+    """Backdate the files, so that `gc` removes untagged blobs."""
     for path in root.glob("blobs/*/*"):
         os.utime(path, (0, 0))
 
@@ -111,7 +111,7 @@ async def go_on(root: Path, rng: random.Random) -> None:
 @pytest.mark.parametrize(
     "seeds", [range(40), pytest.param(range(40, 400), marks=LONG)], ids=["40 seeds", "360 seeds"]
 )
-async def test_a_killed_writer_leaves_no_wrong_blob_and_the_next_goes_on(
+async def test_a_killed_writer_leaves_no_corrupt_blob_and_the_next_resumes(
     tmp_path: Path, parents: list[Parent], nursery: trio.Nursery, seeds: range
 ) -> None:
     root = tmp_path / "layout"

@@ -54,7 +54,7 @@ def ingest_of(root: Path, digest: Digest) -> Path:
     return root / "ingest" / f"{digest.algorithm}-{digest.hex}"
 
 
-async def test_it_is_what_the_port_asks_for(writer: LayoutWriter) -> None:
+async def test_the_writer_implements_the_interface(writer: LayoutWriter) -> None:
     port: ContentWriter = writer
     ingest = await port.open_ingest(ref_of(DIGEST), DIGEST, len(DATA))
 
@@ -78,7 +78,7 @@ async def test_an_ingest_has_its_ref_and_total_before_its_first_byte(
 
 
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
-async def test_a_committed_blob_is_there_read_only_and_its_ingest_gone(
+async def test_a_commit_leaves_a_read_only_blob_and_no_ingest(
     writer: LayoutWriter, root: Path, algorithm: str
 ) -> None:
     hasher = Digest(algorithm, "").hasher()
@@ -96,7 +96,7 @@ async def test_a_committed_blob_is_there_read_only_and_its_ingest_gone(
     assert await writer.open_ingest(ref_of(digest), digest, len(DATA)) is None
 
 
-async def test_a_second_ending_is_nothing(writer: LayoutWriter, root: Path) -> None:
+async def test_closing_an_ingest_twice_does_nothing(writer: LayoutWriter, root: Path) -> None:
     ingest = await open_new(writer, DIGEST, len(DATA))
     await ingest.write(DATA)
     await ingest.commit()
@@ -118,7 +118,7 @@ async def test_a_second_ending_is_nothing(writer: LayoutWriter, root: Path) -> N
     ],
     ids=["short", "wrong", "short of unknown", "long of unknown", "empty"],
 )
-async def test_bytes_that_are_not_the_blob_never_become_one(
+async def test_mismatching_data_is_never_committed(
     writer: LayoutWriter, root: Path, total: int, pieces: list[bytes]
 ) -> None:
     ingest = await open_new(writer, DIGEST, total)
@@ -134,7 +134,7 @@ async def test_bytes_that_are_not_the_blob_never_become_one(
     assert blob_path(root, DIGEST).read_bytes() == DATA
 
 
-async def test_more_bytes_than_announced_are_refused_as_they_come(writer: LayoutWriter, root: Path) -> None:
+async def test_excess_bytes_are_rejected_on_write(writer: LayoutWriter, root: Path) -> None:
     ingest = await open_new(writer, DIGEST, 10)
     await ingest.write(DATA[:8])
 
@@ -157,13 +157,11 @@ async def test_an_ingest_that_was_kept_is_resumed_where_it_stopped(writer: Layou
     assert blob_path(root, DIGEST).read_bytes() == DATA
 
 
-async def test_a_resumed_ingest_whose_bytes_rotted_does_not_become_a_blob(
-    writer: LayoutWriter, root: Path
-) -> None:
+async def test_a_corrupt_resumed_ingest_is_not_committed(writer: LayoutWriter, root: Path) -> None:
     first = await open_new(writer, DIGEST, len(DATA))
     await first.write(DATA[:MIB])
     await first.keep()
-    # What a power cut leaves: the length is there, the bytes are not.
+    # After a power cut, a file can have its length but not its data.
     (ingest_of(root, DIGEST) / "data").write_bytes(bytes(MIB))
 
     second = await open_new(writer, DIGEST, len(DATA))
@@ -174,7 +172,7 @@ async def test_a_resumed_ingest_whose_bytes_rotted_does_not_become_a_blob(
     await put(writer, DATA)
 
 
-async def test_a_leftover_longer_than_the_blob_is_begun_again(writer: LayoutWriter, root: Path) -> None:
+async def test_an_oversized_leftover_ingest_is_restarted(writer: LayoutWriter, root: Path) -> None:
     first = await open_new(writer, DIGEST, 0)
     await first.write(DATA + b"more")
     await first.keep()
@@ -200,7 +198,7 @@ async def test_a_writer_killed_between_sealing_and_renaming_is_resumed(
     await second.commit()
 
 
-async def test_the_leftover_of_a_committed_blob_is_cleared_away(writer: LayoutWriter, root: Path) -> None:
+async def test_the_leftover_ingest_of_a_committed_blob_is_removed(writer: LayoutWriter, root: Path) -> None:
     await put(writer, DATA)
     ingest_of(root, DIGEST).mkdir()
     (ingest_of(root, DIGEST) / "ref").write_text(ref_of(DIGEST))
@@ -229,7 +227,7 @@ async def test_a_second_writer_waits_and_finds_the_blob(writer: LayoutWriter, nu
     assert results == [None]
 
 
-async def test_a_second_writer_goes_on_when_the_first_gives_up(writer: LayoutWriter) -> None:
+async def test_a_second_writer_continues_when_the_first_stops(writer: LayoutWriter) -> None:
     first = await open_new(writer, DIGEST, len(DATA))
     await first.write(DATA[:MIB])
     async with trio.open_nursery() as nursery:
@@ -246,7 +244,7 @@ async def test_many_writers_of_the_same_blobs_write_each_once(writer: LayoutWrit
 
     async def pull(data: bytes) -> None:
         digest = Digest.of(data)
-        # Each its own object, as it would be in another thread or process.
+        # Use a separate writer, as another thread or process would.
         ingest = await LayoutWriter(root, time.time).open_ingest(ref_of(digest), digest, len(data))
         if ingest is not None:
             written.append(digest)
@@ -260,7 +258,7 @@ async def test_many_writers_of_the_same_blobs_write_each_once(writer: LayoutWrit
     assert sorted(written) == sorted(Digest.of(data) for data in blobs)
 
 
-def test_an_ingest_that_ends_while_another_writer_comes_is_no_fault_of_the_disk(root: Path) -> None:
+def test_an_ingest_removed_while_another_writer_opens_it_is_not_a_disk_error(root: Path) -> None:
     layout = LayoutDirectory(root)
     root.mkdir()
     layout.create()
@@ -279,7 +277,7 @@ def test_an_ingest_that_ends_while_another_writer_comes_is_no_fault_of_the_disk(
         assert list(threads.map(come_and_go, [100] * 4)) == [100] * 4
 
 
-async def test_what_is_no_ingest_but_has_its_name_is_told(writer: LayoutWriter, root: Path) -> None:
+async def test_an_unrelated_file_at_the_ingest_path_is_reported(writer: LayoutWriter, root: Path) -> None:
     ingest_of(root, DIGEST).write_text("somebody's notes")
 
     with pytest.raises(ContentStoreUnavailableError, match="check the disk"):
@@ -317,10 +315,10 @@ async def test_a_full_disk_leaves_the_index_as_it_was(writer: LayoutWriter, root
     assert files_of(root) == before
 
 
-async def test_a_full_disk_is_told_and_what_fitted_is_kept(writer: LayoutWriter, root: Path) -> None:
+async def test_a_full_disk_is_reported_and_written_data_is_kept(writer: LayoutWriter, root: Path) -> None:
     ingest = await open_new(writer, DIGEST, len(DATA))
     await ingest.write(DATA[:MIB])
-    # The next byte is one too many for every file of this process, as on a full disk.
+    # Simulate a full disk with a file size limit.
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     ignored = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (MIB + 10, before[1]))
@@ -336,12 +334,12 @@ async def test_a_full_disk_is_told_and_what_fitted_is_kept(writer: LayoutWriter,
     await ingest.commit()
 
 
-async def test_a_ref_names_its_digest(writer: LayoutWriter) -> None:
+async def test_a_ref_must_end_with_its_digest(writer: LayoutWriter) -> None:
     with pytest.raises(ValueError, match="does not end with"):
         await writer.open_ingest("layer", DIGEST, 1)
 
 
-async def test_a_tag_names_what_is_held_and_nothing_else(writer: LayoutWriter, root: Path) -> None:
+async def test_only_stored_content_can_be_tagged(writer: LayoutWriter, root: Path) -> None:
     with pytest.raises(ContentNotFoundError):
         await writer.tag(NAME, Descriptor(DIGEST, len(DATA), types.OCI_MANIFEST))
     await put(writer, DATA)
@@ -358,7 +356,7 @@ async def test_a_tag_names_what_is_held_and_nothing_else(writer: LayoutWriter, r
     assert entry["annotations"]["io.containerd.image.name"] == str(NAME)
 
 
-async def test_an_empty_index_as_go_writes_it_takes_a_tag(writer: LayoutWriter, root: Path) -> None:
+async def test_an_index_with_null_manifests_can_be_tagged(writer: LayoutWriter, root: Path) -> None:
     (root / "index.json").write_text('{"schemaVersion": 2, "manifests": null}')
     await put(writer, DATA)
 
@@ -385,7 +383,7 @@ async def test_tags_set_at_the_same_time_are_all_kept(writer: LayoutWriter, root
     assert len(json.loads((root / "index.json").read_bytes())["manifests"]) == 19
 
 
-async def test_a_layout_is_made_once_and_never_of_something_else(tmp_path: Path) -> None:
+async def test_create_is_idempotent_and_rejects_unrelated_directories(tmp_path: Path) -> None:
     root = tmp_path / "layout"
     for _ in range(2):
         await LayoutWriter(root, time.time).create()
@@ -433,7 +431,7 @@ async def test_blobs_may_be_on_another_disk(
     assert [path.name for path in blob_path(root, DIGEST).parent.iterdir()] == [DIGEST.hex]
 
 
-async def test_where_another_disk_is_full_a_blob_waits_in_its_ingest(
+async def test_the_ingest_is_kept_when_the_blob_disk_is_full(
     writer: LayoutWriter, root: Path, other_disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.rmtree(root / "blobs")
@@ -455,7 +453,9 @@ async def test_where_another_disk_is_full_a_blob_waits_in_its_ingest(
     assert blob_path(root, DIGEST).read_bytes() == DATA
 
 
-async def test_a_layout_may_begin_with_its_blobs_on_another_disk(tmp_path: Path, other_disk: Path) -> None:
+async def test_a_layout_can_be_created_with_its_blobs_on_another_disk(
+    tmp_path: Path, other_disk: Path
+) -> None:
     (tmp_path / "blobs").symlink_to(other_disk)
     writer = LayoutWriter(tmp_path, time.time)
     await writer.create()
@@ -463,10 +463,10 @@ async def test_a_layout_may_begin_with_its_blobs_on_another_disk(tmp_path: Path,
     assert (other_disk / "sha256" / DIGEST.hex).read_bytes() == DATA
 
 
-async def test_a_disk_that_lets_nobody_change_permissions_takes_blobs(
+async def test_blobs_can_be_written_where_chmod_is_forbidden(
     writer: LayoutWriter, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As a share of SMB does, or a stick with FAT, where all files belong to whoever mounted it.
+    # SMB shares and FAT file systems reject chmod.
     def refuse(*_: object, **__: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
@@ -481,7 +481,7 @@ async def test_a_disk_that_lets_nobody_change_permissions_takes_blobs(
     assert await writer.open_ingest(ref_of(DIGEST), DIGEST, len(DATA)) is None
 
 
-async def test_a_layout_whose_other_disk_is_not_mounted_says_so(writer: LayoutWriter, root: Path) -> None:
+async def test_an_unmounted_blob_disk_is_reported(writer: LayoutWriter, root: Path) -> None:
     shutil.rmtree(root / "blobs")
     (root / "blobs").symlink_to("/nowhere")
 
@@ -489,7 +489,7 @@ async def test_a_layout_whose_other_disk_is_not_mounted_says_so(writer: LayoutWr
         await writer.open_ingest(ref_of(DIGEST), DIGEST, len(DATA))
 
 
-async def test_a_layout_may_begin_where_only_the_system_keeps_files(tmp_path: Path) -> None:
+async def test_a_layout_can_be_created_next_to_file_system_artefacts(tmp_path: Path) -> None:
     for name in (".DS_Store", ".snapshot", "lost+found"):
         (tmp_path / name).mkdir()
 

@@ -37,12 +37,12 @@ def as_nobody() -> Iterator[None]:
         os.seteuid(0)
 
 
-def test_a_socket_that_takes_connections_has_no_trouble(tmp_path: Path) -> None:
+def test_a_listening_socket_has_no_error(tmp_path: Path) -> None:
     with listening(tmp_path / "sock"):
         assert socket_trouble(tmp_path / "sock") is None
 
 
-def test_the_trouble_names_what_to_do(tmp_path: Path) -> None:
+def test_socket_errors_include_a_remedy(tmp_path: Path) -> None:
     with listening(tmp_path / "stale"):
         pass
     (tmp_path / "file").write_text("")
@@ -60,8 +60,8 @@ def test_the_trouble_names_what_to_do(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="not run: only root can become somebody else")
-def test_missing_permission_is_told_as_such(tmp_path: Path) -> None:
-    # pytest's own directories are closed to others.
+def test_missing_permission_is_reported(tmp_path: Path) -> None:
+    # pytest's directories are not accessible to other users.
     for parent in (tmp_path, *tmp_path.parents[:2]):
         parent.chmod(0o755)
     address = tmp_path / "sock"
@@ -75,21 +75,21 @@ def test_missing_permission_is_told_as_such(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="not run: only root can become somebody else")
-def test_a_root_that_this_user_may_not_look_into_is_not_waited_for(tmp_path: Path) -> None:
-    # containerd's own is closed to ordinary users.
+def test_an_inaccessible_root_is_not_waited_for(tmp_path: Path) -> None:
+    # containerd's root is not accessible to ordinary users.
     tmp_path.chmod(0o700)
     with as_nobody():
         assert not ContentRoot(tmp_path / "io.containerd.content.v1.content").is_not_created_yet()
 
 
-def test_no_descriptor_to_be_had_is_told_as_such(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_descriptor_exhaustion_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "socket", without_descriptors)
     reason = socket_trouble(tmp_path / "sock")
     assert reason is not None
     assert "Too many open files" in reason
 
 
-async def test_a_disk_that_fails_is_a_containerd_that_cannot_be_followed(tmp_path: Path) -> None:
+async def test_a_disk_error_makes_the_store_unavailable(tmp_path: Path) -> None:
     link = Link(ContainerdConfig(address=tmp_path / "sock", root=tmp_path))
     with pytest.raises(ContentStoreUnavailableError, match="Too many open files"):
         await link.run(without_descriptors)

@@ -7,7 +7,7 @@ from spegel_gossip.stores.containerd.follower import WorkQueue
 DIGEST = Digest.of(b"")
 
 
-async def test_a_comparison_that_falls_due_while_other_things_are_taken_stays(
+async def test_taking_lookups_leaves_a_due_reconciliation_queued(
     autojump_clock: MockClock,
 ) -> None:
     queue = WorkQueue()

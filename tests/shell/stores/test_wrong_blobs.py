@@ -40,7 +40,7 @@ class Table:
 
     async def until_told_of(self, digest: Digest) -> None:
         with trio.fail_after(PATIENCE):
-            while digest not in self.wrong:  # noqa: ASYNC110 # a list tells nobody that it grew
+            while digest not in self.wrong:  # noqa: ASYNC110 # a list has no event to wait for
                 await trio.sleep(0.02)
 
     async def several_looks(self) -> None:
@@ -62,7 +62,7 @@ async def table(
     containerd.stop()
 
 
-async def test_a_whole_ingest_with_wrong_bytes_is_thrown_away_and_told(table: Table) -> None:
+async def test_a_complete_corrupt_ingest_is_aborted_and_reported(table: Table) -> None:
     ingest = table.containerd.add_ingest(DIGEST, WRONG)
 
     await table.until_thrown_away(DIGEST)
@@ -82,7 +82,7 @@ async def test_a_blob_whose_commit_is_slow_is_left_alone(table: Table) -> None:
 
 
 @pytest.mark.parametrize("total", [len(WRONG) + 1, 0])
-async def test_what_is_still_arriving_is_nobodys_business(total: int, table: Table) -> None:
+async def test_an_incomplete_ingest_is_not_checked(total: int, table: Table) -> None:
     ingest = table.containerd.add_ingest(DIGEST, WRONG, total=total)
 
     await table.several_looks()
@@ -91,11 +91,11 @@ async def test_what_is_still_arriving_is_nobodys_business(total: int, table: Tab
     assert table.wrong == []
 
 
-async def test_an_abort_that_fails_is_tried_again_and_told_once(table: Table) -> None:
+async def test_a_failed_abort_is_retried_and_the_blob_is_reported_once(table: Table) -> None:
     table.containerd.refuses_aborts = True
     table.containerd.add_ingest(DIGEST, WRONG)
     with trio.fail_after(PATIENCE):
-        while table.containerd.aborts < 3:  # noqa: ASYNC110 # a thread of grpc's counts them
+        while table.containerd.aborts < 3:  # noqa: ASYNC110 # counted in a gRPC thread
             await trio.sleep(0.02)
     table.containerd.refuses_aborts = False
 
@@ -104,7 +104,7 @@ async def test_an_abort_that_fails_is_tried_again_and_told_once(table: Table) ->
     assert table.wrong == [DIGEST]
 
 
-async def test_only_the_wrong_one_of_several_goes(table: Table) -> None:
+async def test_only_the_corrupt_ingest_is_aborted(table: Table) -> None:
     good = table.containerd.add_ingest(DIGEST, DATA)
     table.containerd.add_ingest(Digest.of(b"other"), b"rehto")
 
@@ -115,7 +115,7 @@ async def test_only_the_wrong_one_of_several_goes(table: Table) -> None:
     assert table.containerd.aborts == 1
 
 
-async def test_what_was_left_behind_hides_no_wrong_blob(
+async def test_abandoned_ingests_do_not_hide_a_corrupt_blob(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wrong_blobs, "MAX_OPEN", 2)
@@ -129,7 +129,7 @@ async def test_what_was_left_behind_hides_no_wrong_blob(
     await table.until_thrown_away(DIGEST)
 
 
-async def test_the_same_blob_wrong_a_second_time_is_told_a_second_time(table: Table) -> None:
+async def test_a_blob_that_is_corrupt_twice_is_reported_twice(table: Table) -> None:
     table.containerd.add_ingest(DIGEST, WRONG)
     await table.until_thrown_away(DIGEST)
 
@@ -143,10 +143,10 @@ async def test_the_same_blob_wrong_a_second_time_is_told_a_second_time(table: Ta
     ("data", "total", "is_wrong"),
     [(WRONG, len(WRONG), True), (DATA, len(DATA), False), (DATA[:100], len(DATA), False), (WRONG, 0, False)],
 )
-async def test_what_went_with_its_client_is_judged_by_its_bytes(
+async def test_a_deleted_ingest_is_still_verified(
     data: bytes, total: int, is_wrong: bool, table: Table
 ) -> None:
-    # ctr and the kubelet hold a lease while they pull; with it goes what could not be committed.
+    # ctr and the kubelet hold a lease during a pull. Uncommitted ingests are deleted with it.
     ingest = table.containerd.add_ingest(DIGEST, data, total=total)
     await table.until_seen(DIGEST)
     shutil.rmtree(ingest)
@@ -160,7 +160,7 @@ async def test_what_went_with_its_client_is_judged_by_its_bytes(
     assert table.containerd.aborts == 0
 
 
-async def test_a_process_without_a_descriptor_to_spare_judges_later(table: Table) -> None:
+async def test_verification_is_retried_after_descriptor_exhaustion(table: Table) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     ingest = table.containerd.add_ingest(DIGEST, WRONG)
     await table.until_seen(DIGEST)

@@ -1,4 +1,4 @@
-"""The way from Spegel, as docs/installation.md has it; what Spegel does to certs.d is written out here."""
+"""Migration from Spegel as in docs/installation.md, against a model of Spegel's changes to certs.d."""
 
 import shutil
 from pathlib import Path
@@ -27,7 +27,7 @@ class Spegel:
         self._backup = certs / "_backup"
 
     def configure(self) -> None:
-        """Save everything once, remove everything, write its own: at each start of a pod."""
+        """Simulate a pod start: back up the directory once, clear it and write Spegel's files."""
         others = [entry for entry in self._certs.iterdir() if entry != self._backup]
         if self._backup.exists():
             for entry in others:
@@ -40,7 +40,7 @@ class Spegel:
         (self._certs / "_default" / "hosts.toml").write_text(SPEGELS)
 
     def clean_up(self) -> None:
-        """Remove everything, and move what was saved back: its uninstallation."""
+        """Simulate an uninstall: clear the directory and restore the backup."""
         if not self._backup.exists():
             return
         for entry in self._certs.iterdir():
@@ -68,7 +68,7 @@ def hosts_in(config: HostsConfig, folder: str) -> list[str]:
     return [line.split("//")[1].rstrip("'\"]") for line in text.splitlines() if line.startswith("[host.")]
 
 
-def test_in_the_documented_order_nothing_is_lost(config: HostsConfig) -> None:
+def test_migrating_in_the_documented_order_loses_no_configuration(config: HostsConfig) -> None:
     spegel = Spegel(config.hosts_dir.first)
     spegel.configure()
 
@@ -87,7 +87,7 @@ def test_in_the_documented_order_nothing_is_lost(config: HostsConfig) -> None:
     assert tree(config.hosts_dir.first) == BEFORE
 
 
-def test_spegel_that_comes_after_us_saves_ours_and_puts_it_back(config: HostsConfig) -> None:
+def test_spegel_installed_later_backs_up_and_restores_the_mirror_entry(config: HostsConfig) -> None:
     spegel = Spegel(config.hosts_dir.first)
     write_hosts(config)
     ours = tree(config.hosts_dir.first)
@@ -101,12 +101,12 @@ def test_spegel_that_comes_after_us_saves_ours_and_puts_it_back(config: HostsCon
     assert tree(config.hosts_dir.first) == BEFORE
 
 
-def test_spegel_that_went_without_cleaning_up_can_be_undone_by_hand(config: HostsConfig) -> None:
+def test_spegel_removed_without_cleanup_can_be_undone_by_hand(config: HostsConfig) -> None:
     Spegel(config.hosts_dir.first).configure()
     write_hosts(config)
     assert any("Spegel's backup" in entry.note for entry in show_hosts(config))
 
-    # The three lines of the documentation.
+    # The three commands from the documentation.
     remove_hosts(config)
     Spegel(config.hosts_dir.first).clean_up()
     write_hosts(config)

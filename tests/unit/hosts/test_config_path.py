@@ -1,4 +1,4 @@
-"""`config_path` may be a list: the first directory with a folder for the registry, or for all, decides."""
+"""`config_path` as a list: the first directory with a registry's folder or a `_default` wins."""
 
 import tomllib
 from pathlib import Path
@@ -53,7 +53,7 @@ def folder_of(root: Path, host: str) -> Path | None:
 
 
 def said_for(root: Path, host: str) -> tuple[list[str], str | None, list[str]]:
-    """The hosts that containerd asks, in order, then the server, and the authorities that it goes by."""
+    """Return the hosts that containerd tries in order, its server and its certificate authorities."""
     folder = folder_of(root, host)
     if folder is None:
         return [], None, []
@@ -72,7 +72,7 @@ def said_for(root: Path, host: str) -> tuple[list[str], str | None, list[str]]:
     "named", [(), ("https://private.lan", "http://registry.lan:5000", "https://docker.io")]
 )
 @pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES.keys())
-def test_what_any_directory_says_stays_in_force_behind_our_mirror(
+def test_existing_hosts_in_every_directory_stay_in_effect_after_the_mirror(
     tmp_path: Path, shape: dict[str, bytes], named: tuple[str, ...]
 ) -> None:
     for directory in ("a", "b"):
@@ -94,7 +94,7 @@ def test_what_any_directory_says_stays_in_force_behind_our_mirror(
         hosts, server, authorities = said_for(tmp_path, host)
         old_hosts, old_server, old_authorities = said[host]
         assert (hosts, authorities) == ([MIRROR, *old_hosts], old_authorities)
-        # Of a registry that is named, a file of ours says where it is.
+        # A new file for an explicitly mirrored registry sets `server`.
         assert server == old_server or (old_server is None and named)
     assert write_hosts(config)[0] == []
     assert all(entry.state == "current" for entry in show_hosts(config) if entry.is_wanted)
@@ -102,7 +102,7 @@ def test_what_any_directory_says_stays_in_force_behind_our_mirror(
     assert files_in(tmp_path) == before
 
 
-def test_ours_makes_way_for_a_folder_that_comes_into_the_second_directory(tmp_path: Path) -> None:
+def test_the_mirror_does_not_shadow_a_new_folder_in_the_second_directory(tmp_path: Path) -> None:
     config = HostsConfig(
         hosts_dir=ConfigPath.parse(f"{tmp_path}/a:{tmp_path}/b"), mirror=Address("127.0.0.1", 29500)
     )
@@ -125,7 +125,7 @@ def test_ours_makes_way_for_a_folder_that_comes_into_the_second_directory(tmp_pa
     }
 
 
-def test_a_list_is_written_as_containerd_writes_it() -> None:
+def test_config_path_uses_containerds_list_syntax() -> None:
     assert str(ConfigPath.parse("/a/:/b::/a")) == "/a:/b"
     with pytest.raises(ConfigError, match="empty"):
         ConfigPath.parse(":")
@@ -142,7 +142,7 @@ OURS = b'[host."http://localhost:29500/v2"]\n'
         ({"a/registry.lan/hosts.toml": OURS + FOR_ALL}, ""),
         (
             {"a/registry.lan/hosts.toml": FOR_ALL + OURS},
-            "a/registry.lan/hosts.toml names https://cache.lan first",
+            "a/registry.lan/hosts.toml lists https://cache.lan first",
         ),
         ({"a/_default/hosts.toml": OURS, "a/registry.lan/hosts.toml": FOR_ALL}, "a/registry.lan/hosts.toml"),
         ({"a/registry.lan/hosts.toml": b"# " + OURS}, "a/registry.lan/hosts.toml"),
@@ -154,7 +154,7 @@ OURS = b'[host."http://localhost:29500/v2"]\n'
         ({"a/docker.io/hosts.toml": OURS}, "no hosts.toml for registry.lan"),
     ],
 )
-def test_why_containerd_does_not_ask_the_mirror_for_a_registry(
+def test_the_check_explains_why_a_registry_bypasses_the_mirror(
     tmp_path: Path, files: dict[str, bytes], says: str
 ) -> None:
     for name, content in files.items():
@@ -168,7 +168,7 @@ def test_why_containerd_does_not_ask_the_mirror_for_a_registry(
     assert bool(says) == bool(finding)
 
 
-def test_a_mirror_that_no_file_names_is_asked_for_nothing(tmp_path: Path) -> None:
+def test_the_check_fails_if_no_file_lists_the_mirror(tmp_path: Path) -> None:
     mirror = Address("127.0.0.1", 29500)
     (tmp_path / "docker.io").mkdir()
     file = tmp_path / "docker.io" / "hosts.toml"

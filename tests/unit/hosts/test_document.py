@@ -106,7 +106,7 @@ def put_into(
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
-def test_ours_is_first_and_everything_else_says_what_it_said(text: str) -> None:
+def test_the_mirror_is_first_and_other_settings_are_unchanged(text: str) -> None:
     document = tomllib.loads(put_into(text).decode())
 
     assert next(iter(document["host"])) == MIRROR
@@ -118,26 +118,26 @@ def test_ours_is_first_and_everything_else_says_what_it_said(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
-def test_taking_ours_out_restores_the_file_byte_for_byte(text: str) -> None:
+def test_removing_the_mirror_restores_the_file_byte_for_byte(text: str) -> None:
     assert remove_mirror(put_into(text), MIRROR)[0] == text.encode()
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
-def test_putting_it_in_again_changes_nothing(text: str) -> None:
+def test_adding_the_mirror_is_idempotent(text: str) -> None:
     once = put_into(text)
 
     assert add_mirror(once, WISH, {}, is_new_folder=False) == once
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
-def test_another_address_replaces_ours(text: str) -> None:
+def test_a_new_mirror_address_replaces_the_old_one(text: str) -> None:
     other = WantedMirror(mirror="http://[::1]:5")
 
     assert put_into(put_into(text).decode(), desired=other) == put_into(text, desired=other)
 
 
 @pytest.mark.parametrize("text", FILES.values(), ids=FILES.keys())
-def test_every_line_of_theirs_is_still_there_in_its_order(text: str) -> None:
+def test_existing_lines_keep_their_order(text: str) -> None:
     lines = iter(put_into(text).decode().splitlines())
 
     assert all(line in lines for line in text.splitlines())
@@ -160,13 +160,13 @@ def test_a_new_file_for_all_registries_has_our_host_and_no_server() -> None:
 @pytest.mark.parametrize(
     ("registry", "server"), [(HUB, "https://registry-1.docker.io"), (LAN, "http://registry.lan:5000")]
 )
-def test_a_new_file_of_a_registry_says_where_a_miss_goes(registry: RegistryUrl, server: str) -> None:
+def test_a_new_file_for_one_registry_sets_the_fallback_server(registry: RegistryUrl, server: str) -> None:
     content = add_mirror(None, WantedMirror(mirror=MIRROR, registry=registry), {}, is_new_folder=True)
 
     assert tomllib.loads(content.decode())["server"] == server
 
 
-def test_certificates_without_a_file_are_written_out_since_a_file_hides_them() -> None:
+def test_a_new_file_lists_the_certificates_in_its_folder() -> None:
     content = add_mirror(None, WISH, CERTIFICATES, is_new_folder=False)
 
     document = tomllib.loads(content.decode())
@@ -175,24 +175,24 @@ def test_certificates_without_a_file_are_written_out_since_a_file_hides_them() -
     assert remove_mirror(content, MIRROR) == (b"", CreatedFor.FILE)
 
 
-def test_certificates_count_where_1_6_went_by_them_because_a_file_has_no_host() -> None:
+def test_certificates_are_listed_when_the_file_had_no_host() -> None:
     assert tomllib.loads(put_into(SERVER_ONLY, CERTIFICATES).decode())["ca"] == ["ca.crt", "other.crt"]
 
 
 @pytest.mark.parametrize("text", [COMMENTED, TALOS, 'ca = "a.crt"\n'])
-def test_certificates_that_the_file_hid_already_stay_hidden(text: str) -> None:
+def test_certificates_that_the_file_already_ignored_stay_ignored(text: str) -> None:
     assert tomllib.loads(put_into(text, CERTIFICATES).decode()).get("ca") == tomllib.loads(text).get("ca")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_ours_goes_from_a_file_that_an_editor_saved_in_its_own_encoding(encoding: str) -> None:
+def test_the_mirror_is_removed_from_a_reencoded_file(encoding: str) -> None:
     saved = put_into(COMMENTED).decode().encode(encoding)
 
     assert remove_mirror(saved, MIRROR)[0] == COMMENTED.encode(encoding)
     assert remove_mirror(COMMENTED.encode(encoding), MIRROR) == (COMMENTED.encode(encoding), None)
 
 
-def test_of_a_thousand_hosts_and_pairs_each_is_read_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_file_is_parsed_only_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
     parsed: list[int] = []
 
     def counting(text: str) -> dict[str, object]:
@@ -209,7 +209,7 @@ def test_of_a_thousand_hosts_and_pairs_each_is_read_a_few_times(monkeypatch: pyt
     assert sum(parsed) <= 5 * len(changed)
 
 
-def test_what_somebody_added_to_a_file_of_ours_stays_when_we_go() -> None:
+def test_removal_keeps_lines_added_to_a_generated_file() -> None:
     ours = add_mirror(None, WISH, CERTIFICATES, is_new_folder=True).decode()
     changed = ours + '[host."https://added"]\n'
 
@@ -229,7 +229,7 @@ CHANGES: dict[str, Callable[[str], str]] = {
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES.keys())
 @pytest.mark.parametrize("text", [COMMENTED, SERVER_ONLY, "# later\n", '# first\n[host."http://b"]\n'])
-def test_of_lines_of_ours_that_somebody_changed_only_our_table_goes(
+def test_only_the_mirror_table_is_removed_from_an_edited_block(
     text: str, change: Callable[[str], str]
 ) -> None:
     changed = change(put_into(text).decode())
@@ -239,20 +239,20 @@ def test_of_lines_of_ours_that_somebody_changed_only_our_table_goes(
 
 
 @pytest.mark.parametrize("header", ['[host."{}"]', "[host.'{}']", '  [host."{}"]'])
-def test_changed_lines_of_a_mirror_that_has_another_address_by_now_go_too(header: str) -> None:
+def test_an_edited_block_with_an_old_mirror_address_is_removed(header: str) -> None:
     edited = CHANGES["edited"](put_into(COMMENTED).decode())
     changed = edited.replace(f'[host."{MIRROR}"]', header.format(MIRROR))
 
     assert remove_mirror(changed.encode(), "http://127.0.0.1:5")[0] == COMMENTED.encode()
 
 
-def test_a_file_of_ours_that_an_editor_gave_other_line_ends_goes_whole() -> None:
+def test_a_generated_file_with_changed_line_endings_is_removed_entirely() -> None:
     content = add_mirror(None, WISH, {}, is_new_folder=True)
 
     assert remove_mirror(content.replace(b"\n", b"\r\n"), MIRROR) == (b"", CreatedFor.FOLDER)
 
 
-def test_a_file_that_a_program_wrote_anew_without_our_marks_loses_our_table_alone() -> None:
+def test_only_the_mirror_table_is_removed_when_the_markers_are_lost() -> None:
     rewritten = "\n".join(line for line in put_into(TALOS).decode().split("\n") if not line.startswith("#"))
 
     rest, made = remove_mirror(rewritten.encode(), MIRROR)
@@ -260,7 +260,7 @@ def test_a_file_that_a_program_wrote_anew_without_our_marks_loses_our_table_alon
     assert (tomllib.loads(rest.decode()), made) == (tomllib.loads(TALOS), CreatedFor.TABLE)
 
 
-def test_a_table_that_its_owner_wrote_for_our_mirror_is_the_owners() -> None:
+def test_a_mirror_table_written_by_the_operator_is_kept() -> None:
     text = f'[host."{MIRROR}"]\n  capabilities = ["pull"]\n[host."http://b"]\n'
 
     assert lists_mirror(text.encode(), MIRROR)
@@ -268,10 +268,10 @@ def test_a_table_that_its_owner_wrote_for_our_mirror_is_the_owners() -> None:
     assert remove_mirror(text.encode(), MIRROR) == (text.encode(), None)
 
 
-def test_ours_makes_way_for_a_table_that_its_owner_wrote_beside_it() -> None:
+def test_the_block_is_dropped_when_the_operator_adds_the_same_table() -> None:
     text = f'[host."{MIRROR}"]\n  capabilities = ["pull"]\n'
 
-    # As it is, no containerd can read it: the table is there twice.
+    # The input is invalid TOML, because it has the table twice.
     assert put_into(put_into("").decode() + text) == text.encode()
 
 
@@ -291,7 +291,7 @@ def test_ours_makes_way_for_a_table_that_its_owner_wrote_beside_it() -> None:
         (b'host."http://b".capabilities = ["pull"]\n', "inline tables or dotted keys"),
     ],
 )
-def test_what_our_table_cannot_be_put_into_is_left_alone_with_a_reason(content: bytes, reason: str) -> None:
+def test_an_uneditable_file_is_rejected_with_a_reason(content: bytes, reason: str) -> None:
     with pytest.raises(UneditableFileError, match=reason):
         add_mirror(content, WISH, {}, is_new_folder=False)
 
@@ -299,7 +299,7 @@ def test_what_our_table_cannot_be_put_into_is_left_alone_with_a_reason(content: 
 def test_spegels_files_are_recognised() -> None:
     assert is_written_by_spegel(SPEGEL.encode())
     assert is_written_by_spegel(put_into(SPEGEL))
-    # Its prependExisting: what it found follows its own.
+    # With prependExisting, the original hosts follow Spegel's.
     kept = "\n[host.'https://mirror.lan']\ncapabilities = ['pull']\n"
     assert is_written_by_spegel(put_into(SPEGEL + kept))
     assert not any(is_written_by_spegel(FILES[name].encode()) for name in FILES if name != "spegel")
@@ -316,5 +316,5 @@ def test_spegels_files_are_recognised() -> None:
         (Address("fd00::1", 1), "http://[fd00::1]:1"),
     ],
 )
-def test_the_mirror_is_named_as_this_machine_reaches_it(listen: Address, url: str) -> None:
+def test_the_mirror_url_is_reachable_from_the_local_machine(listen: Address, url: str) -> None:
     assert mirror_url(listen) == url

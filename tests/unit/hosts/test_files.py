@@ -33,7 +33,7 @@ def make(root: Path, files: dict[str, bytes]) -> None:
 
 
 def tree(root: Path) -> dict[str, bytes | None]:
-    """Everything there is: files with their content, folders as None."""
+    """Snapshot a directory tree: files map to their content, and folders to None."""
     return {
         str(path.relative_to(root)): path.read_bytes() if path.is_file() else None
         for path in sorted(root.rglob("*"))
@@ -83,7 +83,7 @@ def test_removing_restores_everything_byte_for_byte(config: HostsConfig, shape: 
     assert tree(config.hosts_dir.first) == before
 
 
-def test_an_empty_folder_gets_a_file_and_is_there_again_afterwards(config: HostsConfig) -> None:
+def test_an_empty_folder_gets_a_file_and_survives_removal(config: HostsConfig) -> None:
     (config.hosts_dir.first / "docker.io").mkdir()
 
     write_hosts(config)
@@ -93,7 +93,7 @@ def test_an_empty_folder_gets_a_file_and_is_there_again_afterwards(config: Hosts
     assert tree(config.hosts_dir.first) == {"docker.io": None}
 
 
-def test_a_registry_that_is_named_gets_a_folder_of_its_own(config: HostsConfig) -> None:
+def test_an_explicitly_mirrored_registry_gets_its_own_folder(config: HostsConfig) -> None:
     named = HostsConfig(
         hosts_dir=ConfigPath((config.hosts_dir.first,)),
         mirror=MIRROR,
@@ -110,7 +110,7 @@ def test_a_registry_that_is_named_gets_a_folder_of_its_own(config: HostsConfig) 
     assert tree(config.hosts_dir.first) == before
 
 
-def test_what_is_written_is_readable_by_all_and_shown_as_current(config: HostsConfig) -> None:
+def test_written_files_are_world_readable_and_shown_as_current(config: HostsConfig) -> None:
     old = os.umask(0o077)
     try:
         write_hosts(config)
@@ -149,7 +149,7 @@ def test_writing_again_does_not_touch_the_file(config: HostsConfig) -> None:
     assert (before.st_ino, before.st_mtime_ns) == (after.st_ino, after.st_mtime_ns)
 
 
-def test_a_folder_of_ours_that_holds_somebodys_certificates_stays_with_them(config: HostsConfig) -> None:
+def test_a_generated_folder_is_kept_if_certificates_were_added(config: HostsConfig) -> None:
     write_hosts(config)
     (config.hosts_dir.first / "_default" / "ca.crt").write_text("theirs")
 
@@ -169,7 +169,7 @@ def test_a_client_certificate_with_its_key_in_the_same_file_is_written_as_a_stri
     assert 'client = ["me.cert", ["us.cert", "us.key"]]' in text
 
 
-def test_certificates_that_come_later_are_written_out(config: HostsConfig) -> None:
+def test_certificates_added_later_are_listed(config: HostsConfig) -> None:
     (config.hosts_dir.first / "ghcr.io").mkdir()
     write_hosts(config)
     (config.hosts_dir.first / "ghcr.io" / "ca.crt").write_text("new")
@@ -180,7 +180,7 @@ def test_certificates_that_come_later_are_written_out(config: HostsConfig) -> No
 
 
 @pytest.mark.parametrize("name", ["docker.io", "docker.io/hosts.toml"])
-def test_a_link_is_somebodys_arrangement(config: HostsConfig, name: str, tmp_path: Path) -> None:
+def test_symlinks_are_not_modified(config: HostsConfig, name: str, tmp_path: Path) -> None:
     elsewhere = tmp_path.parent / f"{tmp_path.name}-elsewhere"
     elsewhere.mkdir()
     (elsewhere / "hosts.toml").write_bytes(THEIRS)
@@ -195,7 +195,7 @@ def test_a_link_is_somebodys_arrangement(config: HostsConfig, name: str, tmp_pat
     assert (elsewhere / "hosts.toml").read_bytes() == THEIRS
 
 
-def test_a_file_that_is_too_long_is_left_alone(config: HostsConfig) -> None:
+def test_an_oversized_file_is_not_modified(config: HostsConfig) -> None:
     make(config.hosts_dir.first, {"docker.io/hosts.toml": b"# " + b"x" * 300_000})
 
     _, entries = write_hosts(config)
@@ -203,7 +203,7 @@ def test_a_file_that_is_too_long_is_left_alone(config: HostsConfig) -> None:
     assert (entries[1].folder, entries[1].state) == ("docker.io", HostsState.FOREIGN)
 
 
-def test_an_odd_file_keeps_no_other_registry_from_its_mirror(config: HostsConfig) -> None:
+def test_an_invalid_file_does_not_affect_other_registries(config: HostsConfig) -> None:
     odd = {"nested": b"a = " + b"[" * 600, "long": b"a = " + b"9" * 5000, "dotted": b"a" + b".a" * 10_000}
     make(config.hosts_dir.first, {f"{name}.lan/hosts.toml": content for name, content in odd.items()})
     make(config.hosts_dir.first, {"docker.io/hosts.toml": THEIRS})
@@ -220,7 +220,7 @@ def test_an_odd_file_keeps_no_other_registry_from_its_mirror(config: HostsConfig
     assert tree(config.hosts_dir.first) == before
 
 
-def test_a_file_of_ours_that_can_no_longer_be_read_is_named_when_we_go(config: HostsConfig) -> None:
+def test_removal_reports_a_generated_file_that_became_unparsable(config: HostsConfig) -> None:
     write_hosts(config)
     file = config.hosts_dir.first / "_default" / "hosts.toml"
     file.write_bytes(file.read_bytes().replace(b'"resolve"]', b'"resolve"'))
@@ -230,7 +230,7 @@ def test_a_file_of_ours_that_can_no_longer_be_read_is_named_when_we_go(config: H
     assert list(left) == [file]
 
 
-def test_no_folder_is_passed_over_because_there_are_many(
+def test_the_folder_limit_never_skips_folders_silently(
     config: HostsConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(5):
@@ -243,7 +243,7 @@ def test_no_folder_is_passed_over_because_there_are_many(
     assert not (config.hosts_dir.first / "_default").exists()
 
 
-def test_a_missing_directory_is_a_wrong_setting(config: HostsConfig) -> None:
+def test_a_missing_directory_is_a_config_error(config: HostsConfig) -> None:
     missing = HostsConfig(hosts_dir=ConfigPath((config.hosts_dir.first / "missing",)), mirror=MIRROR)
 
     with pytest.raises(ConfigError, match=r"--hosts-dir: .*missing.*create or mount the directory"):
@@ -254,22 +254,22 @@ def test_a_missing_directory_is_a_wrong_setting(config: HostsConfig) -> None:
         remove_hosts(missing)
 
 
-def test_a_file_as_the_directory_is_a_wrong_setting(config: HostsConfig) -> None:
+def test_a_file_as_the_directory_is_a_config_error(config: HostsConfig) -> None:
     (config.hosts_dir.first / "file").touch()
 
     with pytest.raises(ConfigError, match=r"--hosts-dir: .*file: not a directory"):
         write_hosts(HostsConfig(hosts_dir=ConfigPath((config.hosts_dir.first / "file",)), mirror=MIRROR))
 
 
-def test_a_directory_that_cannot_be_written_to_is_a_wrong_setting() -> None:
-    # Root may write anywhere but here: procfs takes no new files from anybody.
+def test_an_unwritable_directory_is_a_config_error() -> None:
+    # Not even root can create files in procfs.
     with pytest.raises(ConfigError, match="--hosts-dir"):
         write_hosts(HostsConfig(hosts_dir=ConfigPath((Path("/proc/sys/net"),)), mirror=MIRROR))
 
 
-def test_a_folder_that_refuses_does_not_keep_the_others_from_their_mirror(config: HostsConfig) -> None:
+def test_an_unwritable_folder_does_not_block_the_others(config: HostsConfig) -> None:
     make(config.hosts_dir.first, {"a.lan/hosts.toml": THEIRS, "z.lan/hosts.toml": THEIRS})
-    # Where the temporary file goes, so that it can be neither made nor removed, for root either.
+    # Block the temporary file's path, so that not even root can create or remove the file.
     make(config.hosts_dir.first, {"a.lan/.hosts.toml.spegel-gossip/in the way": b""})
 
     with pytest.raises(ConfigError, match=r"a\.lan"):
@@ -283,7 +283,7 @@ def test_a_folder_that_refuses_does_not_keep_the_others_from_their_mirror(config
     }
 
 
-# Every step that changes the disk is audited by the interpreter before it is taken: one of them is the last.
+# An audit hook sees each file operation before it runs, and exits the process at a chosen one.
 CRASHING = """
 import os, sys
 from pathlib import Path
@@ -308,7 +308,7 @@ MAX_STEPS = 40
 
 
 def crash(root: Path, what: str, after: int) -> bool:
-    """Whether the process was ended before it was done."""
+    """Run an operation in a subprocess, and return whether it crashed before finishing."""
     argv = [sys.executable, "-c", CRASHING, str(root), what, str(after)]
     status = subprocess.run(argv, check=False, timeout=30).returncode
     assert status in {0, 9}
@@ -320,9 +320,7 @@ def seen_by_containerd(root: Path) -> dict[str, bytes | None]:
 
 
 @pytest.mark.parametrize("what", ["write", "remove"])
-def test_a_crash_between_any_two_steps_leaves_every_file_whole_and_can_be_made_good(
-    what: str, tmp_path: Path
-) -> None:
+def test_a_crash_at_any_step_leaves_valid_files_and_is_recoverable(what: str, tmp_path: Path) -> None:
     def fresh(name: str) -> HostsConfig:
         config = HostsConfig(hosts_dir=ConfigPath((tmp_path / name,)), mirror=MIRROR)
         make(config.hosts_dir.first, CRASH_SHAPE)
@@ -344,7 +342,7 @@ def test_a_crash_between_any_two_steps_leaves_every_file_whole_and_can_be_made_g
 
         for name, content in seen_by_containerd(config.hosts_dir.first).items():
             assert content in allowed[name], (after, name)
-        # A folder without its file would hide `_default`, or be it.
+        # An empty folder would still take effect in containerd.
         assert (config.hosts_dir.first / "_default").exists() == (
             config.hosts_dir.first / "_default" / "hosts.toml"
         ).exists()
@@ -355,7 +353,7 @@ def test_a_crash_between_any_two_steps_leaves_every_file_whole_and_can_be_made_g
     assert 5 < crashes < MAX_STEPS
 
 
-def test_what_a_crash_left_of_a_folder_with_somebodys_files_is_given_back(config: HostsConfig) -> None:
+def test_recovery_restores_a_temporary_folder_with_foreign_files(config: HostsConfig) -> None:
     make(config.hosts_dir.first, {".spegel-gossip.quay.io/ca.crt": b"theirs"})
 
     write_hosts(config)
@@ -365,7 +363,7 @@ def test_what_a_crash_left_of_a_folder_with_somebodys_files_is_given_back(config
 
 
 def run_together(*works: Callable[[], object]) -> None:
-    """Run all at once; an error in any of them is raised."""
+    """Run the functions concurrently, and re-raise any error."""
     errors: list[BaseException] = []
 
     def run(work: Callable[[], object]) -> None:
@@ -383,7 +381,7 @@ def run_together(*works: Callable[[], object]) -> None:
         raise errors[0]
 
 
-def test_many_writers_and_removers_at_once_leave_what_one_leaves(config: HostsConfig) -> None:
+def test_concurrent_writers_and_removers_give_the_same_result_as_one(config: HostsConfig) -> None:
     make(config.hosts_dir.first, CRASH_SHAPE)
     untouched = tree(config.hosts_dir.first)
 
@@ -397,7 +395,7 @@ def test_many_writers_and_removers_at_once_leave_what_one_leaves(config: HostsCo
     assert tree(config.hosts_dir.first) == untouched
 
 
-def test_what_somebody_writes_without_our_lock_is_looked_at_again(config: HostsConfig) -> None:
+def test_a_concurrent_unlocked_write_causes_a_retry(config: HostsConfig) -> None:
     file = config.hosts_dir.first / "docker.io" / "hosts.toml"
     make(config.hosts_dir.first, {"docker.io/hosts.toml": THEIRS})
 
@@ -428,7 +426,7 @@ def test_what_somebody_writes_without_our_lock_is_looked_at_again(config: HostsC
         lambda folder: RemoveFile(folder, b"what it said", with_folder=True),
     ],
 )
-def test_a_step_decided_on_another_text_is_not_taken(
+def test_a_step_planned_for_outdated_content_is_not_applied(
     step_in: Callable[[Path], Step], config: HostsConfig
 ) -> None:
     make(config.hosts_dir.first, {"docker.io/hosts.toml": THEIRS})

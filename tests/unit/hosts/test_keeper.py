@@ -17,13 +17,13 @@ def is_there(path: Path) -> bool:
 
 
 async def wait_for(path: Path) -> None:
-    # The keeper works in a thread, which no virtual clock sees.
+    # The keeper works in a thread, so a virtual clock cannot be used.
     with trio.fail_after(10):
         while not is_there(path):  # noqa: ASYNC110 - a file has no event to wait for
             await trio.sleep(EVERY_MILLISECOND)
 
 
-async def test_the_files_are_there_once_it_has_started_and_again_when_taken_away(
+async def test_files_are_written_at_startup_and_restored_after_deletion(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     config = HostsConfig(
@@ -40,7 +40,7 @@ async def test_the_files_are_there_once_it_has_started_and_again_when_taken_away
     await wait_for(file)
 
 
-async def test_a_directory_that_comes_late_is_found(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_a_directory_created_later_is_found(tmp_path: Path, nursery: trio.Nursery) -> None:
     hosts_dir = tmp_path / "late"
     config = HostsConfig(
         hosts_dir=ConfigPath((hosts_dir,)),
@@ -54,14 +54,14 @@ async def test_a_directory_that_comes_late_is_found(tmp_path: Path, nursery: tri
     await wait_for(hosts_dir / "_default" / "hosts.toml")
 
 
-async def test_what_somebody_writes_anew_has_this_mirror_again_long_before_the_next_round(
+async def test_a_rewritten_file_is_repaired_without_waiting_for_the_periodic_check(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR, recheck_interval=3_600)
     theirs = tmp_path / "docker.io" / "hosts.toml"
     await nursery.start(HostsKeeper(config).run)
 
-    # In a folder that was not there when the node began, then in one that was.
+    # First in a new folder, then in a folder that is already watched.
     for text in ('server = "https://a"\n', 'server = "https://b"\n'):
         theirs.parent.mkdir(exist_ok=True)
         theirs.write_text(text)
@@ -71,9 +71,7 @@ async def test_what_somebody_writes_anew_has_this_mirror_again_long_before_the_n
         assert text in theirs.read_text()
 
 
-async def test_a_program_that_undoes_each_change_is_answered_ever_later_and_named(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
+async def test_a_program_that_undoes_each_repair_is_reported(tmp_path: Path, nursery: trio.Nursery) -> None:
     config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR, recheck_interval=3_600)
     keeper = HostsKeeper(config)
     theirs = tmp_path / "docker.io" / "hosts.toml"
@@ -94,9 +92,7 @@ async def test_a_program_that_undoes_each_change_is_answered_ever_later_and_name
     assert undone >= CONFLICT_REPAIRS
 
 
-async def test_a_file_that_was_left_alone_is_named_with_what_to_do(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
+async def test_a_skipped_file_is_reported(tmp_path: Path, nursery: trio.Nursery) -> None:
     (tmp_path / "docker.io").mkdir()
     (tmp_path / "docker.io" / "hosts.toml").write_text("[host\n")
     keeper = HostsKeeper(HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR))

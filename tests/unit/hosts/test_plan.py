@@ -73,19 +73,19 @@ def test_a_registry_is_scheme_and_host(text: str, url: RegistryUrl) -> None:
         "a b",
     ],
 )
-def test_what_is_no_registry_is_refused(text: str) -> None:
+def test_an_invalid_registry_url_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError):
         RegistryUrl.parse(text)
 
 
-def test_without_registries_ours_belongs_everywhere_that_containerd_may_look() -> None:
+def test_without_registries_every_effective_folder_is_wanted() -> None:
     seen = dict.fromkeys(["_backup", "_default", "docker.io", "registry.lan_5000_", "..data"], FOREIGN)
 
     assert wanted_names((), seen) == ["_default", "docker.io", "registry.lan_5000_"]
     assert wanted_names((), {}) == ["_default"]
 
 
-def test_with_registries_ours_belongs_into_theirs() -> None:
+def test_with_registries_only_their_folders_are_wanted() -> None:
     wishes = wanted((HUB, LAN), beneath({"ghcr.io": FOREIGN}))
 
     assert {path.name: desired.registry for path, desired in wishes.items()} == {
@@ -117,7 +117,7 @@ def test_a_registry_folder_is_known_by_its_name(name: str, is_one: bool) -> None
     assert is_registry_folder(name) is is_one
 
 
-def test_writing_puts_ours_into_what_is_missing_empty_or_somebody_elses() -> None:
+def test_the_mirror_is_added_to_missing_empty_and_existing_folders() -> None:
     seen = beneath({"docker.io": Folder(), "ghcr.io": FOREIGN})
 
     assert plan_write(MIRROR, wanted((), seen), seen) == [
@@ -133,15 +133,15 @@ def test_writing_again_does_nothing() -> None:
     assert plan_write(MIRROR, wanted((), seen), seen) == []
 
 
-@pytest.mark.parametrize("obstacle", [BROKEN, LINK])
-def test_what_cannot_be_changed_is_left_alone(skip_reason: Folder) -> None:
-    seen = beneath({"_default": skip_reason, "quay.io": skip_reason})
+@pytest.mark.parametrize("folder", [BROKEN, LINK])
+def test_uneditable_folders_are_skipped(folder: Folder) -> None:
+    seen = beneath({"_default": folder, "quay.io": folder})
 
     assert plan_write(MIRROR, wanted((), seen), seen) == []
     assert plan_remove(MIRROR, seen) == []
 
 
-def test_ours_goes_from_where_it_is_no_longer_wanted() -> None:
+def test_the_mirror_is_removed_from_folders_that_are_no_longer_wanted() -> None:
     seen = beneath(
         {"_default": OURS, "ghcr.io": Folder(MERGED), "quay.io": Folder(NEW_FILE), "docker.io": FOREIGN}
     )
@@ -157,7 +157,7 @@ def test_ours_goes_from_where_it_is_no_longer_wanted() -> None:
     )
 
 
-def test_every_folder_is_described_by_what_it_means_for_us() -> None:
+def test_every_folder_is_described_with_its_state() -> None:
     seen = beneath(
         {"_default": OURS, "a": FOREIGN, "b": BROKEN, "d": Folder(MERGED), "y": OURS, "z": FOREIGN}
     )
@@ -176,7 +176,7 @@ def test_every_folder_is_described_by_what_it_means_for_us() -> None:
     ]
 
 
-def test_spegels_leftovers_are_named() -> None:
+def test_spegels_leftovers_are_reported() -> None:
     spegels = b"[host.'http://10.0.0.7:30020']\ncapabilities = ['pull', 'resolve']\ndial_timeout = '200ms'\n"
     merged = add_mirror(spegels, WISH, {}, is_new_folder=False)
     seen = beneath({"_backup": Folder(), "_default": Folder(merged)})
@@ -189,7 +189,7 @@ def test_spegels_leftovers_are_named() -> None:
     assert "Spegel" in entries["_backup"].note
 
 
-def test_a_file_that_its_owner_points_at_us_is_current() -> None:
+def test_a_file_in_which_the_operator_lists_the_mirror_is_current() -> None:
     by_hand = f'[host."{MIRROR}"]\n  capabilities = ["pull"]\n'.encode()
 
     (entry,) = describe(MIRROR, {DIRECTORY: WISH}, {DIRECTORY: Folder(by_hand)})

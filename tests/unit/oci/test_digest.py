@@ -13,7 +13,7 @@ SHA512 = "sha512:" + "0123456789abcdef" * 8
 
 
 @pytest.mark.parametrize("text", [SHA256, SHA512])
-def test_a_digest_is_written_as_it_was_read(text: str) -> None:
+def test_a_digest_round_trips(text: str) -> None:
     assert str(Digest.parse(text)) == text
 
 
@@ -46,12 +46,12 @@ def test_a_digest_is_written_as_it_was_read(text: str) -> None:
         f"@{SHA256}",
     ],
 )
-def test_anything_else_is_refused(text: str) -> None:
+def test_an_invalid_digest_is_rejected(text: str) -> None:
     with pytest.raises(InvalidDigestError):
         Digest.parse(text)
 
 
-def test_the_error_keeps_no_more_than_a_log_line_of_the_text() -> None:
+def test_the_error_truncates_long_input() -> None:
     with pytest.raises(InvalidDigestError) as caught:
         Digest.parse("x" * 100_000)
 
@@ -74,7 +74,7 @@ def test_bytes_match_their_digest_and_no_other(algorithm: str) -> None:
     assert not digest.matches(b"")
 
 
-def test_a_hasher_takes_bytes_piece_by_piece() -> None:
+def test_a_hasher_accepts_incremental_updates() -> None:
     hasher = Digest.parse(SHA512).hasher()
     hasher.update(b"hel")
     hasher.update(b"lo")

@@ -7,7 +7,7 @@ from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import TagName
 
 
-def test_nothing_set_allows_everything() -> None:
+def test_an_empty_filter_allows_everything() -> None:
     nothing = ContentFilter.make()
 
     assert not nothing.is_set

@@ -88,7 +88,7 @@ def test_an_index_names_a_manifest_for_each_platform(index_type: str) -> None:
         {"annotations": {"vnd.docker.reference.type": "attestation-manifest"}},
     ],
 )
-def test_buildkit_attestations_are_told_from_platforms(marks: dict[str, Any]) -> None:
+def test_buildkit_attestations_are_distinguished_from_platforms(marks: dict[str, Any]) -> None:
     manifest = parse_manifest_untrusted(encode(index(descriptor("sbom", **marks))))
 
     assert manifest.manifests[0].is_attestation
@@ -107,14 +107,14 @@ def test_a_manifest_without_an_image_config_is_an_artifact(document: dict[str, A
     assert parse_manifest_untrusted(encode(document)).kind is ManifestKind.ARTIFACT
 
 
-def test_a_subject_is_not_a_part_of_the_manifest_that_names_it() -> None:
+def test_the_subject_is_not_a_child_of_the_manifest() -> None:
     manifest = parse_manifest_untrusted(encode(image(subject=descriptor("subject"))))
 
     assert manifest.subject is not None
     assert manifest.subject not in manifest.children
 
 
-def test_the_former_artifact_manifest_names_blobs() -> None:
+def test_the_legacy_artifact_manifest_lists_blobs() -> None:
     manifest = parse_manifest_untrusted(
         encode({"mediaType": types.OCI_ARTIFACT, "blobs": [descriptor("blob")]})
     )
@@ -136,7 +136,7 @@ def test_a_missing_media_type_is_taken_from_the_descriptor_and_then_from_the_sha
     assert parse_manifest_untrusted(encode(nameless_index)).media_type == types.OCI_INDEX
 
 
-def test_layers_written_as_null_are_none() -> None:
+def test_null_layers_parse_as_empty() -> None:
     assert parse_manifest_untrusted(encode(image(layers=None))).layers == ()
 
 
@@ -168,7 +168,7 @@ def test_layers_written_as_null_are_none() -> None:
     ],
     ids=range(22),
 )
-def test_what_is_not_a_manifest_is_refused(data: bytes) -> None:
+def test_an_invalid_manifest_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidManifestError):
         parse_manifest_untrusted(data)
 

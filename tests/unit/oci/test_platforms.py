@@ -41,15 +41,13 @@ def entry(text: str, *, is_attestation: bool = False) -> IndexEntry:
         ([], "linux/amd64", None),
     ],
 )
-def test_the_best_that_the_machine_runs_is_chosen(
-    offered: list[str], wanted: str, chosen: str | None
-) -> None:
+def test_the_best_compatible_platform_is_chosen(offered: list[str], wanted: str, chosen: str | None) -> None:
     found = choose([entry(text) for text in offered], parse_platform(wanted))
 
     assert (None if found is None else str(found.platform)) == chosen
 
 
-def test_the_first_of_equals_is_chosen() -> None:
+def test_ties_go_to_the_first_entry() -> None:
     first, second = entry("linux/amd64"), entry("linux/amd64")
 
     assert choose([first, second], Platform("linux", "amd64")) is first
@@ -60,12 +58,12 @@ def test_an_attestation_is_never_chosen() -> None:
 
 
 @pytest.mark.parametrize("text", ["linux", "", "linux/", "linux/amd64/v1/x", "linux/a b", "../amd64/x/y"])
-def test_what_is_no_platform_is_refused_with_an_example(text: str) -> None:
+def test_an_invalid_platform_is_rejected_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError, match="linux/arm64"):
         parse_platform(text)
 
 
-def test_a_machine_is_known_by_the_name_the_kernel_gives_it() -> None:
+def test_kernel_machine_names_map_to_platforms() -> None:
     assert str(platform_of_machine("aarch64")) == "linux/arm64"
     with pytest.raises(ConfigError, match="--platform"):
         platform_of_machine("pdp11")

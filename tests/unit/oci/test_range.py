@@ -65,14 +65,14 @@ def test_one_range_of_bytes_is_honoured(header: str, expected: ByteRange) -> Non
         "bytes=" + "9" * 5000 + "-",
     ],
 )
-def test_what_may_be_ignored_means_the_whole_blob(header: str | None) -> None:
+def test_an_ignored_header_selects_the_whole_blob(header: str | None) -> None:
     assert parse_range(header, 10) is None
 
 
 @pytest.mark.parametrize(
     "header", ["bytes=10-", "bytes=10-10", "bytes=11-20", "bytes=-0", "bytes=" + "9" * 30 + "-"]
 )
-def test_a_range_without_a_byte_of_the_blob_cannot_be_satisfied(header: str) -> None:
+def test_a_range_outside_the_blob_is_unsatisfiable(header: str) -> None:
     with pytest.raises(InvalidRangeError) as caught:
         parse_range(header, 10)
 
@@ -85,7 +85,7 @@ def test_an_empty_blob_has_no_byte_at_any_offset() -> None:
         parse_range("bytes=0-", 0)
 
 
-def test_the_last_bytes_of_an_empty_blob_are_the_whole_of_it() -> None:
+def test_a_suffix_range_of_an_empty_blob_selects_the_whole_blob() -> None:
     assert parse_range("bytes=-5", 0) is None
 
 

@@ -9,7 +9,7 @@ from spegel_gossip.oci.reach import MAX_REPOSITORIES, Reach
 ONE, TWO = Digest.of(b"one"), Digest.of(b"two")
 
 
-def test_a_digest_is_reached_under_the_repositories_that_lead_to_it() -> None:
+def test_a_digest_is_recorded_for_the_repositories_that_reference_it() -> None:
     reach = Reach()
     reach.add("docker.io", "team/app", [ONE])
     reach.add("ghcr.io", "team/app", [ONE, TWO])
@@ -18,7 +18,7 @@ def test_a_digest_is_reached_under_the_repositories_that_lead_to_it() -> None:
     assert reach.is_reached(TWO)
 
 
-def test_the_first_time_is_news() -> None:
+def test_the_callback_fires_only_when_a_digest_is_first_added() -> None:
     reach, told = Reach(), list[Digest]()
     reach.on_reached = told.append
     reach.add("docker.io", "a", [ONE, ONE])
@@ -26,7 +26,7 @@ def test_the_first_time_is_news() -> None:
     assert told == [ONE, TWO]
 
 
-def test_what_was_not_reached_for_longest_is_forgotten_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_least_recently_added_digest_is_evicted_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_DIGESTS", 2)
     reach = Reach()
     reach.add("docker.io", "a", [ONE, TWO])
@@ -35,7 +35,7 @@ def test_what_was_not_reached_for_longest_is_forgotten_first(monkeypatch: pytest
     assert not reach.is_reached(TWO)
 
 
-def test_a_digest_that_is_everywhere_takes_no_more_than_so_much() -> None:
+def test_the_repositories_per_digest_are_bounded() -> None:
     reach = Reach()
     for number in range(MAX_REPOSITORIES + 1):
         reach.add("docker.io", f"repo{number}", [ONE])

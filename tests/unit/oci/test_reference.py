@@ -38,7 +38,7 @@ DIGEST = Digest.of(b"hello")
         ("10.0.0.1:5000/app:v1", "10.0.0.1:5000/app:v1"),
         ("[::1]:5000/app:v1", "[::1]:5000/app:v1"),
         ("[fd00::1]/app", "[fd00::1]/app:latest"),
-        # Without a slash nothing is a registry, not even with a port.
+        # A name without a slash has no registry, even if it looks like a host and port.
         ("localhost:5000", "docker.io/library/localhost:5000"),
         ("ghcr.io", "docker.io/library/ghcr.io:latest"),
         ("a__b/c-d/e.f_g--h", "docker.io/a__b/c-d/e.f_g--h:latest"),
@@ -48,7 +48,7 @@ DIGEST = Digest.of(b"hello")
         (f"ghcr.io/org/app@{DIGEST}", f"ghcr.io/org/app@{DIGEST}"),
     ],
 )
-def test_short_names_are_spelt_out_as_docker_does(text: str, spelt_out: str) -> None:
+def test_short_names_are_expanded_as_in_docker(text: str, spelt_out: str) -> None:
     reference = Reference.parse(text)
 
     assert str(reference) == spelt_out
@@ -113,7 +113,7 @@ def test_short_names_are_spelt_out_as_docker_does(text: str, spelt_out: str) -> 
         "r" * 260 + ".io/nginx",
     ],
 )
-def test_what_is_no_reference_is_refused(text: str) -> None:
+def test_an_invalid_reference_is_rejected(text: str) -> None:
     with pytest.raises(InvalidReferenceError):
         Reference.parse(text)
 
@@ -141,7 +141,7 @@ def test_the_longest_names_are_accepted() -> None:
 
 
 @pytest.mark.parametrize("name", ["docker.io", "index.docker.io", "registry-1.docker.io", "DOCKER.IO"])
-def test_docker_hub_has_one_name(name: str) -> None:
+def test_docker_hub_aliases_are_normalised(name: str) -> None:
     assert normalize_registry(name) == "docker.io"
 
 
@@ -164,7 +164,7 @@ def test_docker_hub_has_one_name(name: str) -> None:
         *(f"{'x' * 64}.io", "127.0.0.1:70636", "a:0"),
     ],
 )
-def test_what_is_no_registry_is_refused(name: str) -> None:
+def test_an_invalid_registry_is_rejected(name: str) -> None:
     with pytest.raises(InvalidReferenceError):
         normalize_registry(name)
 
@@ -173,7 +173,7 @@ def test_what_is_no_registry_is_refused(name: str) -> None:
     "text",
     ["docker.io/library/nginx:1.27", "localhost:5000/a/b:c", "[::1]:5000/a:b", "registry.lan/a:b", "x/y:z"],
 )
-def test_a_full_name_is_written_as_it_was_read(text: str) -> None:
+def test_a_qualified_name_round_trips(text: str) -> None:
     assert str(TagName.parse(text)) == text
 
 
@@ -191,7 +191,7 @@ def test_a_full_name_is_written_as_it_was_read(text: str) -> None:
         "a/b:c\n",
     ],
 )
-def test_a_name_that_is_not_full_is_refused(text: str) -> None:
+def test_an_unqualified_name_is_rejected(text: str) -> None:
     with pytest.raises(InvalidReferenceError):
         TagName.parse(text)
 
@@ -206,7 +206,7 @@ def test_a_repository_is_checked_without_a_tag() -> None:
         check_repository("library/../nginx")
 
 
-def test_the_error_keeps_no_more_than_a_log_line_of_the_text() -> None:
+def test_the_error_truncates_long_input() -> None:
     with pytest.raises(InvalidReferenceError) as caught:
         Reference.parse("x" * 100_000)
 

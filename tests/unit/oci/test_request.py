@@ -34,7 +34,7 @@ def parse(path: str, ns: str | None = None) -> DistributionRequest:
         ("", ""),
     ],
 )
-def test_of_a_whole_url_the_path_counts(target: str, path: str) -> None:
+def test_an_absolute_url_is_reduced_to_its_path(target: str, path: str) -> None:
     assert origin_path(target) == path
 
 
@@ -79,7 +79,7 @@ def test_ns_may_have_a_port() -> None:
 @pytest.mark.parametrize(
     "name", ["manifests", "blobs", "a/manifests/b", "a/blobs/b", "v2", "manifests/manifests"]
 )
-def test_a_repository_may_be_called_what_the_api_calls_its_parts(name: str) -> None:
+def test_a_repository_may_contain_api_keywords(name: str) -> None:
     assert parse(f"/v2/{name}/manifests/t") == ManifestRequest(
         "docker.io", name, TagName("docker.io", name, "t")
     )
@@ -108,7 +108,7 @@ def test_a_repository_may_be_called_what_the_api_calls_its_parts(name: str) -> N
         "/v2/library/nginx/Manifests/latest",
     ],
 )
-def test_another_path_is_no_endpoint(path: str) -> None:
+def test_other_paths_are_unknown_endpoints(path: str) -> None:
     with pytest.raises(UnknownEndpointError):
         parse(path)
 
@@ -136,7 +136,7 @@ def test_another_path_is_no_endpoint(path: str) -> None:
         "a" * 256,
     ],
 )
-def test_a_repository_that_breaks_the_grammar_is_refused(name: str) -> None:
+def test_a_malformed_repository_is_rejected(name: str) -> None:
     for path in (
         f"/v2/{name}/manifests/latest",
         f"/v2/{name}/manifests/{DIGEST}",
@@ -147,7 +147,7 @@ def test_a_repository_that_breaks_the_grammar_is_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("tag", [".hidden", "-x", "a" * 129, "a b", "täg", "a@b", "..", "a\n"])
-def test_a_tag_that_breaks_the_grammar_is_refused(tag: str) -> None:
+def test_a_malformed_tag_is_rejected(tag: str) -> None:
     with pytest.raises(InvalidReferenceError):
         parse(f"/v2/library/nginx/manifests/{tag}")
 
@@ -167,7 +167,7 @@ def test_a_tag_that_breaks_the_grammar_is_refused(tag: str) -> None:
         ":",
     ],
 )
-def test_a_digest_that_is_none_is_refused(digest: str) -> None:
+def test_a_malformed_digest_is_rejected(digest: str) -> None:
     for kind in ("manifests", "blobs"):
         with pytest.raises(InvalidDigestError):
             parse(f"/v2/library/nginx/{kind}/{digest}")
@@ -181,6 +181,6 @@ def test_a_blob_has_no_tags() -> None:
 @pytest.mark.parametrize(
     "ns", ["http://docker.io", "a/b", "..", "a b", "a:b", "-", "a" * 260, "ünïcode.io", "x\n", "@"]
 )
-def test_a_registry_that_breaks_the_grammar_is_refused(ns: str) -> None:
+def test_a_malformed_registry_is_rejected(ns: str) -> None:
     with pytest.raises(InvalidReferenceError):
         parse("/v2/library/nginx/manifests/latest", ns)

@@ -10,18 +10,18 @@ NGINX_LATEST = TagName("docker.io", "library/nginx", "latest")
 NGINX_1_27 = TagName("docker.io", "library/nginx", "1.27")
 
 
-def test_without_rules_the_cluster_answers() -> None:
+def test_the_default_policy_is_cluster() -> None:
     assert TagPolicies().policy_of(NGINX_LATEST) == CLUSTER
 
 
-def test_latest_is_fresh_by_default_and_the_operator_s_rules_go_first() -> None:
+def test_latest_is_fresh_by_default_and_operator_rules_take_precedence() -> None:
     default = TagPolicies.parse([])
     assert default.policy_of(NGINX_LATEST) == TagPolicy(30.0)
     assert default.policy_of(NGINX_1_27) == CLUSTER
     assert TagPolicies.parse([":latest$=cluster"]).policy_of(NGINX_LATEST) == CLUSTER
 
 
-def test_the_first_rule_that_is_found_decides() -> None:
+def test_the_first_matching_rule_wins() -> None:
     policies = TagPolicies.parse([":latest$=never", "nginx=fresh:5m", ":1.27$=never"])
 
     assert policies.policy_of(NGINX_LATEST) == NEVER
@@ -62,14 +62,14 @@ def test_a_duration_has_units(text: str, seconds: float) -> None:
         "(=never",
     ],
 )
-def test_a_rule_that_cannot_be_read_is_refused_with_a_remedy(rule: str) -> None:
+def test_a_malformed_rule_is_rejected_with_a_remedy(rule: str) -> None:
     with pytest.raises(ConfigError) as caught:
         TagPolicies.parse([rule])
 
     assert any(word in str(caught.value) for word in ("write for example", "give a pattern", "use never"))
 
 
-def test_cluster_accepts_any_age_and_never_none() -> None:
+def test_cluster_accepts_any_age_and_never_rejects_every_age() -> None:
     assert CLUSTER.accepts(0.0, 1e9)
     assert not NEVER.accepts(1e9, 1e9)
     assert NEVER.is_never

@@ -11,7 +11,7 @@ from spegel_gossip.oci.wholeness import MAX_DEPTH, Wholeness, wholeness
 
 
 class Shelf:
-    """Blobs by digest, and documents put together from them."""
+    """An in-memory blob store, with helpers that build manifests and indexes."""
 
     def __init__(self) -> None:
         self.blobs: dict[Digest, bytes] = {}
@@ -45,7 +45,7 @@ class Shelf:
         )
 
 
-def test_an_image_is_whole_while_manifest_config_and_all_layers_are_here() -> None:
+def test_an_image_is_complete_with_its_manifest_config_and_all_layers() -> None:
     shelf = Shelf()
     image = shelf.image("amd64")
 
@@ -56,7 +56,7 @@ def test_an_image_is_whole_while_manifest_config_and_all_layers_are_here() -> No
         shelf.blobs[digest] = data
 
 
-def test_an_index_is_whole_if_one_platform_is() -> None:
+def test_an_index_is_complete_if_one_platform_is() -> None:
     shelf = Shelf()
     index = shelf.index(shelf.image("amd64"), shelf.image("arm64"))
     del shelf.blobs[Digest.of(b"arm64 0")]
@@ -66,7 +66,7 @@ def test_an_index_is_whole_if_one_platform_is() -> None:
     assert not shelf.judge(index).is_whole
 
 
-def test_an_attestation_alone_does_not_make_an_index_whole() -> None:
+def test_an_attestation_alone_does_not_make_an_index_complete() -> None:
     shelf = Shelf()
     amd64 = shelf.image("amd64")
     sbom = shelf.image("sbom")
@@ -86,7 +86,7 @@ def test_an_index_that_names_blobs_needs_all_of_them() -> None:
     assert not shelf.judge(index).is_whole
 
 
-def test_everything_that_decided_is_remembered_absent_or_not() -> None:
+def test_present_and_absent_digests_are_recorded_as_dependencies() -> None:
     shelf = Shelf()
     image = shelf.image("amd64")
     everything = set(shelf.blobs)
@@ -95,13 +95,13 @@ def test_everything_that_decided_is_remembered_absent_or_not() -> None:
     assert set(shelf.judge(image).looked_at) == everything
 
 
-def test_an_absent_root_is_not_whole_and_worth_another_look() -> None:
+def test_a_missing_root_is_incomplete_and_recorded_as_a_dependency() -> None:
     root = Digest.of(b"absent")
 
     assert Shelf().judge({"digest": str(root)}) == Wholeness(is_whole=False, looked_at=(root,))
 
 
-def test_a_bad_manifest_spoils_its_own_branch_only() -> None:
+def test_an_invalid_manifest_affects_only_its_own_branch() -> None:
     shelf = Shelf()
     bad = shelf.blob(b"not a manifest", types.OCI_MANIFEST)
 
@@ -111,7 +111,7 @@ def test_a_bad_manifest_spoils_its_own_branch_only() -> None:
         shelf.judge(bad)
 
 
-def test_indexes_are_followed_only_so_deep() -> None:
+def test_index_nesting_is_limited() -> None:
     shelf = Shelf()
     entry = shelf.image("amd64")
     for _ in range(MAX_DEPTH):

@@ -1,4 +1,4 @@
-"""Which table of which file counts, by release; the end-to-end tests try the same on real containerds."""
+"""How each containerd release interprets its configuration. The e2e tests confirm this on real ones."""
 
 import tomllib
 from pathlib import Path
@@ -50,7 +50,7 @@ config_path = "/new"
         ((2, 4), 4, "/new"),
     ],
 )
-def test_the_older_table_counts_where_the_file_is_older_than_the_release(
+def test_the_old_table_applies_if_the_file_format_is_older_than_the_release(
     release: tuple[int, int], version: int, counts: str
 ) -> None:
     found = files(f"version = {version}\n{BOTH_TABLES}")
@@ -62,7 +62,7 @@ def test_the_older_table_counts_where_the_file_is_older_than_the_release(
     )
 
 
-def test_a_list_is_read_only_where_the_transfer_service_has_no_part_in_it() -> None:
+def test_a_list_is_read_only_without_the_transfer_service() -> None:
     listed, single = (f'version = 2\n[{OLD}.registry]\nconfig_path = "{path}"' for path in ("/a:/b", "/a"))
 
     assert from_files((1, 7), files(listed)).directories == [Path("/a"), Path("/b")]
@@ -75,12 +75,12 @@ def test_a_list_is_read_only_where_the_transfer_service_has_no_part_in_it() -> N
     "line",
     ["use_local_image_pull = true", "discard_unpacked_layers = true", "max_concurrent_downloads = 10"],
 )
-def test_some_settings_take_the_transfer_service_out(line: str) -> None:
+def test_some_settings_disable_the_transfer_service(line: str) -> None:
     assert from_files((2, 2), files(f"version = 3\n[{NEW}]\n{line}")).reads_lists
     assert not from_files((2, 2), files("version = 3")).reads_lists
 
 
-def test_without_a_word_a_release_reads_nothing_or_a_list() -> None:
+def test_the_default_config_path_depends_on_the_release() -> None:
     assert from_files((2, 1), []).config_path == ""
     assert from_files((2, 2), []).config_path == "/etc/containerd/certs.d:/etc/docker/certs.d"
 
@@ -94,7 +94,7 @@ def test_an_import_replaces_a_whole_table_before_2_0_and_is_merged_from_then_on(
     assert from_files((2, 1), files(main, imported)).config_path == "/a"
 
 
-def test_from_2_3_on_each_file_counts_by_its_own_version() -> None:
+def test_from_2_3_each_file_is_migrated_by_its_own_version() -> None:
     main = f'version = 4\n[{NEW}.registry]\nconfig_path = "/new"'
     imported = f'version = 2\n[{OLD}.registry]\nconfig_path = "/old"'
 
@@ -103,14 +103,14 @@ def test_from_2_3_on_each_file_counts_by_its_own_version() -> None:
     assert table_to_edit((2, 4), files(main, imported), file=FILE).plugin == OLD_PLUGIN
 
 
-def test_a_file_of_the_first_format_has_a_table_by_another_name() -> None:
+def test_a_version_1_file_uses_the_short_plugin_name() -> None:
     found = files('[plugins.cri.registry]\nconfig_path = "/a"')
 
     assert from_files((1, 6), found).config_path == "/a"
     assert table_to_edit((1, 6), found, file=FILE).registry == "plugins.cri.registry"
 
 
-def test_what_excludes_a_config_path_is_named() -> None:
+def test_settings_that_conflict_with_config_path_are_reported() -> None:
     text = f"""version = 2
 [{OLD}.registry.mirrors."docker.io"]
 endpoint = ["http://a"]
@@ -125,7 +125,7 @@ username = "u"
     assert from_files((2, 1), files(text)).conflicts == (mirrors,)
 
 
-def test_what_containerd_says_of_itself_is_understood() -> None:
+def test_settings_reported_by_containerd_are_parsed() -> None:
     status = {
         "registry": {"configPath": "/a", "mirrors": None},
         "containerd": {"discardUnpackedLayers": True},
@@ -146,7 +146,7 @@ def test_versions_are_read_as_distributions_write_them(version: str, release: tu
     assert parse_release(version) == release
 
 
-def test_files_are_read_with_their_imports_beneath_the_root_where_they_are_seen(tmp_path: Path) -> None:
+def test_files_and_imports_are_read_under_the_mounted_root(tmp_path: Path) -> None:
     directory = tmp_path / "etc" / "containerd"
     (directory / "conf.d").mkdir(parents=True)
     (directory / "config.toml").write_text('imports = ["conf.d/*.toml", "/etc/containerd/config.toml"]')
@@ -157,7 +157,7 @@ def test_files_are_read_with_their_imports_beneath_the_root_where_they_are_seen(
     assert [str(path) for path, _ in found] == [str(FILE), "/etc/containerd/conf.d/b.toml"]
 
 
-def test_an_import_without_a_star_is_a_path_and_no_pattern(tmp_path: Path) -> None:
+def test_an_import_without_a_star_is_a_literal_path(tmp_path: Path) -> None:
     directory = tmp_path / "etc" / "containerd"
     directory.mkdir(parents=True)
     (directory / "config.toml").write_text('imports = ["of[1].toml", "out-of-sight.toml"]')
@@ -166,7 +166,7 @@ def test_an_import_without_a_star_is_a_path_and_no_pattern(tmp_path: Path) -> No
     assert [path.name for path, _ in read_files(FILE, tmp_path)] == ["config.toml", "of[1].toml"]
 
 
-def test_an_import_that_cannot_be_read_is_not_passed_over(tmp_path: Path) -> None:
+def test_an_unreadable_import_is_an_error(tmp_path: Path) -> None:
     directory = tmp_path / "etc" / "containerd"
     directory.mkdir(parents=True)
     (directory / "config.toml").write_text('imports = ["loop.toml"]')
@@ -185,7 +185,7 @@ def test_an_unknown_configuration_is_not_reported() -> None:
     assert list(check_configuration(configuration(), [CERTS])) == []
 
 
-def test_the_revision_of_a_snap_is_behind_its_link() -> None:
+def test_a_snap_revision_is_replaced_by_the_current_symlink() -> None:
     reported = Registries(config_path="/var/snap/microk8s/8511/args/certs.d")
 
     read, _ = check_configuration(
@@ -195,7 +195,7 @@ def test_the_revision_of_a_snap_is_behind_its_link() -> None:
     assert read.level is Level.OK
 
 
-def test_another_directory_that_is_read_is_taken_as_it_is() -> None:
+def test_the_remedy_suggests_the_directory_that_containerd_already_reads() -> None:
     reported = Registries(config_path="/etc/rancher/certs.d")
 
     read, _ = check_configuration(configuration(reported=reported), [CERTS])
@@ -203,7 +203,7 @@ def test_another_directory_that_is_read_is_taken_as_it_is() -> None:
     assert (read.level, read.remedy) == (Level.FAIL, "give --hosts-dir /etc/rancher/certs.d")
 
 
-def test_a_file_that_was_changed_since_needs_a_restart_only() -> None:
+def test_an_already_edited_file_needs_only_a_restart() -> None:
     changed = configuration(reported=Registries(), written=Registries(config_path=str(CERTS)))
 
     read, _ = check_configuration(changed, [CERTS])
@@ -211,7 +211,7 @@ def test_a_file_that_was_changed_since_needs_a_restart_only() -> None:
     assert read.remedy.startswith("restart containerd")
 
 
-def test_a_mirror_in_one_of_two_directories_that_are_read_belongs_into_both() -> None:
+def test_the_mirror_must_be_in_every_directory_that_containerd_reads() -> None:
     both = Registries(config_path=f"{CERTS}:/etc/docker/certs.d")
 
     read, _ = check_configuration(configuration(reported=both, written=both), [CERTS])
@@ -221,7 +221,7 @@ def test_a_mirror_in_one_of_two_directories_that_are_read_belongs_into_both() ->
     assert read.remedy == f"give --hosts-dir {CERTS}:/etc/docker/certs.d"
 
 
-def test_whoever_keeps_layers_is_told_that_a_list_needs_another_setting() -> None:
+def test_the_advice_to_keep_layers_includes_the_setting_that_a_list_needs() -> None:
     eks = Registries(config_path=f"{CERTS}:/etc/docker/certs.d", discards_layers=True)
 
     read, kept = check_configuration(
@@ -233,7 +233,7 @@ def test_whoever_keeps_layers_is_told_that_a_list_needs_another_setting() -> Non
     assert "use_local_image_pull = true" in kept.remedy
 
 
-def test_a_node_that_writes_no_hosts_files_is_not_told_that_they_are_not_read() -> None:
+def test_the_hosts_check_is_skipped_if_the_node_writes_no_hosts_files() -> None:
     (kept,) = check_configuration(configuration(written=Registries()), [])
 
     assert kept.check is Check.LAYERS_KEPT
