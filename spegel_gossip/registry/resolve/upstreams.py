@@ -169,8 +169,10 @@ class Upstreams:
         self._start(name, is_exact=True)
 
     def considered_down(self) -> list[str]:
-        """Return the registries whose latest probe failed recently, unless their probes are blocked."""
-        return [registry for registry in self._recent_failures() if not self._blocked_since(registry)]
+        """Return the registries that `last_assessment` reports as down."""
+        return [
+            name for name in self._recent_failures() if self.last_assessment(name).state is RegistryState.DOWN
+        ]
 
     def findings(self) -> Iterator[Finding]:
         for registry in filter(self._blocked_since, self._blocked):

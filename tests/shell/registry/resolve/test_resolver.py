@@ -335,6 +335,18 @@ async def test_intermittent_server_errors_postpone_the_fallback_but_do_not_disab
     assert await mirror.resolve() == OLD.root.digest
 
 
+async def test_a_flapping_registry_is_reported_as_down_only_once_pulls_fall_back(start):
+    mirror = await start()
+    upstreams = mirror.resolver.upstreams
+    await mirror.resolve()
+    mirror.is_server_error = True
+    await mirror.pull(OLD)
+    assert (await mirror.resolve(), upstreams.considered_down()) == (404, [])
+
+    mirror.clock_offset = 61
+    assert (await mirror.resolve(), upstreams.considered_down()) == (OLD.root.digest, [NAME.registry])
+
+
 async def test_an_anonymous_200_keeps_overruling_an_import(start):
     mirror = await start()
     await mirror.add(OLD)
