@@ -26,7 +26,7 @@ SEED_TIMEOUT = 1.0
 """Seconds after startup to wait for a seed before reporting ready without one."""
 
 MAX_REMEDIES = 3
-"""Seeds whose remedy is shown."""
+"""Maximum number of failed seeds for which a suggested fix is shown."""
 
 POOR_HEALTH = 3
 """Lifeguard score above which this node is considered overloaded."""
@@ -41,10 +41,10 @@ class Readiness:
 
     store: ContentStore
     needs_seed: Callable[[], bool]
-    """Whether the settings name another node."""
+    """Returns whether the configured seeds include a node other than this one."""
 
     has_company: Callable[[], bool]
-    """Whether a seed was reached, or another member is known."""
+    """Returns whether this node has reached a seed or knows another member."""
 
     remembered: Sequence[str]
     """Member addresses from before the restart. Empty if discovery lists all nodes."""
@@ -89,13 +89,13 @@ class Readiness:
         yield self._isolation() or Check.SEEDS.ok(summary)
 
     def _isolation(self) -> Finding | None:
-        """Return a finding if this node expects peers and has found none."""
+        """Return a warning or failure if this node expects peers and has found none."""
         if self.has_company():
             return None
         if self.needs_seed():
             failures = self.seed_failures()
-            reasons = [f"{one.seed}: {one.reason}" for one in failures]
-            remedies = list(dict.fromkeys(one.remedy for one in failures[:MAX_REMEDIES]))
+            reasons = [f"{failure.seed}: {failure.reason}" for failure in failures]
+            remedies = list(dict.fromkeys(failure.remedy for failure in failures[:MAX_REMEDIES]))
             return Check.SEEDS.fail(
                 f"no seed reached ({some_of(reasons)})" if reasons else "no seed reached yet",
                 "; ".join(remedies) or "wait a moment, or check that the seeds are running",
@@ -105,7 +105,7 @@ class Readiness:
             return None
         return Check.SEEDS.warn(
             f"this node is alone: its former peers at {some_of(self.remembered)} do not respond",
-            "check that they are running; if they were removed, do nothing",
+            "check that those nodes are running; if they were removed, no action is needed",
             cause="former peers do not respond",
         )
 
@@ -139,7 +139,8 @@ class NodeChecks:
         except ConfigError as exc:
             yield Check.SETTINGS.fail(
                 f"this node cannot restart: {str(exc).partition('; ')[0]}",
-                "restore the file from another node, or the Secret; a new key would isolate this node",
+                "restore the key file from another node or from the Secret; a new key would isolate this "
+                "node",
             )
         else:
             yield Check.SETTINGS.ok("the cluster key file is valid")
@@ -169,7 +170,8 @@ class NodeChecks:
         if self._local_health() > POOR_HEALTH:
             return Check.NODE.warn(
                 "this node misses acks that other members receive",
-                f"give it more CPU (the machine has {os.cpu_count()} cores), or check its network",
+                f"give the mirror more CPU (the machine has {os.cpu_count()} cores), or check this node's "
+                "network",
             )
         return Check.NODE.ok("the node is running and responsive")
 
@@ -185,5 +187,5 @@ class NodeChecks:
 def plaintext_remedy(config: NodeConfig) -> str:
     """Return the next step in the migration from plaintext to a cluster key."""
     if config.cluster_key_file is None:
-        return "give --cluster-key-file to all nodes"
+        return "set --cluster-key-file on all nodes"
     return "once all nodes have the key, remove --plaintext"

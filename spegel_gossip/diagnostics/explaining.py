@@ -47,16 +47,16 @@ from spegel_gossip.stores.content import local_manifest
 from spegel_gossip.util.findings import Check, some_of
 
 MAX_PARTS: Final = 256
-"""Blobs explained per image. The largest images have half as many."""
+"""Maximum number of blobs listed per image, about twice as many as the largest images have."""
 
 MAX_PLATFORMS: Final = 4
-"""Platforms shown for an index that has none for this machine."""
+"""Maximum number of platforms listed for a multi-platform image that does not support this machine."""
 
 _PULLED: Final = ("config", "layer")
 
 
 def from_registry(why: str, remedy: str = "") -> DecisionShape:
-    """Return the decision to use the registry. A remedy marks it as avoidable."""
+    """Build a decision that a pull would use the registry. `remedy` says how to avoid that, if possible."""
     decision: DecisionShape = {"source": "upstream", "members": [], "why": why}
     if remedy:
         decision["remedy"] = remedy
@@ -81,7 +81,7 @@ class Explainer:
     async def explain(self, query: Mapping[str, str]) -> ExplainShape:
         text = query.get("image", "")
         if not text:
-            raise InvalidReferenceError(text, "give an image name or a digest as ?image=")
+            raise InvalidReferenceError(text, "pass an image name or a digest as ?image=")
         shape: ExplainShape = {"image": text, "node": self._parts.config.node_name, "parts": []}
         key = parse_key(text)
         name = _name_of(text, key)
@@ -119,7 +119,7 @@ class Explainer:
         now, arrivals, held = trio.current_time(), self._parts.reports.arrivals, self._parts.store.blobs()
         if is_stored and self._use is not None and not self._use.keeps_layers:
             return None  # the byte counts were discarded with the layers
-        pull = arrivals.last_pull((one for one in blobs if one in held or not is_stored), now)
+        pull = arrivals.last_pull((digest for digest in blobs if digest in held or not is_stored), now)
         if pull is None:
             return None
         # Only the requested blobs count: containerd skips a layer that it has already unpacked.
@@ -146,10 +146,12 @@ class Explainer:
     def _is_growing(self, digests: Sequence[Digest]) -> bool:
         parts, now = self._parts, trio.current_time()
         downloads = parts.lookup.fetches.node.downloads.arriving()
-        growing = {one.digest for one in downloads if now - one.touched_at < STALL_TIMEOUT}
+        growing = {download.digest for download in downloads if now - download.touched_at < STALL_TIMEOUT}
         # Progress is tracked only with the swarm.
         return any(
-            one in parts.store.partials() for one in digests if one in growing or not parts.config.swarm
+            digest in parts.store.partials()
+            for digest in digests
+            if digest in growing or not parts.config.swarm
         )
 
     def _received(self, digests: Sequence[Digest]) -> tuple[int, int, list[str]]:
@@ -157,7 +159,9 @@ class Explainer:
         parts, arrivals = self._parts, self._parts.reports.arrivals
         upstream, peers = arrivals.upstream_and_peers(digests)
         senders = [name for digest in digests for name in parts.fetcher.senders(digest)]
-        parents = {one.digest: one.parent for one in parts.lookup.fetches.node.downloads.arriving()}
+        parents = {
+            download.digest: download.parent for download in parts.lookup.fetches.node.downloads.arriving()
+        }
         for digest in digests:
             if (status := parts.store.partials().get(digest)) is None:
                 continue
@@ -186,8 +190,8 @@ class Explainer:
             "observed_at": 0.0 if known is None else known.observed_at,
             "purged_at": view.purged_at,
             "namings": [
-                {"digest": one.digest, "observed_at": one.observed_at, "holders": list(one.holders)}
-                for one in view.namings
+                {"digest": naming.digest, "observed_at": naming.observed_at, "holders": list(naming.holders)}
+                for naming in view.namings
             ],
             "owners": self._owners(view),
             "holders": [self._holder(holder) for holder in view.holders],
@@ -198,7 +202,7 @@ class Explainer:
     async def _decide_tag(
         self, name: TagName, view: KeyView, bypass: DecisionShape | None
     ) -> tuple[DecisionShape, Observation | None]:
-        """Return who resolves a tag, and the digest that the cluster has for it."""
+        """Return whether the registry or the cluster would resolve a tag, and the cluster's digest for it."""
         excluded = self._exclusion(name.registry, name.repository, name) or bypass
         if excluded is not None:
             return excluded.copy(), None
@@ -215,7 +219,7 @@ class Explainer:
         try:
             answer = (await self._tags.acceptable(name, policy, now))[0]
         except TagPolicyError as exc:
-            remedy = "give a --tag-policy that lets the cluster resolve it" if policy.is_never else ""
+            remedy = "set a --tag-policy that lets the cluster resolve this tag" if policy.is_never else ""
             return from_registry(exc.why, remedy), None
         except RoutingError as exc:
             return self._not_found(exc, view), None
@@ -234,12 +238,12 @@ class Explainer:
         return {"source": holder if is_served else "upstream", "members": [], "why": why}, known
 
     def _not_found(self, failure: RoutingError, view: KeyView) -> DecisionShape:
-        """Explain why no holder is available."""
+        """Explain why no peer can serve the content, so that a pull would use the registry."""
         if view.purged_at > 0:
             return from_registry("the tag was purged, and no node has pulled it since")
         for holder in view.holders:
             if (trouble := self._parts.gossip.tcp_failure(holder.name)) is not None:
-                why = f"{holder.name} has it but is unreachable over TCP: {trouble.symptom}"
+                why = f"{holder.name} has a copy but is unreachable over TCP: {trouble.symptom}"
                 return from_registry(why, trouble.remedy())
         if failure.remedy:
             return from_registry(str(failure), failure.remedy)
@@ -248,7 +252,9 @@ class Explainer:
             for finding in self._parts.diagnosis.findings():
                 if finding.check is Check.SEEDS and finding.remedy:
                     return from_registry(finding.summary, finding.remedy)
-            return from_registry("this node knows no other node", "if there are others, give one as --seed")
+            return from_registry(
+                "this node knows no other node", "if there are other nodes, pass one as --seed"
+            )
         if type(failure) is NoHolderError:
             return from_registry(f"none of {some_of(names)} has a complete copy")
         return from_registry(str(failure))
@@ -261,9 +267,9 @@ class Explainer:
             return [_ImagePart("manifest", root), *_children(manifest)]
         parts = [_ImagePart("index", root)]
         for entry in images_for(platform.machine(), manifest):
-            one = entry.descriptor
-            parts.append(_ImagePart("manifest", one.digest, one.size, str(entry.platform or "")))
-            image = await self._manifest(one.digest)
+            child = entry.descriptor
+            parts.append(_ImagePart("manifest", child.digest, child.size, str(entry.platform or "")))
+            image = await self._manifest(child.digest)
             parts += [] if image is None else _children(image)
         return parts[:MAX_PARTS]
 
@@ -273,7 +279,7 @@ class Explainer:
         try:
             return parse_manifest_untrusted(await self._parts.fetcher.fetch_manifest(digest, may_lease=False))
         except SpegelGossipError:
-            # Not a manifest, or not available. The survey shows which.
+            # The blob is not a manifest, or is unavailable. The directory lookup that follows shows which.
             return None
 
     async def _explain_all(
@@ -305,7 +311,7 @@ class Explainer:
             if excluded is not None:
                 return excluded
         if digest in parts.store.blobs():
-            return {"source": "local", "members": [], "why": "held here"}
+            return {"source": "local", "members": [], "why": "stored on this node"}
         advice = view.advice if parts.config.swarm else None
         try:
             advice = await preview(digest, advice, parts.lookup, can_reach=parts.lookup.fetches.can_reach)
@@ -356,12 +362,12 @@ class Explainer:
                 "name": name,
                 "zone": member.record.zone if (member := self._parts.gossip.get(name)) else "",
                 "state": self._state_of(name),
-                "offset": one.offset,
-                "total": one.total,
-                "reads_from": view.name_of(one.parent) or "",
+                "offset": download.offset,
+                "total": download.total,
+                "reads_from": view.name_of(download.parent) or "",
             }
-            for one in view.arrivals
-            if (name := view.name_of(one.holder))
+            for download in view.arrivals
+            if (name := view.name_of(download.holder))
         ]
 
     def _state_of(self, name: str) -> str:
@@ -370,7 +376,10 @@ class Explainer:
 
 
 def _name_of(text: str, key: Digest | TagName) -> Reference | None:
-    """Return the name that a runtime resolves, where a digest overrides the tag; None for a bare digest."""
+    """Return the image name that a runtime would resolve, or None if `text` is only a digest.
+
+    If `text` has both a tag and a digest, the tag is dropped.
+    """
     if isinstance(key, TagName):
         return Reference(key.registry, key.repository, key.tag, None)
     return pinned(Reference.parse(text), key) if "@" in text else None
@@ -379,20 +388,20 @@ def _name_of(text: str, key: Digest | TagName) -> Reference | None:
 def _leases(view: KeyView) -> list[ExplainedLeaseShape]:
     return [
         {
-            "holder": view.name_of(one.holder) or "",
-            "offset": one.offset,
-            "total": one.total,
-            "age": one.lease_age_ms / 1000,
+            "holder": view.name_of(download.holder) or "",
+            "offset": download.offset,
+            "total": download.total,
+            "age": download.lease_age_ms / 1000,
         }
-        for one in view.arrivals
-        if one.lease_age_ms is not None
+        for download in view.arrivals
+        if download.lease_age_ms is not None
     ]
 
 
 def _children(manifest: Manifest) -> list[_ImagePart]:
     configs = [] if manifest.config is None else [manifest.config]
-    parts = [("config", one) for one in configs] + [("layer", one) for one in manifest.layers]
-    return [_ImagePart(role, one.digest, one.size) for role, one in parts]
+    parts = [("config", config) for config in configs] + [("layer", layer) for layer in manifest.layers]
+    return [_ImagePart(role, blob.digest, blob.size) for role, blob in parts]
 
 
 def images_for(machine: str, index: Manifest) -> list[IndexEntry]:

@@ -1,4 +1,4 @@
-"""The components of a node whose state diagnostics read."""
+"""Declares the node components that the diagnostics package inspects."""
 
 from dataclasses import dataclass
 
@@ -19,7 +19,7 @@ from spegel_gossip.util.findings import Diagnosis
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InspectedParts:
-    """The input of `Snapshots` and `Explainer`, supplied by the node."""
+    """The running node's components, from which `Snapshots` and `Explainer` read their data."""
 
     config: NodeConfig
     store: ContentStore
@@ -34,4 +34,4 @@ class InspectedParts:
     transfer_server: TransferServer
     reach: Reach
     diagnosis: Diagnosis
-    """Collects the findings of every component that checks itself."""
+    """Collects the health check results of all components."""

@@ -30,7 +30,7 @@ RECHECK_INTERVAL: Final = 5.0
 """Seconds until the first check, and between checks while one fails."""
 
 CONNECT_TIMEOUT: Final = 1.2
-"""Seconds, enough for one retransmitted SYN."""
+"""Seconds allowed for a test connection to the mirror's port, enough for one retransmitted SYN."""
 
 
 class MirrorUse:
@@ -43,7 +43,7 @@ class MirrorUse:
         self._runtime = "Docker" if self._is_docker else "containerd"
         self._problems: list[Finding] = []
         self._explained: set[Bypass] = set()
-        """Bypasses whose cause was found. They are reported through that cause, and end with it."""
+        """Pulls that bypassed the mirror for a known cause. Only the cause is reported, until it is fixed."""
 
         self._limiter = trio.CapacityLimiter(1)
 
@@ -57,7 +57,7 @@ class MirrorUse:
         bypasses = self._pulls.bypasses()
         self._explained.intersection_update(bypasses)
         self._problems = await trio.to_thread.run_sync(
-            self._inspect, [one.name.registry for one in bypasses], limiter=self._limiter
+            self._inspect, [bypass.name.registry for bypass in bypasses], limiter=self._limiter
         )
         if self._problems or self._configuration_problem():
             self._explained.update(bypasses)
@@ -71,8 +71,12 @@ class MirrorUse:
         if self._pulls.has_requests:
             yield Check.HOSTS_READ.ok(f"{self._runtime} pulls through the mirror")
         # A Docker build resolves its base images without storing them.
-        stalled = [one for one in self._pulls.stalled() if not self._is_docker or self._pulls.pending(one)]
-        if names := [str(one.name) for one in stalled]:
+        stalled = [
+            attempt
+            for attempt in self._pulls.stalled()
+            if not self._is_docker or self._pulls.pending(attempt)
+        ]
+        if names := [str(attempt.name) for attempt in stalled]:
             yield Check.IMAGE.warn(
                 f"the pull of {some_of(names)} failed or stalled",
                 f"run `spegel-gossip doctor {names[0]}` for the cause",
@@ -81,24 +85,36 @@ class MirrorUse:
 
     @property
     def keeps_layers(self) -> bool:
-        return not any(one.check is Check.LAYERS_KEPT and one.level is Level.FAIL for one in self.findings())
+        return not any(
+            finding.check is Check.LAYERS_KEPT and finding.level is Level.FAIL for finding in self.findings()
+        )
 
     async def obstacle(self, registry: str) -> Finding | None:
-        """Return why pulls from a registry bypass the mirror; None if they are not known to."""
+        """Return the problem that makes the runtime bypass the mirror for a registry.
+
+        Return None if no such problem is known.
+        """
         found = self._configuration_problem() or await trio.to_thread.run_sync(
             lambda: self._check_node() or self._check_files(registry), limiter=self._limiter
         )
-        unexplained = [one for one in self._unexplained() if one.name.registry == registry]
+        unexplained = [bypass for bypass in self._unexplained() if bypass.name.registry == registry]
         return found or (self._bypass_finding(unexplained) if unexplained else None)
 
     def _configuration_problem(self) -> Finding | None:
         found = self._configuration.findings() if self._is_cri else ()
-        return next((one for one in found if one.check is Check.HOSTS_READ and one.level is Level.FAIL), None)
+        return next(
+            (
+                finding
+                for finding in found
+                if finding.check is Check.HOSTS_READ and finding.level is Level.FAIL
+            ),
+            None,
+        )
 
     def _unexplained(self) -> list[Bypass]:
         if self._problems or self._configuration_problem():
             return []
-        return [one for one in self._pulls.bypasses() if one not in self._explained]
+        return [bypass for bypass in self._pulls.bypasses() if bypass not in self._explained]
 
     def _bypass_finding(self, bypasses: Sequence[Bypass]) -> Finding:
         if self._is_docker:
@@ -110,8 +126,8 @@ class MirrorUse:
             remedy += "; `ctr` uses the mirror only with --hosts-dir"
         return Check.HOSTS_READ.fail(
             f"{self._runtime} is bypassing the mirror: it pulled "
-            f"{some_of([str(one.name) for one in bypasses])} without any request to the mirror",
-            f"{remedy}. The next pull through the mirror clears this",
+            f"{some_of([str(bypass.name) for bypass in bypasses])} without any request to the mirror",
+            f"{remedy}. This failure clears after the next pull through the mirror",
             age=trio.current_time() - bypasses[0].pulled_at,
             cause=BYPASSED,
         )
@@ -121,15 +137,18 @@ class MirrorUse:
     def _inspect(self, bypassed: Sequence[str]) -> list[Finding]:
         if (found := self._check_node() or self._check_files()) is not None:
             return [found]
-        problems = [one for registry in bypassed if (one := self._check_files(registry)) is not None]
+        problems = list(filter(None, map(self._check_files, bypassed)))
         if self._config.write_hosts or self._config.mirror_registries:
             return problems
         # The operator maintains the files, and may have left these registries out on purpose.
         advice = "; if this is intended, list the mirrored registries with --mirror-registry"
-        return [replace(one, level=Level.WARN, remedy=one.remedy + advice) for one in problems]
+        return [replace(problem, level=Level.WARN, remedy=problem.remedy + advice) for problem in problems]
 
     def _check_node(self) -> Finding | None:
-        """Return a fault that affects all registries. A request from the runtime overrules a prediction."""
+        """Return a problem that makes the runtime bypass the mirror for all registries, or None.
+
+        The runtime's configuration is not checked once the mirror has received a request from it.
+        """
         config = self._config
         if (closed := check_port(config.registry_listen)) is not None:
             return closed
@@ -156,7 +175,7 @@ class MirrorUse:
 
 
 def check_port(listener: Address) -> Finding | None:
-    """Connect to the mirror's own listener, through the local firewall. Blocks."""
+    """Return a failure if this node cannot connect to the mirror's port. This call blocks."""
     url = urlsplit(mirror_url(listener))
     try:
         socket.create_connection((url.hostname, listener.port), CONNECT_TIMEOUT).close()

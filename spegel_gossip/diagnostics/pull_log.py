@@ -1,6 +1,7 @@
-"""Matches the runtime's requests to the mirror with the content that then arrives in the store.
+"""Detects failed pulls and pulls that bypassed the mirror.
 
-A request without an image is a failed pull. An image without a request is a pull that bypassed the mirror.
+The runtime's requests are compared with the content that appears in the store. A request that produces no
+image is a failed pull. An image that appears without a request has bypassed the mirror.
 """
 
 from __future__ import annotations
@@ -39,11 +40,14 @@ FAILURE_TTL: Final = 600.0
 BYPASS_TTL: Final = 3_600.0
 
 SETTLING_TIME: Final = 2.0
-"""Seconds after a start or a reconnect in which new content may stem from an earlier request."""
+"""Seconds after connecting to the store during which new content does not count as bypassing the mirror.
+
+That content may have been requested before the mirror started.
+"""
 
 SAMPLE_INTERVAL: Final = 4.0
 MAX_SAMPLES: Final = 3
-"""Directory queries per long-running pull, to learn whether it is waiting for the registry."""
+"""Maximum number of lookups per long-running pull to find out whether it is waiting for the registry."""
 
 MAX_PULLS: Final = 256
 MAX_BLOBS: Final = 4_096
@@ -51,7 +55,7 @@ MAX_BLOBS: Final = 4_096
 
 @dataclass(slots=True)
 class Attempt:
-    """The latest pull of a name."""
+    """The runtime's latest attempt to pull an image."""
 
     name: Reference
     started_at: float
@@ -70,7 +74,7 @@ class Bypass:
 
 @dataclass(slots=True)
 class _Repository:
-    """Blob requests name only the repository, so concurrent pulls from it share their progress."""
+    """The combined progress of all pulls from one repository. Blob requests do not name their image."""
 
     latest: Attempt | None = None
     pending: BoundedTable[Digest, float] = field(default_factory=lambda: BoundedTable(MAX_PULLS))
@@ -83,10 +87,10 @@ class _Repository:
 @dataclass(eq=False, kw_only=True)
 class PullLog:
     blobs: Container[Digest]
-    """A live view of the store."""
+    """A live view of the digests in the local store."""
 
     is_pulled: Callable[[ImageChanged], Awaitable[bool]]
-    """Whether the runtime pulled an image from a registry that should use the mirror."""
+    """Returns whether an image was pulled from one of the registries that the mirror is configured for."""
 
     has_complete_copy: Callable[[Digest], Awaitable[bool]]
     wall_clock: Callable[[], float]
@@ -154,7 +158,7 @@ class PullLog:
                 pass
 
     def _record_progress(self, digest: Digest) -> list[_Repository]:
-        waiting = [one for one in self._repositories.values() if digest in one.pending]
+        waiting = [repository for repository in self._repositories.values() if digest in repository.pending]
         for repository in waiting:
             repository.active_at = trio.current_time()
         return waiting
@@ -172,7 +176,10 @@ class PullLog:
             self._bypasses[image.name.registry] = Bypass(image.name, trio.current_time())
 
     async def run(self) -> None:
-        """Sample the directory during long downloads. Afterwards it no longer shows who waited for whom."""
+        """During long downloads, periodically check whether any node has the blob being downloaded.
+
+        If none has, the pull is limited by the registry. This cannot be determined after the pull.
+        """
         while True:
             await self._has_downloads.wait()
             self._has_downloads = trio.Event()
@@ -189,7 +196,7 @@ class PullLog:
                         attempt.samples = MAX_SAMPLES
 
     def was_registry_bound(self, blobs: Iterable[Digest]) -> bool:
-        """Whether a pull waited for one of these while no node had it. Peers then only relay the registry."""
+        """Return whether a pull had to wait for the registry because no node had one of these blobs."""
         return any(digest in self._registry_bound for digest in blobs)
 
     def attempt(self, name: Reference) -> Attempt | None:
@@ -221,8 +228,12 @@ class PullLog:
                 yield attempt
 
     def bypasses(self) -> list[Bypass]:
-        """Return the latest bypass of each registry for which the mirror has had no request since."""
-        return [one for one in self._bypasses.values() if trio.current_time() - one.pulled_at < BYPASS_TTL]
+        """Return, per registry, the latest pull that bypassed the mirror, unless a later pull used it."""
+        return [
+            bypass
+            for bypass in self._bypasses.values()
+            if trio.current_time() - bypass.pulled_at < BYPASS_TTL
+        ]
 
     def _idle_time(self, attempt: Attempt) -> float:
         repository = self._repository(attempt.name)

@@ -49,16 +49,15 @@ from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.version import __version__
 
 MAX_SHOWN: Final = 50
-"""Transfers or images listed in one snapshot; the rest are only counted."""
+"""Maximum number of transfers or images listed in one response. The rest are only counted."""
 
 IMAGES_INTERVAL: Final = 10.0
-"""Seconds for which the images' holder counts are cached."""
+"""Seconds for which the image list, with each image's number of copies, is cached."""
 
 MAX_CONCURRENT_LOOKUPS: Final = 16
-"""Concurrent directory lookups."""
 
 MAX_SIZES: Final = 1_024
-"""Cached image sizes. Manifests are immutable, so entries never expire."""
+"""Maximum number of cached image sizes. Manifests are immutable, so entries never expire."""
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -66,7 +65,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class Snapshots:
-    """Builds the documents in `admin.shapes` from the running components."""
+    """Builds the JSON responses defined in `admin.shapes` from the node's running components."""
 
     def __init__(self, parts: InspectedParts, *, started_at: float) -> None:
         self._parts = parts
@@ -77,7 +76,7 @@ class Snapshots:
         self._images_lock = trio.Lock()
 
     def by_name(self) -> dict[str, Snapshot]:
-        """Return the snapshots that the status port may serve, by route name."""
+        """Return the read-only handlers that the status port may serve, by route name."""
         return {
             "members": self.members,
             "ring": self.ring,
@@ -97,7 +96,9 @@ class Snapshots:
             "cluster": self._parts.config.cluster_name,
             "self": own,
             "local_health": gossip.status().local_health,
-            "conflicts": [{"address": str(one.address), "boot": one.boot} for one in gossip.conflicts],
+            "conflicts": [
+                {"address": str(conflict.address), "boot": conflict.boot} for conflict in gossip.conflicts
+            ],
             "members": [
                 _member(detail, gossip.tcp_failure(detail.member.name), is_self=detail.member.name == own)
                 for detail in sorted(gossip.details(), key=lambda detail: detail.member.name)
@@ -126,7 +127,7 @@ class Snapshots:
         return shape
 
     async def holders(self, query: Mapping[str, str]) -> HoldersShape:
-        """Query the owners of `key` for its holders."""
+        """Return the nodes that hold the digest or tag in the `key` query parameter."""
         text = query.get("key", "")
         if not text:
             raise InvalidReferenceError(text, "pass a digest or an image name as ?key=")
@@ -166,7 +167,7 @@ class Snapshots:
                 }
                 for view in leases.views(trio.current_time())
             ],
-            "fetching": [str(one.digest) for one in fetches.node.downloads.leases()],
+            "fetching": [str(lease.digest) for lease in fetches.node.downloads.leases()],
             "waiting": leases.waiting(),
             "counts": {
                 "granted": leases.counts["granted"],
@@ -225,14 +226,17 @@ class Snapshots:
         return {"node": self._parts.config.node_name, "findings": self._findings()}
 
     async def examine(self, query: Mapping[str, str]) -> FindingsShape:
-        """Rerun the active checks first. They send requests, so only the admin socket offers this."""
+        """Rerun the health checks and return their results.
+
+        Some checks send network requests, so this is available only on the admin socket.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._parts.diagnosis.refresh)
             nursery.start_soon(self._parts.gossip.check_connectivity)
         return await self.findings(query)
 
     def _findings(self) -> list[FindingShape]:
-        return [finding_shape(one) for one in self._parts.diagnosis.findings()]
+        return [finding_shape(finding) for finding in self._parts.diagnosis.findings()]
 
     def _store(self) -> StoreShape:
         store = self._parts.store
@@ -249,8 +253,8 @@ class Snapshots:
 
     async def activity(self, _query: Mapping[str, str]) -> ActivityShape:
         """Return the transfers that this node takes part in or has granted a lease for."""
-        by_target = {(one["digest"], one["target"]): one for one in self._transfers()}
-        moving = sorted(by_target.values(), key=lambda one: one["digest"])
+        by_target = {(transfer["digest"], transfer["target"]): transfer for transfer in self._transfers()}
+        moving = sorted(by_target.values(), key=lambda transfer: transfer["digest"])
         upstream, peers = self._parts.reports.arrivals.upstream_and_peers()
         uptime = round(trio.current_time() - self._started_at, 1)
         return {
@@ -261,10 +265,10 @@ class Snapshots:
         }
 
     async def images(self, _query: Mapping[str, str]) -> ImagesShape:
-        """Return this node's complete images, newest first, with their holder counts."""
+        """Return this node's complete images, newest first, each with its number of copies in the cluster."""
         async with self._images_lock:
             if trio.current_time() >= self._images_until:
-                tags = sorted(self._parts.store.tags().values(), key=lambda one: one.updated_at, reverse=True)
+                tags = sorted(self._parts.store.tags().values(), key=lambda tag: tag.updated_at, reverse=True)
                 self._images = {
                     "images": await self._describe_images(tags[:MAX_SHOWN]),
                     "more": max(0, len(tags) - MAX_SHOWN),
@@ -288,7 +292,7 @@ class Snapshots:
             total = parts.store.blobs().get(served, 0) if growing is None else growing.total
             for reader in readers:
                 yield _transfer(text, "node", own, reader, None, total)
-        sources = {one.digest: one for one in fetches.node.downloads.arriving()}
+        sources = {download.digest: download for download in fetches.node.downloads.arriving()}
         for blob, status in parts.store.partials().items():
             known = sources.get(blob)
             parent = "" if known is None else known.parent
@@ -307,7 +311,7 @@ class Snapshots:
                 "size": await self._size(tag.target.digest),
                 # A filtered tag is not advertised, but this node still holds it.
                 "nodes": len(complete | {self._parts.config.node_name}),
-                "has_more": any(len(one.holders) >= MAX_HOLDERS_ANSWERED for one in view.owners),
+                "has_more": any(len(owner.holders) >= MAX_HOLDERS_ANSWERED for owner in view.owners),
             }
 
         return await each(tags, describe)
@@ -319,10 +323,10 @@ class Snapshots:
             size, top = 0, await local_manifest(self._parts.store, root)
             if top is not None and top.kind is ManifestKind.INDEX:
                 blobs = self._parts.store.blobs()
-                for child in [one.digest for one in top.children if one.digest in blobs]:
+                for child in [child.digest for child in top.children if child.digest in blobs]:
                     size += await self._size(child)
             elif top is not None:
-                size = sum({one.digest: one.size for one in top.children}.values())
+                size = sum({child.digest: child.size for child in top.children}.values())
             self._sizes[root] = size
         return size
 

@@ -31,7 +31,7 @@ INITIAL_SEED_TIMEOUT = 1.0
 """Seconds to wait for seed resolution at startup, so that slow DNS does not delay the node."""
 
 _ANYWHERE = ("192.0.2.1", "2001:db8::1")
-"""Documentation addresses (RFC 5737, RFC 3849): they follow the default route."""
+"""Reserved addresses (RFC 5737, RFC 3849), used to find the source address of the default route."""
 
 _ANY_PORT = 9
 
@@ -96,7 +96,7 @@ class Advertising:
         ]
 
     def findings(self) -> Iterator[Finding]:
-        """Yield a finding for each failing seed source, for a node that has joined anyway."""
+        """Yield a `doctor` warning for each failing seed source. Used once the node has joined a cluster."""
         for source, problem in self._seeds.failures.items():
             check = Check.API_SERVER if _asks_kubernetes(source) else Check.SEEDS
             yield check.warn(
@@ -118,7 +118,7 @@ class Advertising:
         self._problem = ""
         # During a brief network outage only loopback remains. Do not advertise that.
         if addresses != self._addresses and not _is_loopback(addresses):
-            log.info("advertised addresses changed", addresses=[str(one) for one in addresses])
+            log.info("advertised addresses changed", addresses=[str(address) for address in addresses])
             self._addresses = addresses
             self._on_change(addresses)
         return seeds
@@ -143,11 +143,11 @@ def _asks_kubernetes(source: str) -> bool:
 def _remedy(source: str) -> str:
     if _asks_kubernetes(source):
         return "allow this node to reach the API server, or use --seed-dns instead"
-    return f"correct {source}, or the DNS of this machine"
+    return f"correct {source}, or check this machine's DNS configuration"
 
 
 def _is_loopback(addresses: Sequence[Address]) -> bool:
-    return all(ipaddress.ip_address(one.host).is_loopback for one in addresses)
+    return all(ipaddress.ip_address(address.host).is_loopback for address in addresses)
 
 
 def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFACES) -> list[str]:
@@ -172,7 +172,7 @@ def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFAC
         # Skip default routes, and routes that cannot lead to a peer.
         if net.prefixlen and name != "lo" and not (net.is_link_local or net.is_multicast)
     ]
-    return [str(next(iter(net.hosts()))) for _, net in sorted(found, key=lambda one: one[0])]
+    return [str(next(iter(net.hosts()))) for _, net in sorted(found, key=lambda ranked: ranked[0])]
 
 
 def _rank(interface: Path) -> int:
@@ -218,7 +218,11 @@ def own_addresses(
 
     towards_seeds = sources_towards(seed.host for seed in seeds)
     # An address is local if the kernel picks it as the source for reaching it.
-    still_ours = [one.host for one in held if _is_routable(one.host) and source_towards(one.host) == one.host]
+    still_ours = [
+        address.host
+        for address in held
+        if _is_routable(address.host) and source_towards(address.host) == address.host
+    ]
     confirmed = [host for host in still_ours if host in towards_seeds]
     usable = (
         [*confirmed, *towards_seeds, *still_ours]

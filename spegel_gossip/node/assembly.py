@@ -268,7 +268,7 @@ def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> lis
 
 
 def _names_all(config: NodeConfig) -> bool:
-    """Return whether discovery lists every node, so that remembered members add nothing."""
+    """Return whether DNS or Kubernetes discovery is configured, either of which lists every node."""
     return bool(config.seed_dns or config.kubernetes_service)
 
 
@@ -294,7 +294,7 @@ def _concerns(config: NodeConfig, record: MemberRecord) -> list[str]:
     if not config.plaintext:
         return []
     addresses = ", ".join(str(address) for address in record.addresses)
-    return [f"plaintext: anyone who can reach {addresses} is trusted; {plaintext_remedy(config)}"]
+    return [f"plaintext mode trusts any host that can reach {addresses}; {plaintext_remedy(config)}"]
 
 
 def make_puller(config: NodeConfig, store: ContentStore) -> ImagePuller:

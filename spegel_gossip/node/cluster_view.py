@@ -1,4 +1,4 @@
-"""Connects the cluster view to the components that this node's reports come from."""
+"""Builds this node's reports for the cluster-wide status page and commands."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from spegel_gossip.stores.content import ContentEvent
 from spegel_gossip.util.findings import Finding, Level
 
 REFRESH_TIMEOUT = 2.2
-"""Seconds for the active checks, which must end before the request for the report times out."""
+"""Seconds allowed for rerunning health checks, so that the peer's request for a report does not time out."""
 
 
 class Reporter:
-    """Produces this node's reports."""
+    """Produces the health, pull progress and image reports that other nodes request from this node."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts

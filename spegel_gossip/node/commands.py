@@ -50,16 +50,16 @@ class KeyringControl:
         """Return the keys in use, by their fingerprints."""
         file, keyring = self._need_file(), self._credentials.keyring
         if keyring is None:
-            raise KeyringChangeError(f"{file.path} was not read")
+            raise KeyringChangeError(f"the key file {file.path} has not been loaded")
         return self._shape(file, keyring)
 
     async def _change(self, verb: str, name: str, arguments: Mapping[str, str]) -> KeyringShape:
-        """Add a key, or use or remove one by its fingerprint."""
+        """Add a key to the keyring, make a key the primary one, or remove a key, depending on `verb`."""
         file = self._need_file()
         change = {"add": file.add, "use": file.use, "remove": file.remove}[verb]
         keyring = await trio.to_thread.run_sync(change, arguments.get(name, ""))
         self._credentials.keyring = keyring
-        log.info("the keyring was changed by command", change=verb, keys=len(keyring.keys))
+        log.info("keyring changed by an admin command", change=verb, keys=len(keyring.keys))
         return self._shape(file, keyring)
 
     def _need_file(self) -> KeyringFile:
@@ -83,13 +83,13 @@ async def purge(lookup: Lookup, arguments: Mapping[str, str]) -> PurgeShape:
     """Purge the tag in the `tag` argument from the whole cluster."""
     name = parse_key(arguments.get("tag", ""))
     if not isinstance(name, TagName):
-        raise InvalidReferenceError(str(name), "a digest is immutable: only tags are purged")
+        raise InvalidReferenceError(str(name), "only tags can be purged, because a digest is immutable")
     view = await lookup.purge(name)
     return {"tag": str(view.name), "at": view.at, "members": view.members, "told": view.told}
 
 
 class Prefetching:
-    """Coordinates the prefetches started on this node, and serves pull requests from other nodes."""
+    """Coordinates the prefetches started on this node, and pulls images for those started on other nodes."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts

@@ -15,7 +15,10 @@ from spegel_gossip.stores.content import ContentStore, ImageChanged
 
 
 def make_pull_log(parts: InspectedParts) -> PullLog:
-    """Return a log that receives the mirror's requests. The caller feeds it the store's events."""
+    """Create the log of recent pulls and subscribe it to the mirror's requests.
+
+    The caller must also pass it the content store's events.
+    """
     registries = {url.host for url in parts.config.mirror_registries}
 
     async def is_pulled(image: ImageChanged) -> bool:
@@ -37,7 +40,7 @@ def make_pull_log(parts: InspectedParts) -> PullLog:
 
 
 def follow_configuration(config: NodeConfig, store: ContentStore) -> ConfigurationFollower | None:
-    """Return None on a node without containerd."""
+    """Return a watcher for containerd's configuration, or None if this node does not use containerd."""
     if not isinstance(store, ContainerdStore):
         return None
     writes_for_cri = config.write_hosts and config.containerd_namespace == CRI_NAMESPACE

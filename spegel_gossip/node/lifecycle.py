@@ -120,7 +120,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     await nursery.start(admin.run)
     nursery.start_soon(run_lateness_probe, checks.froze)
     nursery.start_soon(export_findings, parts.diagnosis.findings)
-    # The resolver comes first: an image's facts are published no later than its tag.
+    # The resolver comes first, so that an image's origin is published no later than its tag.
     listeners: list[Emit] = [
         parts.resolver.on_content,
         parts.lookup.on_content,
@@ -176,7 +176,10 @@ def _hosts_config(config: NodeConfig) -> HostsConfig:
 
 
 def _withdraw_if_port_taken(config: NodeConfig) -> None:
-    """Stop containerd from sending its pulls to another program that listens on the registry port."""
+    """Remove the mirror from hosts.toml if another program listens on the registry port.
+
+    containerd would otherwise send its pulls to that program.
+    """
     if bind_error(config.registry_listen) != errno.EADDRINUSE or has_listener(config.admin_socket_path):
         return
     try:

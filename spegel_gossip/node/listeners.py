@@ -23,7 +23,7 @@ _BACKLOG = 4096
 MAX_FILES = 65_536
 
 _REMEDIES = {
-    errno.EADDRINUSE: "stop the process that uses it (an old node?) or choose another port",
+    errno.EADDRINUSE: "stop the process that uses this port, or choose another port",
     errno.EADDRNOTAVAIL: "use an address of this node",
     errno.EACCES: "choose a port above 1023",
 }
@@ -51,7 +51,7 @@ def listen(flag: str, address: Address) -> socket.socket:
 
 
 def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
-    """Yield the listener of `--status-listen`, then that of `--status-loopback` if it needs its own."""
+    """Yield the socket for `--status-listen`, and a second one if `--status-loopback` requires it."""
     address = config.status_listen
     yield listen("--status-listen", address)
     loopback = Address("127.0.0.1", address.port)

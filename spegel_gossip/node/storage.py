@@ -1,4 +1,4 @@
-"""Wiring for the content that the mirror keeps in containerd beyond what containerd keeps itself."""
+"""Sets up layer retention, which stops containerd from discarding layers after it unpacks them."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ def _blob_response(
     source: str,
     outcome: ResponseOutcome,
 ) -> RegistryResponse:
-    """Build a response; without `body`, it has headers only."""
+    """Build the response for a blob or a range of it. Without `body`, only headers are sent."""
     sent = part or ByteRange(0, size)
     headers = content_headers(digest, OCTET_STREAM, sent.length, source=source) | {"Accept-Ranges": "bytes"}
     if part is not None:

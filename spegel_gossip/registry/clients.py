@@ -1,4 +1,7 @@
-"""Tells clients apart by how they fall back to the registry. No I/O. See docs/clients.md."""
+"""Classifies HTTP clients by their ability to fall back from the mirror to the upstream registry.
+
+A *sticky* client downloads a whole image from the host that served its first manifest. See docs/clients.md.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from spegel_gossip.registry.resolve.decision import is_runtime
 _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
 
 _SCRIPTS: Final = re.compile(r"curl|wget|python|spegel-gossip", re.IGNORECASE)
-"""Clients that are certainly no snapshotter. A snapshotter need not name itself."""
+"""User agents of command-line tools and scripts, which are never treated as lazy-loading snapshotters.
+
+The snapshotters themselves cannot be listed, because they may send a generic user agent.
+"""
 
 # A repository name cannot contain a colon, so an underscore may separate the port.
 _LOCATION: Final = re.compile(
@@ -21,16 +27,22 @@ _LOCATION: Final = re.compile(
 
 class Client(Enum):
     RUNTIME = auto()
-    """containerd, Docker or BuildKit: any request can fall back."""
+    """containerd, Docker or BuildKit, which can repeat any failed request at the upstream registry."""
 
     STICKY = auto()
-    """podman, CRI-O or Buildah: only the first manifest request can, but a failed pull is retried."""
+    """podman, CRI-O or Buildah, which fall back to the registry only on the first manifest request.
+
+    If a later request fails, these clients retry the whole pull.
+    """
 
     STICKY_NO_RETRY = auto()
-    """skopeo, or an unknown client at a registry's location."""
+    """Like `STICKY`, but the client does not retry a failed pull.
+
+    This covers skopeo, and unknown clients that put the registry's name in the URL path.
+    """
 
     STICKY_UNQUALIFIED = auto()
-    """A sticky client that names no registry, so no registry can be consulted."""
+    """Like `STICKY`, but the request does not name an upstream registry that the mirror could probe."""
 
     OTHER = auto()
 
@@ -39,7 +51,10 @@ class Client(Enum):
         return self not in {Client.RUNTIME, Client.OTHER}
 
     def without_ns(self, *, has_location: bool) -> Client:
-        """Return how to treat this client's request if it has no `ns` parameter."""
+        """Return the client type to assume for a request without the `ns` (registry) query parameter.
+
+        `has_location` says whether the URL path names the registry instead.
+        """
         if has_location:
             return Client.STICKY_NO_RETRY if self is Client.OTHER else self
         return Client.STICKY_UNQUALIFIED if self.is_sticky else self
@@ -62,5 +77,8 @@ def split_location(path: str) -> tuple[str, str | None]:
 
 
 def is_lazy_probe(range_header: str | None, user_agent: str) -> bool:
-    """Whether this is the request with which stargz and SOCI choose a host for the lifetime of a mount."""
+    """Return whether a request is the two-byte test read of a lazy-loading snapshotter (stargz or SOCI).
+
+    The snapshotter keeps using the host that serves this read for as long as the layer is mounted.
+    """
     return range_header == "bytes=0-1" and not _SCRIPTS.match(user_agent)

@@ -1,9 +1,10 @@
-"""Loads manifests by digest, and resolves tags under the tag policies.
+"""Loads manifests by digest, and resolves tags according to `--tag-policy`.
 
 A manifest is verified before it is served or cached, because a client acts on it immediately.
 
-A tag resolves to the newest observation on this node or in the cluster. An observation is a timestamped
-response from the registry. A pull that the mirror resolved inherits the existing timestamp.
+An *observation* is the digest that the upstream registry returned for a tag, with the time of that response.
+A tag resolves to its newest observation in the cluster. When the mirror resolves a tag for a pull, the pulled
+image keeps the time of the original observation.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class VerifiedManifest:
 
     @property
     def source(self) -> str:
-        """The value of `SOURCE_HEADER`."""
+        """The value of the `Spegel-Gossip-Source` response header: `local` or `peer`."""
         return LOCAL if self.outcome is ResponseOutcome.LOCAL else PEER
 
 
@@ -71,7 +72,8 @@ class Manifests:
     async def get(self, digest: Digest, *, may_lease: bool) -> VerifiedManifest:
         """Return a manifest from the cache, the local store or a peer.
 
-        `may_lease` is passed to `BlobFetcher.fetch_manifest`.
+        With `may_lease`, a miss may make this node the one that fetches the manifest from the registry for
+        the whole cluster.
 
         Raises:
             RoutingError: no node can serve the digest.
@@ -135,7 +137,7 @@ class Manifests:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """The digest to which the registry resolved a tag."""
+    """The digest that the upstream registry returned for a tag, and the time of that response."""
 
     digest: Digest
     observed_at: float
@@ -143,29 +145,33 @@ class Observation:
 
 
 class Tags:
-    """Resolves tags, and reports each result to the router."""
+    """Resolves tags to digests, using the local store and the cluster's directory."""
 
     def __init__(self, *, store: ContentStore, router: Router) -> None:
         self._store = store
         self._router = router
 
     async def acceptable(self, name: TagName, policy: TagPolicy, now: float) -> list[Observation]:
-        """Return the observations that the policy accepts at Unix time `now`, newest first; never empty.
+        """Return the tag's known digests that are recent enough for `policy`, newest first.
+
+        `now` is the current Unix time. The result is never empty.
 
         Raises:
-            TagPolicyError: the policy accepts none.
+            TagPolicyError: the policy accepts none of the digests.
             RoutingError: no node knows the tag.
         """
         if policy.is_never:
-            raise TagPolicyError(name, "its policy is never")
+            raise TagPolicyError(name, "the policy for this tag is `never`")
         known = await self.observations(name)
-        accepted = [one for one in known if policy.accepts(one.observed_at, now)]
+        accepted = [observation for observation in known if policy.accepts(observation.observed_at, now)]
         if not accepted:
-            raise TagPolicyError(name, f"{policy.reason(known[0].observed_at, now)}: too old")
+            raise TagPolicyError(
+                name, f"the cluster's digest is too old ({policy.reason(known[0].observed_at, now)})"
+            )
         return accepted
 
     async def observations(self, name: TagName) -> list[Observation]:
-        """Return one observation per digest, newest first; never empty.
+        """Return the digests that this node and the cluster have for a tag, newest first.
 
         Raises:
             RoutingError: no node knows the tag.
@@ -184,7 +190,10 @@ class Tags:
         return sorted([cluster, local], key=lambda seen: seen.observed_at, reverse=True)
 
     def report(self, name: TagName, observation: Observation | None) -> None:
-        """Report the observation that was served, or None if the tag was deferred to the registry."""
+        """Tell the router how a tag request was resolved, so that it can timestamp the pulled image.
+
+        `observation` is None if the request was left to the upstream registry.
+        """
         self._router.tag_answered(name, None if observation is None else observation.observed_at)
 
     async def _observe_here(self, name: TagName) -> Observation | None:

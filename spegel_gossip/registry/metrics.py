@@ -42,13 +42,13 @@ DELIVERIES = Counter(
 
 TAGS_REFUSED = Counter(
     "spegel_gossip_registry_tags_refused",
-    "Tag requests that a tag policy deferred to the registry, by policy.",
+    "Tag requests that --tag-policy left to the upstream registry, by policy.",
     ["policy"],
 )
 
 FALLBACKS = Counter(
     "spegel_gossip_registry_fallbacks",
-    "Names that the cluster resolved for a container runtime in place of the registry, by reason.",
+    "Image names that the cluster resolved instead of the upstream registry, by reason.",
     ["reason"],
 )
 for _reason in ("outage", "rate_limit", "import", "policy"):

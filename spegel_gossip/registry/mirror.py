@@ -39,16 +39,16 @@ from spegel_gossip.transfer.interface import BlobFetcher
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_MISSING = 256
-"""Missing children reported per manifest. An image has at most 127 layers and a config."""
+"""Maximum number of missing blobs reported to the router per manifest. An image has at most 127 layers."""
 
 MAX_UNSERVED_MANIFESTS = 16
 """Maximum number of manifests to watch for after containerd was sent to the registry for them."""
 
 MAX_CACHED_RESPONSES = 256
-"""Entries in the cache of complete manifest responses."""
+"""Maximum number of entries in the cache of manifest responses."""
 
 MAX_CACHED_RESPONSE_BYTES = 16 * 1024
-"""Largest manifest, and longest request target, in that cache."""
+"""A response is not cached if its manifest or its request URL is larger than this."""
 
 _BY_DIGEST = {
     **dict.fromkeys(ResponseOutcome, "digest"),
@@ -80,7 +80,7 @@ class Mirror:
         self._resolver = resolver
         self._wall_clock = wall_clock
         self.observers: list[Callable[[ManifestRequest | BlobRequest, bool], None]] = []
-        """Called with each request that passes the filters, and whether it is a `HEAD`."""
+        """Callbacks that receive `(request, is_head)` for each request that passes the image filters."""
         self._blobs = Blobs(store=store, fetcher=fetcher)
         self._manifests = Manifests(store=store, fetcher=fetcher)
         self._sticky = StickyPulls(self._manifests, self._blobs)
@@ -130,7 +130,8 @@ class Mirror:
         for observer in self.observers:
             observer(request, is_head)
         if isinstance(reference, Digest):
-            # Even on a miss: containerd then fetches it from the registry, and this node can share it.
+            # Record the digest even on a miss: this node can share it once containerd has fetched it from the
+            # registry.
             self._note_reach(request, (reference,))
         resolver = None if client is Client.OTHER else self._resolver
         if isinstance(request, BlobRequest):
@@ -154,7 +155,11 @@ class Mirror:
     async def _manifest_for_runtime(
         self, request: ManifestRequest, resolver: Resolver, *, is_head: bool
     ) -> tuple[VerifiedManifest, str]:
-        """A `GET` by digest fetches a manifest. Every other request resolves a name."""
+        """Return the manifest for a container runtime's request, and the reason for serving it.
+
+        A `GET` by digest is a plain download. Any other request resolves an image name, which the resolver
+        may leave to the upstream registry.
+        """
         name = _name_of(request, request.reference)
         if name.digest is not None and not is_head:
             manifest = await resolver.fetch_manifest(name, name.digest, self._manifests)
@@ -185,7 +190,7 @@ class Mirror:
         if name.digest is not None and self._sticky.is_promised(name):
             with suppress(RoutingError, DeferredToRegistryError):
                 if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
-                    return await load(name.digest), "part of an index that was just served"
+                    return await load(name.digest), "listed in an image index that the mirror just served"
             self._sticky.record_failure(name.digest)
             raise MissingPlatformError(name)
         is_unqualified = client is Client.STICKY_UNQUALIFIED
@@ -231,7 +236,10 @@ class Mirror:
             raise
 
     async def _manifest_of_tag(self, name: TagName) -> tuple[VerifiedManifest, str]:
-        """Return the manifest of the newest acceptable observation that some node can serve."""
+        """Resolve a tag in the cluster, and return its manifest and the reason for choosing it.
+
+        The digests that the tag policy accepts are tried, newest first, until a manifest can be loaded.
+        """
         policy, now = self._config.tag_policies.policy_of(name), self._wall_clock()
         try:
             observations = await self._tags.acceptable(name, policy, now)

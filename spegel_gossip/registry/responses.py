@@ -1,4 +1,4 @@
-"""Registry responses as values, and the table that maps exceptions to error responses.
+"""The mirror's response types, and the table that maps exceptions to HTTP error responses.
 
 A 404 makes containerd fall back to the registry. 408 and 429 are never sent, because containerd would retry
 them here. Content store errors are not in the table: the mirror tries peers instead.
@@ -30,10 +30,10 @@ from spegel_gossip.stores.content import BlobReader
 from spegel_gossip.transfer.interface import BlobStream
 
 SOURCE_HEADER = "Spegel-Gossip-Source"
-"""The content's source: `LOCAL`, a member's name, or `PEER` if the name is unknown."""
+"""The header that names the content's source: `local`, a peer's name, or `peer` if the name is unknown."""
 
 DECISION_HEADER = "Spegel-Gossip-Decision"
-"""The reason for the response, such as a tag's policy and the age of its observation."""
+"""The header that explains why the mirror served a response, for example which tag policy applied."""
 
 LOCAL = "local"
 PEER = "peer"
@@ -53,7 +53,7 @@ class ResponseOutcome(Enum):
     LOCAL = "local"
     PEER = "peer"
     YIELDED = "yielded"
-    """Headers without a body. containerd releases its download slot and repeats the request."""
+    """Only headers were sent, so that containerd starts another download and retries this one."""
 
     MISS = "miss"
     FILTERED = "filtered"
@@ -76,7 +76,7 @@ def content_headers(digest: Digest, media_type: str, length: int, *, source: str
 
 @dataclass(frozen=True, slots=True)
 class BlobBody:
-    """A range of an open blob. The sender of the response closes the source."""
+    """A byte range of an open blob. The code that sends the response must close `source`."""
 
     source: BlobReader | BlobStream
     part: ByteRange
@@ -91,7 +91,7 @@ class RegistryResponse:
     outcome: ResponseOutcome
 
     reason: str = ""
-    """The reason phrase: the only text of a response to `HEAD` that containerd quotes in its error."""
+    """The HTTP reason phrase. For a `HEAD` request, containerd shows no other text in its error."""
 
     def because(self, decision: str) -> Self:
         """Return a copy with `DECISION_HEADER` set."""
@@ -99,16 +99,16 @@ class RegistryResponse:
 
 
 class TagPolicyError(SpegelGossipError):
-    """The tag policy forbids resolving this tag in the cluster, or the cluster's observation is too old."""
+    """The tag policy forbids resolving this tag in the cluster, or the cluster's digest for it is too old."""
 
     def __init__(self, name: TagName, why: str) -> None:
         self.name = name
         self.why = why
-        super().__init__(f"--tag-policy leaves {name} to the registry: {why}")
+        super().__init__(f"--tag-policy requires the registry to resolve {name}: {why}")
 
 
 class DeferredToRegistryError(SpegelGossipError):
-    """The registry resolves this name."""
+    """The mirror declines a request, so that the client falls back to the upstream registry."""
 
     def __init__(self, why: str, known: Digest | None = None) -> None:
         self.known = known
@@ -122,10 +122,13 @@ class RegistryDownError(SpegelGossipError):
 
 
 class MissingPlatformError(SpegelGossipError):
-    """A served index lacks the requested platform. podman would not retry after MANIFEST_UNKNOWN."""
+    """The mirror served an image index, but cannot serve the platform that the client then chose.
+
+    This error has its own code, because podman does not retry a pull after MANIFEST_UNKNOWN.
+    """
 
     def __init__(self, name: Reference) -> None:
-        super().__init__(f"no node holds all of {name}")
+        super().__init__(f"the cluster does not have a complete copy of {name}")
 
 
 class ForeignManifestError(SpegelGossipError):
@@ -145,7 +148,7 @@ class NotHereError(NoHolderError):
     """A standalone registry does not have the requested content."""
 
     def __str__(self) -> str:
-        """Omit the cluster and the upstream registry, which do not exist here."""
+        """Return a message that mentions no peers or upstream, since a standalone registry has neither."""
         key = self.key
         name = f"{key.repository}:{key.tag}" if isinstance(key, TagName) else key
         return f"{name} is not in this registry"
@@ -154,7 +157,7 @@ class NotHereError(NoHolderError):
 class UnknownRepositoryError(SpegelGossipError):
     def __init__(self, repository: str) -> None:
         self.repository = repository
-        super().__init__(f"there is no {repository} in this registry")
+        super().__init__(f"repository {repository} is not in this registry")
 
 
 class InvalidPageError(SpegelGossipError):
@@ -183,7 +186,7 @@ class ErrorResponse:
     """
 
     advice: str
-    """What the reader should do next."""
+    """The suggested next step, which is appended to the error message."""
 
     outcome: ResponseOutcome = ResponseOutcome.MISS
 
@@ -200,7 +203,7 @@ ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
     (NoHolderError, ErrorResponse(404, "", _UPSTREAM)),
     (OwnersUnreachableError, ErrorResponse(404, "", f"{_UPSTREAM}; check `spegel-gossip members`")),
     (AllHoldersFailedError, ErrorResponse(404, "", f"{_UPSTREAM}; `detail` lists the failed attempts")),
-    (NotAManifestError, ErrorResponse(404, "MANIFEST_UNKNOWN", "request it under /blobs/")),
+    (NotAManifestError, ErrorResponse(404, "MANIFEST_UNKNOWN", "request this digest under /blobs/ instead")),
     (TagPolicyError, ErrorResponse(404, "MANIFEST_UNKNOWN", _UPSTREAM)),
     (DeferredToRegistryError, ErrorResponse(404, "", _UPSTREAM)),
     (ForeignManifestError, ErrorResponse(404, "", _UPSTREAM)),
@@ -244,7 +247,7 @@ ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
         ErrorResponse(500, "UNKNOWN", "check this node's log and report the bug", ResponseOutcome.ERROR),
     ),
 )
-"""The first match wins. Only a bug reaches the last row."""
+"""The response for each exception type. The first match wins, and the last row catches bugs."""
 
 _UNKNOWN_CODES = {Kind.MANIFEST: "MANIFEST_UNKNOWN", Kind.BLOB: "BLOB_UNKNOWN", Kind.OTHER: "UNSUPPORTED"}
 

@@ -1,4 +1,4 @@
-"""The operator's rules for the registry endpoint, shared by the mirror and `explain`."""
+"""The registry endpoint's settings and image filter checks, which the `explain` command also uses."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ class ExcludedError(SpegelGossipError):
     """A setting excludes the requested content from the mirror."""
 
     remedy = ""
-    """How to include the content."""
+    """Tells the operator how to make the mirror serve the excluded content."""
 
 
 class FilteredError(ExcludedError):
     """A registry or image filter excludes this name."""
 
-    remedy = "to share the image, change that setting on all nodes"
+    remedy = "to share the image, change the filter setting on all nodes"
 
     def __init__(self, name: str, obstacle: str) -> None:
-        """`name` is `registry/repository[:tag]`, and `obstacle` describes the setting."""
+        """`name` is `registry/repository[:tag]`, and `obstacle` says which filter excludes it."""
         self.name = name
         super().__init__(f"{obstacle}: {name}")
 
@@ -75,7 +75,7 @@ def check_name(
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryConfig:
     default_registry: str = DOCKER_HUB
-    """The registry for requests that name none. containerd always names one, in `ns`."""
+    """The upstream registry to assume if a request has no `ns` parameter. containerd always sends `ns`."""
 
     tag_policies: TagPolicies = field(default_factory=TagPolicies)
 

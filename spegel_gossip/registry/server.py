@@ -74,8 +74,9 @@ class RegistryServer:
     ) -> None:
         """Take ownership of `listener`, which is closed when the server stops.
 
-        `reach` records the digests of each repository, where filters or scopes need them. A mirror has a
-        `resolver`; a standalone registry has `tags_of` instead. `wall_clock` returns Unix time.
+        `reach` maps repositories to their digests, for image filters and `--repository-scope`.
+        Pass `resolver` to run as a mirror, or `tags_of` to run as a standalone registry that lists tags.
+        `wall_clock` returns the Unix time.
         """
         self._mirror = Mirror(
             store=store,
@@ -90,7 +91,7 @@ class RegistryServer:
         self.on_runtime_request: Callable[[DistributionRequest, str], None] = lambda _request, _method: None
         self.observers = self._mirror.observers
         self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
-        """Awaited before each response to a runtime's blob request, including a 404."""
+        """A hook that is awaited before the mirror responds to a runtime's blob request, even with a 404."""
         probes = QuartTrio(__name__, static_folder=None)
         add_probes(probes, health)
         self._quart = QuartHandler(probes)
@@ -207,4 +208,7 @@ class RegistryServer:
 
 def _refuse_lazy_probe(request: Request) -> None:
     if is_lazy_probe(request.headers.get("range"), request.headers.get("user-agent", "")):
-        raise DeferredToRegistryError("a lazily loaded container must not depend on the mirror")
+        raise DeferredToRegistryError(
+            "lazy-loading snapshotters are not served, because a running container must not depend on the "
+            "mirror"
+        )

@@ -1,4 +1,4 @@
-"""Stands in for the cluster when the server runs as a standalone registry."""
+"""A null router and fetcher, for running the server as a standalone registry without a cluster."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ from spegel_gossip.transfer.interface import BlobStream
 class NoPeers:
     """A `Router` and `BlobFetcher` without peers: every lookup misses."""
 
-    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:  # noqa: ARG002 - the port's signature
+    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:  # noqa: ARG002
         raise NotHereError(digest)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
         raise NotHereError(name)
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
-        """Ignored."""
+        """Do nothing: there are no peers to fetch missing blobs from."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Ignored."""
+        """Do nothing: a standalone registry does not advertise tags."""
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:  # noqa: ARG002
         return 0.0
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Ignored."""
+        """Do nothing: a standalone registry has no peers."""
 
     def report_unreachable(self, holder: str) -> None:
-        """Ignored."""
+        """Do nothing: a standalone registry has no peers."""
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Ignored."""
+        """Do nothing: a standalone registry has no peers."""
 
     async def open(
         self,

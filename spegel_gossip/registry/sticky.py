@@ -1,6 +1,7 @@
-"""Admits pulls by clients that stay with the host that sent the first manifest: podman, CRI-O and skopeo.
+"""Checks that the cluster has a whole image before serving its manifest to podman, CRI-O or skopeo.
 
-For these clients a manifest is a promise of everything that it references, because a later 404 is fatal.
+These *sticky* clients download everything from the host that served the first manifest, so a later 404 would
+fail the pull.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from spegel_gossip.routing.interface import RoutingError
 from spegel_gossip.util.bounded import BoundedTable
 
 CHECK_TIMEOUT: Final = 3.0
-"""Seconds to find a holder for every blob of an image."""
+"""Seconds allowed for checking that every blob of an image is available in the cluster."""
 
 CONCURRENT_CHECKS: Final = 8
 
 PROMISE_INTERVAL: Final = 60.0
-"""Seconds for which the admission of an index also covers its manifests."""
+"""Seconds after serving an image index during which its manifests are served without a registry probe."""
 
 RETRY_INTERVAL: Final = 60.0
-"""Seconds for which an image is left to the registry after its pull failed here."""
+"""Seconds for which the mirror declines an image after a pull of it from the cluster failed."""
 
 MAX_TRACKED: Final = 4_096
 
@@ -58,15 +59,17 @@ class StickyPulls:
         self._failed_until[digest] = trio.current_time() + RETRY_INTERVAL
 
     async def require_complete(self, root: VerifiedManifest, platform: Platform | None) -> None:
-        """Check that the cluster can serve an image for one platform, or for all if it is None.
+        """Check that the cluster can serve an image for `platform`, or for all platforms if that is None.
 
         Raises:
-            DeferredToRegistryError, RoutingError, NotAManifestError: it cannot.
+            DeferredToRegistryError, RoutingError, NotAManifestError: part of the image is unavailable.
         """
         with trio.move_on_after(CHECK_TIMEOUT):
             await self._require_blobs(await self._blobs_of(root, platform))
             return
-        raise DeferredToRegistryError(f"the image's holders did not respond within {CHECK_TIMEOUT:g} s")
+        raise DeferredToRegistryError(
+            f"the nodes that hold the image did not respond within {CHECK_TIMEOUT:g} s"
+        )
 
     async def _blobs_of(self, root: VerifiedManifest, platform: Platform | None) -> set[Digest]:
         blobs: set[Digest] = set()
@@ -76,14 +79,17 @@ class StickyPulls:
                 raise DeferredToRegistryError("a recent pull of this image from the cluster failed")
             if not (entries := _entries(manifest)):
                 blobs.update(manifest.children)
-            for entry in [one for one in entries if _suits(one, platform)] or entries:
+            for entry in [entry for entry in entries if _suits(entry, platform)] or entries:
                 if len(manifests) >= MAX_MANIFESTS_VISITED:
                     raise DeferredToRegistryError("the image has too many manifests")
                 manifests.append(await self._manifests.get(entry.descriptor.digest, may_lease=False))
         return blobs
 
     async def _require_blobs(self, pending: set[Digest]) -> None:
-        """Ask the holders themselves: the directory may still list a node that has just died."""
+        """Raise `RoutingError` unless every blob is available on some node.
+
+        The nodes are contacted directly, because the directory may still list a node that has just died.
+        """
         failures: list[RoutingError] = []
 
         async def check() -> None:
@@ -106,7 +112,7 @@ def _entries(manifest: VerifiedManifest) -> Sequence[IndexEntry]:
 
 
 def _suits(entry: IndexEntry, platform: Platform | None) -> bool:
-    """Ignores the variant, since the client may choose any."""
+    """Return whether an index entry matches the OS and architecture. The client may choose any variant."""
     if platform is None or entry.platform is None:
         return True
     offered, wanted = normalize(entry.platform), normalize(platform)

@@ -1,4 +1,4 @@
-"""`/v2/NAME/tags/list` (distribution-spec, end-8). Only a standalone registry knows all of its tags."""
+"""Serves `/v2/NAME/tags/list` for a standalone registry. A mirror cannot know all of a repository's tags."""
 
 from __future__ import annotations
 

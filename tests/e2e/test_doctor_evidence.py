@@ -248,7 +248,7 @@ def test_a_deleted_key_file(cluster):
     status, output = doctor(cluster.nodes[0])
     moved.rename(cluster.key)
 
-    assert (status, "restore the file from another node" in output) == (1, True)
+    assert (status, "restore the key file from another node" in output) == (1, True)
     assert "keyring new" not in output
 
 

@@ -14,10 +14,10 @@ from urllib.parse import urlencode
 from spegel_gossip.errors import SpegelGossipError
 
 TIMEOUT = 35.0
-"""Seconds; slightly longer than the server's own timeout."""
+"""Seconds to wait for the node's response. Slightly longer than the server's own timeout."""
 
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
-"""Well above the largest response, a full list of the cluster's images."""
+"""The response size limit, well above the largest response: a full list of the cluster's images."""
 
 _REMEDY = "is the node running? Start it, or pass the same --admin-socket or --state-dir as to `run`"
 
@@ -110,8 +110,10 @@ def _value(path: Path, status: int, body: bytes) -> Any:  # noqa: ANN401 - JSON
     try:
         value = json.loads(body[:MAX_RESPONSE_BYTES])
     except ValueError as exc:
-        raise AdminError(f"the server at {path} is not a node: its response is not JSON") from exc
+        raise AdminError(
+            f"the server at {path} is not a spegel-gossip node: its response is not JSON"
+        ) from exc
     if status == http.client.OK:
         return value
     message = value.get("error") if isinstance(value, dict) else None
-    raise AdminError(f"the node refused: {message or f'status {status}'}")
+    raise AdminError(f"the node returned an error: {message or f'status {status}'}")

@@ -41,10 +41,10 @@ Command = Callable[[Mapping[str, str]], Awaitable[object]]
 
 LIMITS = Limits(max_connections=32)
 MAX_BODY_BYTES = 64 * 1024
-"""The largest request body, which equals the largest keyring file."""
+"""The request body size limit, which equals the size limit of a keyring file."""
 
 ANSWER_TIMEOUT = 30.0
-"""Seconds for a handler, including its requests to other nodes."""
+"""Seconds that a request handler may take, including its requests to other nodes."""
 
 _Response = tuple[int, object, dict[str, str]]
 """Status, JSON body and extra headers."""
@@ -55,7 +55,7 @@ class ArgumentError(SpegelGossipError, ValueError):
 
 
 class AdminServer:
-    """Owns the admin socket, and routes GET to snapshots and POST to commands."""
+    """Serves the admin API on a Unix socket: GET requests read the node's state, and POST runs commands."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ def _arguments_untrusted(body: bytes) -> dict[str, str]:
         arguments = json.loads(body or b"{}")
     except (ValueError, RecursionError) as exc:
         raise ArgumentError("the request body must be a JSON object") from exc
-    if not isinstance(arguments, dict) or not all(isinstance(one, str) for one in arguments.values()):
+    if not isinstance(arguments, dict) or not all(isinstance(value, str) for value in arguments.values()):
         raise ArgumentError("the request body must be a JSON object of strings")
     return arguments
 
@@ -166,7 +166,7 @@ def _remove_stale_socket(path: Path) -> None:
         raise ConfigError(f"--admin-socket: {path} is not a socket: move the file, or give another path")
     if has_listener(path):
         raise ConfigError(
-            f"--admin-socket: a running node is listening at {path}: stop it, or give this one its own "
+            f"--admin-socket: a running node is listening at {path}: stop that node, or use a different "
             "--state-dir"
         )
     path.unlink()
@@ -178,7 +178,7 @@ MAX_LINE_CHARACTERS = 4_000
 _log_lines: deque[str] = deque(maxlen=MAX_LOG_LINES)
 
 
-def keep_line(_logger: object, _method: str, line: Any) -> Any:  # noqa: ANN401 - what a renderer made
+def keep_line(_logger: object, _method: str, line: Any) -> Any:  # noqa: ANN401 - a structlog processor
     """Keep a rendered log line for support bundles. This is structlog's last processor."""
     _log_lines.append(str(line)[:MAX_LINE_CHARACTERS])
     return line

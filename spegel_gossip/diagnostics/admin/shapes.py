@@ -12,30 +12,30 @@ from spegel_gossip.util.findings import Finding
 
 
 class FindingShape(TypedDict):
-    """The result of a check."""
+    """The result of one `doctor` health check."""
 
     check: str
-    """Its stable name, as in docs/operations.md."""
+    """The check's stable name, as listed in docs/operations.md."""
 
     level: str
     """`ok`, `warn` or `fail`."""
 
     summary: str
     remedy: str
-    """Empty if no action is needed."""
+    """What the operator should do, or empty if no action is needed."""
 
     age_s: float | None
     """Seconds since the condition began, if known."""
 
     cause: NotRequired[str]
-    """The summary without node-specific details; empty if they are the same."""
+    """`summary` without node-specific details, for grouping across nodes. Empty if it has no such details."""
 
     diff: NotRequired[str]
-    """The remedy as a unified diff; usually empty."""
+    """The suggested configuration change as a unified diff, or empty if there is none."""
 
 
 def finding_shape(finding: Finding) -> FindingShape:
-    """Return a finding as JSON."""
+    """Convert the result of a health check to its JSON form."""
     return {
         "check": finding.check.value,
         "level": finding.level.value,
@@ -48,15 +48,15 @@ def finding_shape(finding: Finding) -> FindingShape:
 
 
 class FindingsShape(TypedDict):
-    """GET /findings."""
+    """The response to `GET /findings`: the results of this node's health checks."""
 
     node: str
     findings: list[FindingShape]
-    """Most severe first."""
+    """The check results, most severe first."""
 
 
 class LogShape(TypedDict):
-    """GET /log."""
+    """The response to `GET /log`: the node's recent log output."""
 
     lines: list[str]
     """Rendered log lines, oldest first."""
@@ -78,22 +78,22 @@ class MemberShape(TypedDict):
     """The address currently used to reach the member."""
 
     rtt_ms: float | None
-    """Smoothed round trip of direct pings; None before the first."""
+    """The smoothed round-trip time of direct pings, or None if none has been measured yet."""
 
     state_age_s: float
     last_probe_age_s: float | None
     last_ack_age_s: float | None
     udp_blocked: bool
-    """The member responds over TCP only."""
+    """Whether the member responds only over TCP."""
 
     tcp_blocked: str
     """Why TCP requests to this live member fail; empty if they succeed."""
 
     suspected_by: list[str]
-    """Earliest accuser first."""
+    """The members that suspect this member of having failed, earliest first."""
 
     suspicion_left_s: float | None
-    """Seconds left to refute the suspicion; None if the member is not suspected."""
+    """Seconds until a suspected member is declared dead, or None if the member is not suspected."""
 
     clock_offset_s: float | None
     """Seconds that the member's clock is ahead of this node's; None before its first ack."""
@@ -109,7 +109,7 @@ class ConflictShape(TypedDict):
 
 
 class MembersShape(TypedDict):
-    """GET /members."""
+    """The response to `GET /members`: this node's membership table."""
 
     cluster: str
     self: str
@@ -128,42 +128,42 @@ class KeyShape(TypedDict):
 
 
 class KeyringShape(TypedDict):
-    """GET /keyring, and the response to each keyring command."""
+    """The response to `GET /keyring` and to each keyring command: the cluster keys in use."""
 
     file: str
     keys: list[KeyShape]
 
 
 class ShareShape(TypedDict):
-    """A member's part of the ring."""
+    """A member's share of the consistent-hash ring."""
 
     name: str
     share: float
-    """The fraction of keys for which the member is the first owner."""
+    """The fraction of all keys that the ring assigns to this member first."""
 
     tokens: int
 
 
 class OwnerShape(TypedDict):
-    """An owner of a key."""
+    """A ring owner: one of the members that track which nodes hold a digest or tag."""
 
     name: str
     young: bool
-    """The owner joined recently and may lack some holder records."""
+    """Whether the member's records may be incomplete after a recent join or ring change."""
 
 
 class KeyOwnersShape(TypedDict):
-    """A key's owners, in preference order."""
+    """The members that the ring makes responsible for a digest or tag, in order of preference."""
 
     key: str
     owners: list[OwnerShape]
 
 
 class RingShape(TypedDict):
-    """GET /ring, with `key` if the query asked about one."""
+    """The response to `GET /ring`. It includes `key` only if the request names a digest or tag."""
 
     epoch: str
-    """Hexadecimal; equal on all nodes that see the same members."""
+    """A hexadecimal hash of the ring, equal on all nodes that see the same members."""
 
     members: list[ShareShape]
     key: NotRequired[KeyOwnersShape]
@@ -181,19 +181,19 @@ class HolderShape(TypedDict):
 
 
 class HoldersShape(TypedDict):
-    """GET /holders?key=."""
+    """The response to `GET /holders`: the nodes that hold a digest or tag."""
 
     key: str
     digest: NotRequired[str]
     """The digest that the tag resolves to."""
 
     image_size: NotRequired[int]
-    """Bytes of the image's config and layers, added by the CLI. A holder's `size` is that of one blob."""
+    """The total bytes of the image's config and layers. The CLI adds this key to the node's response."""
 
     owners: list[str]
     holders: list[HolderShape]
     named_by: dict[str, list[str]]
-    """The complete holders according to each owner that responded. Owners differ only briefly."""
+    """For each ring owner that responded, the nodes that it lists as having a complete copy."""
 
 
 class ExplainedLeaseShape(TypedDict):
@@ -207,31 +207,31 @@ class ExplainedLeaseShape(TypedDict):
 
 
 class LeaseShape(ExplainedLeaseShape):
-    """A lease that this node granted as an owner."""
+    """A lease that this node granted, which lets one node fetch a blob from the registry."""
 
     digest: str
     receivers: int
-    """Nodes that are downloading the blob, including the lease holder."""
+    """Number of nodes that are downloading the blob, including the lease holder."""
 
 
 class LeaseCountsShape(TypedDict):
-    """This node's decisions as an owner since it started."""
+    """Counts of how this node has answered requests for fetch leases since it started."""
 
     granted: int
     bypassed: int
     stood_in: int
-    """Leases granted on behalf of an unresponsive first owner."""
+    """Number of leases that this node granted because the blob's first ring owner did not respond."""
 
     attached: int
-    """Requests referred to a peer with a partial or complete copy."""
+    """Number of lease requests that were directed to a peer with a partial or complete copy."""
 
     refused: int
     lost: dict[str, int]
-    """By reason: `stalled`, `silent`, `ended`."""
+    """Number of leases that ended before the blob was complete, by reason: `stalled`, `silent` or `ended`."""
 
 
 class HeldShape(TypedDict):
-    """Requests from containerd that waited for an owner to assign a source."""
+    """Counts of containerd's requests that had to wait for a download source to be assigned."""
 
     now: int
     total: int
@@ -242,29 +242,29 @@ class ArrivedShape(TypedDict):
 
     upstream: int
     complete: int
-    """From peers with a complete copy."""
+    """Bytes received from peers that had a complete copy."""
 
     partial: int
-    """From peers that were still downloading the blob."""
+    """Bytes received from peers that were still downloading the blob."""
 
     saved: int
     """Registry traffic saved: `complete` plus `partial`."""
 
 
 class LeasesShape(TypedDict):
-    """GET /leases."""
+    """The response to `GET /leases`: the registry fetch leases that this node has granted or holds."""
 
     granted: list[LeaseShape]
     fetching: list[str]
     """Digests that this node fetches from the registry itself."""
 
     waiting: int
-    """Nodes waiting for this owner to assign a source."""
+    """Number of nodes that are waiting for this node to assign them a download source."""
 
     counts: LeaseCountsShape
     held: HeldShape
     yields: int
-    """Responses ended before their first byte to free one of containerd's download slots."""
+    """Number of responses that the mirror ended early so that containerd could start another download."""
 
     bytes: ArrivedShape
 
@@ -279,21 +279,21 @@ class PrefetchNodeShape(TypedDict):
 
     here: int
     total: int
-    """Bytes to download, of which `here` have arrived; 0 if unknown or if nothing was missing."""
+    """Total bytes to download; `here` counts those received. 0 if unknown or if nothing was missing."""
 
     upstream: int
     peers: int
-    """Received bytes by origin; both are 0 if containerd bypassed the mirror."""
+    """Bytes received from peers. This and `upstream` are both 0 if containerd bypassed the mirror."""
 
     seconds: float
     problem: str
-    """A `pulling.PullProblem` in lower case, or empty."""
+    """Why the pull failed, as the lower-case name of a `PullProblem`. Empty if it did not fail."""
 
     detail: str
 
 
 class PrefetchShape(TypedDict):
-    """POST /prefetch with `image`, `nodes`, `at_once`; GET /prefetch?id=; POST /prefetch/stop with `id`."""
+    """The state of a prefetch, as returned by the requests that start, poll and stop it."""
 
     id: str
     image: str
@@ -335,11 +335,11 @@ class SavedShape(TypedDict):
 
 
 class ActivityShape(TypedDict):
-    """GET /activity."""
+    """The response to `GET /activity`: this node's active transfers and traffic totals."""
 
     moving: list[MovingShape]
     more: int
-    """The number of omitted entries."""
+    """Number of transfers omitted from the list."""
 
     saved: SavedShape
     answers: dict[str, int]
@@ -355,20 +355,20 @@ class ImageShape(TypedDict):
     """Bytes of its layers and config; 0 if unknown."""
 
     nodes: int
-    """Complete holders, according to the directory."""
+    """Number of nodes with a complete copy, according to the directory."""
 
     has_more: bool
-    """An owner truncated its list, which happens above 64 holders."""
+    """Whether `nodes` may be too low, because a lookup returns at most 64 nodes."""
 
 
 class ImagesShape(TypedDict):
-    """GET /images."""
+    """The response to `GET /images`: the complete images on this node."""
 
     images: list[ImageShape]
-    """The newest first."""
+    """The images, newest first."""
 
     more: int
-    """The number of omitted entries."""
+    """Number of images omitted from the list."""
 
 
 class StoreShape(TypedDict):
@@ -384,7 +384,7 @@ class StoreShape(TypedDict):
 
 
 class StatusShape(TypedDict):
-    """GET /status."""
+    """The response to `GET /status`: a summary of this node's state and health."""
 
     node: str
     cluster: str
@@ -397,58 +397,58 @@ class StatusShape(TypedDict):
     """Member counts by state."""
 
     records: dict[str, int]
-    """Counts of the directory records that this node owns and advertises."""
+    """Number of directory records stored on this node, by kind, and the number that it advertises."""
 
     listen: dict[str, str]
     """Address of each endpoint: registry, peers, status."""
 
     resident_bytes: int
     zero_copy: bool
-    """Blobs go from disk to socket within the kernel."""
+    """Whether the kernel copies blobs from disk to socket, without passing them through this process."""
 
     findings: list[FindingShape]
-    """Most severe first."""
+    """The results of the health checks, most severe first."""
 
 
 class PurgeShape(TypedDict):
-    """POST /purge with `tag`."""
+    """The response to `POST /purge`, which makes the cluster forget the digests known for a tag."""
 
     tag: str
     at: float
-    """Observations of the tag up to this Unix time are discarded."""
+    """The Unix time of the purge. Digests learned for the tag until then are discarded."""
 
     members: int
     told: int
-    """Members that acknowledged the purge, including this node. Delivery to the others is retried."""
+    """Number of members that acknowledged the purge, including this node. The remaining ones are retried."""
 
 
 class NamingShape(TypedDict):
-    """A digest to which some holders resolve a tag."""
+    """One of the digests that nodes advertise for a tag."""
 
     digest: str
     observed_at: float
-    """Unix seconds; 0 if unknown."""
+    """When the registry last returned this digest for the tag, in Unix seconds. 0 if unknown."""
 
     holders: list[str]
-    """A sample of those holders."""
+    """Some of the nodes that advertise this digest."""
 
 
 class ExplainedOwnerShape(OwnerShape):
-    """An owner of a key, and its current response."""
+    """A ring owner of a digest or tag, and how it responded to a lookup."""
 
     state: str
     """`alive`, `suspect`, `dead` or `left`."""
 
     answered: bool
     agrees: bool
-    """Whether its ring gives the same owners as this node's."""
+    """Whether the member and this node agree on the key's ring owners."""
 
     hidden: list[str]
-    """Holders that it temporarily withholds after a reported miss."""
+    """Nodes that the member temporarily omits from lookups, because they returned 404 for the key."""
 
 
 class ExplainedHolderShape(TypedDict):
-    """A node that has the bytes."""
+    """A node that has all or part of the content."""
 
     name: str
     zone: str
@@ -457,7 +457,7 @@ class ExplainedHolderShape(TypedDict):
 
     state: str
     trouble: NotRequired[str]
-    """Why it is unreachable over TCP. Absent if it is reachable."""
+    """Why the node is unreachable over TCP. Absent if it is reachable."""
 
     remedy: NotRequired[str]
 
@@ -473,7 +473,7 @@ class ExplainedArrivalShape(TypedDict):
     """Total bytes; 0 if unknown."""
 
     reads_from: str
-    """The peer that it reads from; empty if it uses the registry or is waiting."""
+    """The peer that the node downloads from. Empty if the node uses the registry or is waiting."""
 
 
 class DecisionShape(TypedDict):
@@ -483,14 +483,14 @@ class DecisionShape(TypedDict):
     """`local`, `peer`, `wait` or `upstream`."""
 
     members: list[str]
-    """For `peer`: the holders, in the order in which they would be tried."""
+    """If `source` is `peer`, the nodes to download from, in the order in which they would be tried."""
 
     why: str
     remedy: NotRequired[str]
-    """How to avoid the registry. Absent if that is not possible."""
+    """What the operator can change so that the pull uses the cluster. Absent if nothing would help."""
 
     unanswered: NotRequired[float]
-    """Seconds since containerd tried to resolve the tag without a result."""
+    """Seconds since containerd began to resolve the tag, if it has not requested a manifest since."""
 
 
 class ExplainedTagShape(TypedDict):
@@ -506,7 +506,7 @@ class ExplainedTagShape(TypedDict):
     """When the tag was purged, in Unix seconds; 0 if never."""
 
     namings: list[NamingShape]
-    """Newest first; more than one is a conflict."""
+    """The digests that nodes advertise for the tag, newest first. Several mean that the nodes disagree."""
 
     owners: list[ExplainedOwnerShape]
     holders: list[ExplainedHolderShape]
@@ -526,10 +526,10 @@ class ExplainedPartShape(TypedDict):
     holders: list[ExplainedHolderShape]
     leases: list[ExplainedLeaseShape]
     partials: list[ExplainedArrivalShape]
-    """Downloads in progress, including those with a lease. The most advanced come first."""
+    """The downloads of this blob in progress: first those from the registry, then the most advanced."""
 
     waiting: int
-    """Nodes waiting for a source."""
+    """Number of nodes that are waiting for a download source."""
 
     decision: DecisionShape
 
@@ -538,44 +538,44 @@ class PullShape(TypedDict):
     """The current or latest pull of an image on this node."""
 
     state: str
-    """`whole`, `unpacking`, `arriving`, or `stopped` if the download has stalled."""
+    """`arriving` (downloading), `stopped` (stalled), `unpacking` or `whole` (complete)."""
 
     seconds: float
-    """From the first request to the last byte, or until now."""
+    """The download time: from the first request to the last byte, or until now if it is unfinished."""
 
     unpacking: float
     """Seconds from the last byte until the image was unpacked, or until now."""
 
     age: float
-    """Seconds since that last byte."""
+    """Seconds since the download finished."""
 
     upstream: int
     """Bytes from the registry. Blobs that were not requested from the mirror are not counted."""
 
     peers: int
     registry_bound: NotRequired[bool]
-    """The pull waited for a blob that no node had, so the senders only relayed the registry."""
+    """Whether the pull waited for a blob that no node had yet, so that the registry limited its speed."""
 
     senders: list[str]
-    """The nodes that sent them."""
+    """The peers that sent data for this pull."""
 
 
 class ExplainShape(TypedDict):
-    """GET /explain?image=."""
+    """The response to `GET /explain`: where a pull of an image would get each blob, and why."""
 
     image: str
     node: str
     summary: NotRequired[str]
     stored: NotRequired[bool]
-    """The store lists the image, even if it lacks some layers."""
+    """Whether the local store has a record of the image, even if some layers are missing."""
 
     unfinished: NotRequired[float]
     """Seconds since the start of a pull that has not produced the image."""
 
     resolution: NotRequired[DecisionShape]
-    """Who resolves a name with a digest."""
+    """For an image named by digest, whether the registry or the cluster would resolve the name."""
 
     tag: NotRequired[ExplainedTagShape]
     parts: list[ExplainedPartShape]
     pull: NotRequired[PullShape]
-    """Present only if containerd requested some of its blobs from the mirror."""
+    """The image's latest pull. Present only if containerd requested some of its blobs from the mirror."""

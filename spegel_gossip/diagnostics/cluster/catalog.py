@@ -1,4 +1,4 @@
-"""Merges the inventories of all members into one list of images."""
+"""Merges the image lists of all members into one list for the cluster."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import Reference, without_transport
 
 MAX_IMAGES: Final = 30_000
-"""Distinct images in one list, which must fit the chart's memory limit."""
+"""Maximum number of distinct images listed, so that the list fits in the pod's memory limit."""
 
 MAX_HOLDERS: Final = 3
-"""Holders named per image; the `holders` command lists more."""
+"""Maximum number of nodes named per image. The `holders` command lists more."""
 
 
 @dataclass(slots=True)
@@ -60,14 +60,14 @@ class _Copies:
 
 
 class Catalog:
-    """Accumulates inventories. Its memory grows with the distinct images, not with the members."""
+    """Merges the members' image lists. Memory use depends on the number of distinct images, not members."""
 
     def __init__(self) -> None:
         self._images: dict[tuple[str, str], _Copies] = {}
         self.is_truncated = False
 
     def add(self, images: Iterable[HeldImage], *, node: str, zone: str) -> None:
-        """Add the whole inventory of one member."""
+        """Add all the images of one member."""
         for image in images:
             key = image.repository, image.digest
             if key not in self._images:
@@ -114,8 +114,8 @@ def select(catalog: CatalogShape, pattern: str, *, only_at_risk: bool = False) -
         texts = (f"{name}@{digest}", f"{name.rpartition(':')[0]}@{digest}") if has_digest else (name,)
         return any(pattern in text or wildcard.match(text) for text in texts)
 
-    images = [one for one in catalog["images"] if one["risk"] or not only_at_risk]
+    images = [image for image in catalog["images"] if image["risk"] or not only_at_risk]
     if pattern:
         images = list(filter(matches, images))
-    at_risk = sum(bool(one["risk"]) for one in images)
+    at_risk = sum(bool(image["risk"]) for image in images)
     return {**catalog, "images": images, "total": len(images), "at_risk": at_risk}

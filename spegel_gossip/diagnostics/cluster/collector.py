@@ -19,18 +19,22 @@ from spegel_gossip.swim.address import Address
 
 STATUS_PATH: Final = "/report/status"
 CHECKUP_PATH: Final = "/report/checkup"
-"""The status report, after the member has rerun its active checks."""
+"""Like `STATUS_PATH`, but the member reruns its health checks before it responds."""
 
 IMAGES_PATH: Final = "/report/images"
 
 IDENTIFY_PATH: Final = "/gossip/identify"
-"""Needs no handler: under /gossip/, every release accepts an unaddressed request and signs its 404."""
+"""The path requested to learn which member listens at an address.
+
+It needs no handler. Under /gossip/, every release accepts a request that names no recipient, and signs the
+404 response with its own name.
+"""
 
 REQUEST_TIMEOUT: Final = 3.0
 IDENTIFY_TIMEOUT: Final = 2.0
 
 PREPARATION_TIMEOUT: Final = 25.0
-"""Seconds for a member that keeps responding that its report is not ready."""
+"""Seconds to keep polling a member that responds that its report is not ready yet."""
 
 RETRY_INTERVAL: Final = 0.05
 
@@ -49,10 +53,10 @@ class Gaps:
     """The members that supplied no report."""
 
     failed: dict[str, str] = field(default_factory=dict)
-    """The reason, by member."""
+    """Why the request failed, by member name."""
 
     unsupported: list[str] = field(default_factory=list)
-    """Members whose release has no such report."""
+    """The members that run a release too old to provide the report."""
 
 
 class Collector:
@@ -81,7 +85,7 @@ class Collector:
                 else:
                     gaps.failed[peer.name] = f"HTTP status {status}"
             except trio.TooSlowError:
-                gaps.failed[peer.name] = "still preparing its report; try again"
+                gaps.failed[peer.name] = "the node is still preparing its report; try again"
             except WireError as exc:
                 gaps.failed[peer.name] = exc.reason
             except DecodeError as exc:

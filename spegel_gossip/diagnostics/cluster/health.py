@@ -1,4 +1,4 @@
-"""Merges the findings of all members, and adds the checks that only the cluster as a whole can fail."""
+"""Merges the health check results of all members, and adds the cluster-wide checks."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ class RollCall:
     """The result of comparing the seed addresses with the members."""
 
     absent: Mapping[str, str] = field(default_factory=dict)
-    """The reason, by former member or address."""
+    """Why each seed is not a live member, keyed by its former member name or else its address."""
 
     lists_all_nodes: bool = False
-    """The seeds come from DNS or Kubernetes. A static list, in contrast, may be out of date."""
+    """Whether the seeds come from DNS or Kubernetes, rather than from a static list that may be outdated."""
 
     is_complete: bool = True
 
 
 class HealthSummary:
-    """Accumulates findings, one node at a time."""
+    """Collects health check results from each node, and groups identical problems."""
 
     def __init__(self) -> None:
         self._levels: defaultdict[str, dict[str, str]] = defaultdict(dict)
@@ -52,7 +52,10 @@ class HealthSummary:
     def finish(
         self, *, cluster: str, node: str, versions: Mapping[str, str], gaps: Gaps, roll_call: RollCall
     ) -> HealthShape:
-        """Return the verdict as seen from `node`. `versions` has the release of every live member."""
+        """Return the cluster's health as seen from `node`.
+
+        `versions` maps each live member to its release.
+        """
         newest = max(versions.values(), key=natural_order, default="")
         for name, version in versions.items():
             self.add(name, [_responding(gaps.failed.get(name), node)])
@@ -62,11 +65,13 @@ class HealthSummary:
             self.add(name, [finding])
         total = len(versions) + len(roll_call.absent)
         problems = [_problem(group, total) for group in self._groups.values()]
-        problems.sort(key=lambda one: (-_SEVERITY[one["level"]], -len(one["nodes"]), one["title"]))
+        problems.sort(
+            key=lambda problem: (-_SEVERITY[problem["level"]], -len(problem["nodes"]), problem["title"])
+        )
         return {
             "cluster": cluster,
             "node": node,
-            "level": _worst(one["level"] for one in problems),
+            "level": _worst(problem["level"] for problem in problems),
             "members": len(versions),
             "responded": len(versions) - len(gaps.failed) - len(gaps.unsupported),
             "versions": dict(Counter(versions.values()).most_common()),
@@ -108,7 +113,10 @@ def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
 def _responding(failure: str | None, own_name: str) -> ReportedFinding:
     if failure is None:
         return ReportedFinding("responding", "ok")
-    remedy = f"run `spegel-gossip doctor` there, and check that {own_name} can reach its peer port over TCP"
+    remedy = (
+        f"run `spegel-gossip doctor` on the affected node, and check that {own_name} can reach its peer "
+        "port over TCP"
+    )
     return ReportedFinding("responding", "fail", "the mirror did not respond", failure, remedy)
 
 
@@ -124,7 +132,7 @@ def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFindin
 
 
 def _not_joined(roll_call: RollCall, own_name: str) -> Iterator[tuple[str, ReportedFinding]]:
-    level, remedy = "fail", "check that the mirror is running there, then run `spegel-gossip doctor` on it"
+    level, remedy = "fail", "check that the mirror runs on that node, then run `spegel-gossip doctor` there"
     if not roll_call.lists_all_nodes:
         level, remedy = "warn", f"{remedy}; if the node is gone, remove it from --seed"
     for name, reason in roll_call.absent.items():

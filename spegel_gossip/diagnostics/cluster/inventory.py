@@ -35,17 +35,17 @@ from spegel_gossip.stores.content import (
 )
 
 READ_TIMEOUT: Final = 1.0
-"""Seconds that one call spends reading manifests. The next call continues where it stopped."""
+"""Seconds that `ImageInventory.images` may spend reading manifests. The next call reads the rest."""
 
 CONCURRENT_READS: Final = 16
-"""Each read waits for a worker thread, which takes milliseconds on a busy node."""
+"""Number of manifests read at once. Each read waits for a worker thread, which is slow on a busy node."""
 
 IMAGES_PER_TURN: Final = 256
 
 
 @dataclass(slots=True)
 class _Contents:
-    """What the store has of one image. Valid until one of the listed blobs is added or removed."""
+    """Which blobs of an image the store has and lacks. Valid until one of them is added or removed."""
 
     size: int = 0
     is_complete: bool = False
@@ -65,7 +65,7 @@ class ImageInventory:
         self._targets: dict[Reference, Digest] = {}
         self._contents: dict[Digest, _Contents] = {}
         self.other_versions: Callable[[], Iterable[tuple[Reference, Digest]]] = tuple
-        """Further images. The store's events give one digest per name, but a spare may be another version."""
+        """Returns additional (name, digest) pairs to list, such as spare copies of a tag's other versions."""
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged | ImageRemoved) and event.name in self._targets:
@@ -124,8 +124,10 @@ class ImageInventory:
                 contents.absent.append(digest)
                 continue
             contents.present.append(digest)
-            entries = [one for one in manifest.manifests if one.descriptor.media_type in MANIFESTS]
-            pending += [(one.descriptor.digest, one.platform) for one in entries if not one.is_attestation]
+            entries = [entry for entry in manifest.manifests if entry.descriptor.media_type in MANIFESTS]
+            pending += [
+                (entry.descriptor.digest, entry.platform) for entry in entries if not entry.is_attestation
+            ]
             if not entries:
                 await self._add_platform(contents, manifest, platform)
         return contents

@@ -1,4 +1,4 @@
-"""Follows this node's pulls: which image, how far, from which sources and how fast.
+"""Tracks the progress, sources and transfer rates of the image pulls on this node.
 
 The runtime's requests supply the name and the blobs. The store's events supply the progress, also for blobs
 that come from the registry. A blob request names only its repository, so concurrent pulls from one
@@ -32,13 +32,13 @@ from spegel_gossip.util.bounded import BoundedTable
 MAX_PULLS: Final = 32
 MAX_NAMES: Final = 4
 MAX_BLOBS: Final = 512
-"""Per pull."""
+"""Maximum number of blobs tracked per pull."""
 
 RATE_WINDOW: Final = 3.0
-"""Time constant of the moving average, in seconds."""
+"""The time constant, in seconds, of the moving average of a transfer rate."""
 
 RESOLVE_WINDOW: Final = 2.0
-"""Seconds within which two resolve requests are taken for concurrent pulls."""
+"""Two names of one repository that are resolved within this many seconds count as concurrent pulls."""
 
 STALL_TIMEOUT: Final = 15.0
 
@@ -48,7 +48,7 @@ RETENTION: Final = 300.0
 
 @dataclass(slots=True)
 class _Meter:
-    """Measures one source's rate over the time in which it had something to send."""
+    """Measures the transfer rate from one source, excluding the time in which no download used it."""
 
     received: int = 0
     recent_bytes: float = 0.0
@@ -85,26 +85,26 @@ class _Pull:
     names: list[TagName | Digest] = field(default_factory=list)
     unread_manifests: set[Digest] = field(default_factory=set)
     expected: dict[Digest, int] = field(default_factory=dict)
-    """The sizes of the blobs that its manifests list."""
+    """The size of each blob that the image's manifests list."""
 
     blobs: dict[Digest, _Blob] = field(default_factory=dict)
     meters: dict[str, _Meter] = field(default_factory=dict)
     is_registered: bool = False
-    """The store has recorded the image, so the runtime needs no further blobs."""
+    """Whether the store has recorded the image, which means that the runtime needs no further blobs."""
 
     @property
     def image(self) -> str:
-        names = sorted(f":{one.tag}" if isinstance(one, TagName) else f"@{one}" for one in self.names)
+        names = sorted(f":{name.tag}" if isinstance(name, TagName) else f"@{name}" for name in self.names)
         return self.repository + ", ".join(names)
 
 
 class PullTracker:
     def __init__(self, store: ContentStore, source_of: Callable[[Digest, int], str]) -> None:
-        """`source_of` returns the member that sent a blob's bytes just before an offset, or `REGISTRY`."""
+        """`source_of(digest, offset)` names the peer that sent the bytes before `offset`, or `REGISTRY`."""
         self._store = store
         self._source_of = source_of
         self._latest: BoundedTable[str, _Pull] = BoundedTable(MAX_PULLS)
-        """By repository. Many of these resolve a name and download nothing."""
+        """The latest pull of each repository, including pulls that resolve a name but download nothing."""
 
         self._reported: list[_Pull] = []
 
@@ -155,7 +155,10 @@ class PullTracker:
             pull.names.append(name)
 
     def _unfinished(self, pull: _Pull) -> dict[Digest, _Blob]:
-        """Return the downloads that the store has begun. Those of podman or curl never reach it."""
+        """Return the pull's blobs that the store has begun to write but not finished.
+
+        This excludes downloads by clients such as podman and curl, which do not write to the store.
+        """
         return {
             digest: blob
             for digest, blob in pull.blobs.items()
@@ -176,7 +179,7 @@ class PullTracker:
     def _advance(self, digest: Digest, offset: int, size: int, *, is_complete: bool) -> None:
         now = trio.current_time()
         # The newest pull gets the bytes: an older one that lists the blob was abandoned.
-        pull = next((one for one in reversed(self._reported) if digest in one.blobs), None)
+        pull = next((pull for pull in reversed(self._reported) if digest in pull.blobs), None)
         if pull is None or (blob := pull.blobs[digest]).is_complete:
             return
         blob.size, blob.is_complete = size, is_complete
@@ -188,7 +191,7 @@ class PullTracker:
             blob.updated_at = pull.updated_at = now
 
     async def _read_manifests(self, pull: _Pull) -> None:
-        for digest in [one for one in pull.unread_manifests if one in self._store.blobs()]:
+        for digest in [digest for digest in pull.unread_manifests if digest in self._store.blobs()]:
             manifest = await local_manifest(self._store, digest)
             pull.unread_manifests.discard(digest)
             if manifest is None or manifest.kind is ManifestKind.INDEX:
@@ -201,7 +204,9 @@ class PullTracker:
 
     def _progress(self, pull: _Pull, now: float) -> PullProgress:
         unfinished = self._unfinished(pull)
-        remaining = [max(0, pull.expected.get(key, one.size) - one.offset) for key, one in unfinished.items()]
+        remaining = [
+            max(0, pull.expected.get(key, blob.size) - blob.offset) for key, blob in unfinished.items()
+        ]
         if not pull.is_registered:
             queued = pull.expected.keys() - unfinished.keys()
             queued -= {digest for digest, blob in pull.blobs.items() if blob.is_complete}

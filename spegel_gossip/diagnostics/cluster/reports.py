@@ -1,4 +1,4 @@
-"""What a member reports about itself.
+"""The status and image reports that members send each other, and their wire format.
 
 Each record travels as a MessagePack array. Fields are only appended, and decoders ignore extra ones.
 """
@@ -17,7 +17,10 @@ REGISTRY: Final = ""
 
 
 class ReportedFinding(NamedTuple):
-    """A `Finding` whose check may be unknown to this release. A passed check carries no text."""
+    """A health check result from a member, which may run a newer release with additional checks.
+
+    The text fields are empty if the check passed.
+    """
 
     check: str
     level: str
@@ -27,7 +30,7 @@ class ReportedFinding(NamedTuple):
 
 
 class Link(NamedTuple):
-    """One source's contribution to a pull."""
+    """The bytes and transfer rate that a pull has received from one peer or from the registry."""
 
     source: str
     received: int
@@ -58,10 +61,10 @@ class StatusReport(NamedTuple):
 
 class HeldImage(NamedTuple):
     repository: str
-    """Includes the registry."""
+    """The repository's full name, including the registry host."""
 
     tag: str
-    """Empty for an image that was pulled by digest."""
+    """The image's tag, or empty if it was pulled by digest."""
 
     digest: str
     size: int
@@ -69,7 +72,7 @@ class HeldImage(NamedTuple):
 
     is_complete: bool
     platforms: tuple[str, ...]
-    """The complete platforms. Artifacts have none."""
+    """The platforms for which the node has every blob. Empty for non-image artifacts."""
 
 
 def encode(report: StatusReport | Sequence[HeldImage]) -> bytes:
@@ -109,7 +112,7 @@ def _finding(value: object) -> ReportedFinding:
                 check, level if level in {"ok", "fail"} else "warn", cause, summary, remedy
             )
         case _:
-            raise DecodeError("malformed finding")
+            raise DecodeError("malformed check result in a status report")
 
 
 def _pull(value: object) -> PullProgress:
@@ -117,7 +120,7 @@ def _pull(value: object) -> PullProgress:
         case (str(image), str(state), int(total), [*links], *_) if total >= 0:
             return PullProgress(image, state, total, tuple(map(_link, links)))
         case _:
-            raise DecodeError("malformed pull")
+            raise DecodeError("malformed pull progress in a status report")
 
 
 def _link(value: object) -> Link:
@@ -125,7 +128,7 @@ def _link(value: object) -> Link:
         case (str(source), int(received), int(rate), bool(is_active), *_) if min(received, rate) >= 0:
             return Link(source, received, rate, is_active)
         case _:
-            raise DecodeError("malformed link")
+            raise DecodeError("malformed transfer entry in a status report")
 
 
 def _image(value: object) -> HeldImage:
@@ -133,7 +136,7 @@ def _image(value: object) -> HeldImage:
         case (str(repository), str(tag), str(digest), int(size), bool(is_complete), [*platforms], *_):
             return HeldImage(repository, tag, digest, size, is_complete, _strings(platforms))
         case _:
-            raise DecodeError("malformed image")
+            raise DecodeError("malformed entry in an image list")
 
 
 def _strings(values: Sequence[object]) -> tuple[str, ...]:

@@ -16,22 +16,22 @@ from spegel_gossip.diagnostics.cluster.reports import REGISTRY, Link, PullProgre
 from spegel_gossip.diagnostics.cluster.shapes import RolloutShape, TreeNodeShape
 
 MAX_ROWS: Final = 40
-"""Rows per tree, not counting the path to the slowest link."""
+"""Maximum number of nodes shown per roll-out tree. The path to the slowest transfer is always added."""
 
 MIN_SHARE: Final = 0.02
-"""A finished link that carried less of a pull, such as only its config, has no meaningful rate."""
+"""Finished transfers below this fraction of a pull are omitted, because their rate is not meaningful."""
 
 RATE_TOLERANCE: Final = 1.25
 """Rates within this factor of each other count as equal."""
 
 _Links = Mapping[str, list[Link]]
-"""By receiving node."""
+"""Maps each node's name to its incoming transfers."""
 
 
 def rollout(image: str, pulls: Mapping[str, PullProgress]) -> RolloutShape:
-    """Build the tree of one image from its pulls, by node."""
+    """Build the tree that shows which node downloads an image from which. `pulls` is keyed by node name."""
     links = {
-        node: [one for one in pull.links if one.is_active or one.received >= MIN_SHARE * pull.total]
+        node: [link for link in pull.links if link.is_active or link.received >= MIN_SHARE * pull.total]
         for node, pull in pulls.items()
     }
     parents = _spanning_tree(links)
@@ -45,22 +45,22 @@ def rollout(image: str, pulls: Mapping[str, PullProgress]) -> RolloutShape:
 
     def row(name: str, depth: int) -> TreeNodeShape:
         pull = pulls.get(name, PullProgress(image, "source", 0, ()))
-        inbound = sorted(links.get(name, ()), key=lambda one: (one.source != parents[name], -one.received))
+        inbound = sorted(links.get(name, ()), key=lambda link: (link.source != parents[name], -link.received))
         return {
             "name": name,
             "depth": depth,
             "state": pull.state,
-            "received": sum(one.received for one in pull.links),
+            "received": sum(link.received for link in pull.links),
             "total": pull.total,
             "links": [
                 {
-                    "source": one.source,
-                    "received": one.received,
-                    "rate": one.rate,
-                    "active": one.is_active,
-                    "slowest": (one.source, name) == slowest,
+                    "source": link.source,
+                    "received": link.received,
+                    "rate": link.rate,
+                    "active": link.is_active,
+                    "slowest": (link.source, name) == slowest,
                 }
-                for one in inbound
+                for link in inbound
             ],
         }
 
@@ -112,7 +112,7 @@ def _depth_first(parents: Mapping[str, str | None]) -> Iterator[tuple[str, int]]
 
 
 def _slowest_link(links: _Links) -> tuple[str, str] | None:
-    """Return the bottleneck's source and target, among the active links if there are any."""
+    """Return the (sender, receiver) of the slowest transfer, preferring transfers that are still active."""
     edges = [(link, node) for node, inbound in links.items() for link in inbound]
     if len(edges) <= 1:
         return None

@@ -1,4 +1,4 @@
-"""The JSON of the cluster view. Keys are added, never renamed; docs/cluster.md describes each."""
+"""The JSON types of the cluster-wide reports. Keys are added but never renamed; see docs/cluster.md."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TypedDict
 
 
 class ProblemShape(TypedDict):
-    """Equal findings of several nodes. `summary` and `remedy` are those of the first node."""
+    """A problem reported by one or more nodes. `summary` and `remedy` come from the first of them."""
 
     check: str
     level: str
@@ -18,7 +18,7 @@ class ProblemShape(TypedDict):
 
 
 class CheckShape(TypedDict):
-    """How many nodes are at each level of one check."""
+    """The number of nodes on which one health check passed, warned and failed."""
 
     check: str
     ok: int
@@ -27,7 +27,7 @@ class CheckShape(TypedDict):
 
 
 class HealthShape(TypedDict):
-    """GET /cluster/findings."""
+    """The response to `GET /cluster/findings`: the merged health check results of all members."""
 
     cluster: str
     node: str
@@ -52,7 +52,7 @@ class ClusterImageShape(TypedDict):
 
 
 class CatalogShape(TypedDict):
-    """GET /cluster/images."""
+    """The response to `GET /cluster/images`: the images in the cluster and their numbers of copies."""
 
     images: list[ClusterImageShape]
     total: int
@@ -71,7 +71,7 @@ class LinkShape(TypedDict):
 
 
 class TreeNodeShape(TypedDict):
-    """One row of a roll-out's tree. The first link, if any, leads to its parent."""
+    """One node in an image's distribution tree. The first of its `links`, if any, comes from its parent."""
 
     name: str
     depth: int
@@ -92,7 +92,7 @@ class RolloutShape(TypedDict):
 
 
 class OverviewShape(TypedDict):
-    """GET /api/cluster.json."""
+    """The response to `GET /api/cluster.json`: the cluster's health, traffic and current roll-outs."""
 
     health: HealthShape
     upstream: int

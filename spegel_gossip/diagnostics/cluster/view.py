@@ -1,7 +1,7 @@
-"""The snapshots behind `doctor --cluster`, `images` and the status page.
+"""Polls all members for the data shown by `doctor --cluster`, `images` and the status page.
 
-Nothing is sent until one is requested. A command on the admin socket always polls the members. Requests on
-the unauthenticated status port share one rate-limited poll.
+Members are polled only on demand. A command on the admin socket always starts a new poll. Requests on the
+unauthenticated status port share one rate-limited poll.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ log = structlog.get_logger(__name__)
 MIN_POLL_INTERVAL: Final = 1.0
 
 POLL_RATE: Final = 200
-"""Status requests per second that viewers can cause. Larger clusters are polled less often."""
+"""Maximum requests per second to members on behalf of the status page. Large clusters refresh less often."""
 
 SLOW_POLL_FACTOR: Final = 10
 """Images and seeds are polled this many times less often than the status."""
@@ -114,7 +114,7 @@ class ClusterView:
                 nursery.start_soon(poll.run)
 
     async def findings(self, _query: Mapping[str, str]) -> HealthShape:
-        """Check every member now."""
+        """Make every member rerun its health checks, and return the merged results."""
         health, _ = await self._poll_status(CHECKUP_PATH, self._call_roll)
         return health
 
@@ -132,12 +132,12 @@ class ClusterView:
         catalog["images"] = heapq.nsmallest(
             MAX_PAGE_IMAGES,
             catalog["images"],
-            key=lambda one: (one["copies"] >= one["wanted"], not one["risk"]),
+            key=lambda image: (image["copies"] >= image["wanted"], not image["risk"]),
         )
         return catalog
 
     def _live(self) -> list[MemberDetail]:
-        return [one for one in self._members() if one.member.is_live]
+        return [detail for detail in self._members() if detail.member.is_live]
 
     def _interval(self) -> float:
         return max(MIN_POLL_INTERVAL, len(self._live()) / POLL_RATE)
@@ -163,7 +163,7 @@ class ClusterView:
         health = summary.finish(
             cluster=self._config.cluster_name,
             node=self._config.node_name,
-            versions={one.member.name: one.member.record.version for one in live},
+            versions={detail.member.name: detail.member.record.version for detail in live},
             gaps=gaps,
             roll_call=roll_call,
         )
@@ -195,7 +195,7 @@ class ClusterView:
         }
 
     async def _poll_images(self, node: str | None = None) -> CatalogShape:
-        peers = [_peer(one) for one in self._live() if node in {None, one.member.name}]
+        peers = [_peer(detail) for detail in self._live() if node in {None, detail.member.name}]
         catalog = Catalog()
 
         def accept(peer: Peer, data: bytes) -> None:
@@ -207,7 +207,9 @@ class ClusterView:
             rows.append(row)
             if len(rows) % ROWS_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
-        missing = gaps.failed | dict.fromkeys(gaps.unsupported, "its release cannot list images")
+        missing = gaps.failed | dict.fromkeys(
+            gaps.unsupported, "the node's release is too old to list images"
+        )
         return {
             "images": sorted(rows, key=lambda row: (row["name"], row["digest"])),
             "total": len(rows),
@@ -225,19 +227,24 @@ class ClusterView:
         except trio.TooSlowError:
             return RollCall(is_complete=False)
         members = self._members()
-        names = {address: one.member.name for one in members for address in one.member.record.addresses}
+        names = {
+            address: detail.member.name for detail in members for address in detail.member.record.addresses
+        }
         present = [
-            one.member
-            for one in members
-            if one.member.is_live
-            or (one.member.state is MemberState.LEFT and one.state_age < DEPARTURE_GRACE)
+            detail.member
+            for detail in members
+            if detail.member.is_live
+            or (detail.member.state is MemberState.LEFT and detail.state_age < DEPARTURE_GRACE)
         ]
         known = {address for member in present for address in member.record.addresses}
         # A dual-stack name lists each node twice, even if the mirror listens on one family only.
         families = {":" in address.host for address in known}
         unknown = [seed for seed in seeds if seed not in known and (":" in seed.host) in families]
-        # A member may be listed under an address that it does not advertise, so ask who is there.
-        outsiders = await self._collector.find_outsiders(unknown, {one.name for one in present}.__contains__)
+        # A member may be listed under an address that it does not advertise, so ask each address for its
+        # name.
+        outsiders = await self._collector.find_outsiders(
+            unknown, {member.name for member in present}.__contains__
+        )
         return RollCall(
             absent={names.get(address, str(address)): reason for address, reason in outsiders.items()},
             lists_all_nodes=bool(self._config.seed_dns or self._config.kubernetes_service),

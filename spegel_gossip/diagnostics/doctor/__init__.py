@@ -1,1 +1,1 @@
-"""Checks that the `doctor` command runs in its own process. The node reuses those of `machine`."""
+"""Checks that the `doctor` command runs in its own process. The node also runs some from `machine.py`."""

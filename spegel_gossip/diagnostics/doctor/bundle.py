@@ -17,7 +17,7 @@ from spegel_gossip.util.durable import write_new_file
 
 MAX_FILES: Final = 100
 MAX_FILE_BYTES: Final = 1 << 20
-"""Only the end of a longer file is included."""
+"""Maximum bytes included per file. Of a longer file, only the end is included."""
 
 REDACTED: Final = "(redacted)"
 
@@ -36,7 +36,7 @@ _SECRETS = (
 
 
 class BundleError(SpegelGossipError):
-    """The file cannot be written."""
+    """The support bundle cannot be written."""
 
 
 def write_bundle(path: Path, files: Mapping[str, str]) -> None:
@@ -73,7 +73,7 @@ def redact(text: str) -> str:
 def files_of_machine(
     hosts_dirs: Sequence[Path], *, roots: Sequence[Path] = (Path("/"), NODE_ROOT)
 ) -> Iterator[tuple[str, str]]:
-    """Yield the name and content of containerd's configuration files and of our earlier logs.
+    """Yield the name and content of containerd's configuration files and of the mirror's log files.
 
     `roots` are the paths under which the node's file system may be visible.
     """
@@ -95,7 +95,7 @@ def files_of_machine(
                 file.seek(max(0, path.stat().st_size - MAX_FILE_BYTES))
                 yield f"files{path}", file.read().decode(errors="replace")
         except OSError as exc:
-            yield f"files{path}", f"cannot be read: {exc.strerror}"
+            yield f"files{path}", f"this file cannot be read: {exc.strerror}"
     journal = shutil.which("journalctl")
     if journal is not None:
         command = [journal, "--no-pager", "--quiet", "--lines=1000", "--unit=spegel-gossip*"]

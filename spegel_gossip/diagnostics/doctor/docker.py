@@ -16,7 +16,7 @@ DATA_ROOT: Final = "/var/lib/docker"
 
 
 def check(hosts_dirs: Sequence[Path], *, has_images: bool, daemon_file: Path = DAEMON_FILE) -> Finding | None:
-    """Return why Docker would bypass the mirror. Blocks.
+    """Return a failure if Docker's configuration makes it bypass the mirror. This does blocking I/O.
 
     Args:
         hosts_dirs: where the mirror writes hosts.toml; empty if it does not
@@ -29,10 +29,10 @@ def check(hosts_dirs: Sequence[Path], *, has_images: bool, daemon_file: Path = D
             f'set "features": {{"containerd-snapshotter": true}} in {daemon_file} and restart Docker; '
             "existing images and containers are hidden until you switch back",
         )
-    if hosts_dirs and HOSTS_DIR.resolve() not in {one.resolve() for one in hosts_dirs}:
+    if hosts_dirs and HOSTS_DIR.resolve() not in {directory.resolve() for directory in hosts_dirs}:
         return Check.HOSTS_READ.fail(
             f"Docker reads {HOSTS_DIR}, but the mirror writes to {hosts_dirs[0]}",
-            f"give --hosts-dir {HOSTS_DIR}",
+            f"set --hosts-dir {HOSTS_DIR}",
         )
     return None
 

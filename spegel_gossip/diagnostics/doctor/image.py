@@ -1,4 +1,4 @@
-"""The findings of `doctor IMAGE`, derived from the node's `explain` response. No I/O."""
+"""Derives the output of `doctor IMAGE` from the node's `explain` response, without I/O."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ class RegistryStatus(Enum):
     OK = auto()
 
     DENIED = auto()
-    """Inconclusive: the runtime may have credentials that `doctor` lacks."""
+    """The registry denied anonymous access.
+
+    A pull may still work, because the runtime may have credentials.
+    """
 
     NOT_FOUND = auto()
     FAILING = auto()
@@ -47,7 +50,7 @@ CheckRegistry = Callable[[str], RegistryReport]
 
 
 def missing_bytes(explained: ExplainShape) -> int:
-    """Return how much a pull would download."""
+    """Return the number of bytes that a pull of the image would download."""
     if explained.get("stored"):
         return 0
     return sum(part["size"] for part in explained["parts"] if part["decision"]["source"] != "local")
@@ -95,8 +98,8 @@ def image_findings(
     """Report why an image bypasses the mirror, how its last pull went, or what the next one would do.
 
     Args:
-        explained: the node's response
-        known_remedies: those of the node's own findings, which are not repeated
+        explained: the node's response to `explain`
+        known_remedies: fixes that the node's own checks already suggest, which are not repeated
         machine: the node's `uname -m`
         check_registry: called only if the outcome depends on the registry
     """
@@ -109,7 +112,7 @@ def image_findings(
         report = check_registry("GET")
         yield Check.IMAGE.warn(
             f"the pull of {image} is unfinished after {explained['unfinished']:.0f} s: {report.summary}",
-            report.remedy or "if it has failed, pull it again",
+            report.remedy or "if the pull has failed, retry it",
         )
         return
     causes: dict[str, str] = {}
@@ -137,13 +140,13 @@ def _platform_mismatch(explained: ExplainShape, machine: str) -> Finding | None:
     offered = [part["platform"] for part in explained["parts"] if part["platform"]]
     try:
         wanted = platform_of_machine(machine)
-        if not offered or any(runs(parse_platform(one), wanted) for one in offered):
+        if not offered or any(runs(parse_platform(name), wanted) for name in offered):
             return None
     except ConfigError:
         return None
     return Check.IMAGE.warn(
         f"{explained['image']} is built for {some_of(offered)}, but this node is {wanted}",
-        f"push it for {wanted} too, or select its nodes by the label kubernetes.io/arch",
+        f"push the image for {wanted} too, or schedule its pods by the node label kubernetes.io/arch",
     )
 
 
@@ -153,7 +156,7 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
     is_slow = seconds >= SLOW_SECONDS and pull["upstream"] + pull["peers"] < SLOW_RATE * seconds
     if pull["unpacking"] >= (seconds if is_slow else SLOW_SECONDS):
         return Check.IMAGE.warn(f"unpacking is slow: {summary}", "check this node's disk and CPU", age=age)
-    if any("trouble" in one for one in _complete_holders(explained)):
+    if any("trouble" in holder for holder in _complete_holders(explained)):
         is_slow = False  # the unreachable holder is the cause, and has its own finding
     is_incomplete = state in {"arriving", "stopped"}
     is_registry_bound = (
@@ -172,14 +175,18 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
         return replace(Check.IMAGE.ok(summary), age=age)
     if is_registry_bound:
         relay = ", relayed from the registry" if pull["peers"] > pull["upstream"] else ""
-        remedy = "check the network path to it, its rate limits, and containerd's max_concurrent_downloads"
+        remedy = (
+            "check the registry's network path and rate limits, and containerd's max_concurrent_downloads"
+        )
         return Check.IMAGE.warn(f"the registry is slow: {summary}{relay}", remedy, age=age)
     return replace(_slow_peers(explained, pull["senders"], summary), age=age)
 
 
 def _slow_peers(explained: ExplainShape, senders: list[str], summary: str) -> Finding:
     names = some_of(senders)
-    others = {one["name"] for part in explained["parts"] for one in part["partials"]} - {explained["node"]}
+    others = {download["name"] for part in explained["parts"] for download in part["partials"]} - {
+        explained["node"]
+    }
     sharing = f", which {some_of(sorted(others))} may be sharing" if others else ""
     return Check.IMAGE.warn(
         f"{names} {'is' if len(senders) == 1 else 'are'} slow: {summary}",
@@ -216,7 +223,7 @@ def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Findin
         summary += "; the registry requires a login"
     elif report.status is not RegistryStatus.OK:
         return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy)
-    if holders := [one["name"] for one in _complete_holders(explained)]:
+    if holders := [holder["name"] for holder in _complete_holders(explained)]:
         summary += f"; complete copies: {some_of(holders)}"
     advice = "" if explained["parts"] else "if a node already runs this image, run `doctor` there"
     return replace(Check.IMAGE.ok(summary), remedy=advice)
@@ -228,7 +235,9 @@ def _needs_registry(explained: ExplainShape) -> bool:
 
 
 def _complete_holders(explained: ExplainShape) -> list[ExplainedHolderShape]:
-    parts = [{one["name"]: one for one in part["holders"]} for part in explained["parts"]]
-    complete = [{name for name, one in holders.items() if one["kind"] == "complete"} for holders in parts]
+    parts = [{holder["name"]: holder for holder in part["holders"]} for part in explained["parts"]]
+    complete = [
+        {name for name, holder in holders.items() if holder["kind"] == "complete"} for holders in parts
+    ]
     everywhere = set.intersection(*complete) if complete else set()
     return [parts[0][name] for name in sorted(everywhere)]

@@ -25,11 +25,11 @@ _LISTENING = "0A"
 """The state of a listening socket in /proc/net/tcp."""
 
 MIN_FREE_FOR_STATE = 1 << 20
-"""The state takes a few hundred kilobytes, and an atomic write needs space for two copies."""
+"""Free bytes needed in the state directory. Its files are small, but an atomic write needs two copies."""
 
 
 MIN_FREE_FOR_IMAGES = 100_000_000
-"""Bytes. A single layer is often larger."""
+"""containerd's disk is reported as full below this many free bytes. A single layer is often larger."""
 
 
 def state_dir(path: Path) -> Finding:
@@ -40,13 +40,13 @@ def state_dir(path: Path) -> Finding:
     except OSError as exc:
         return fail(f"cannot access {path} ({exc.strerror})", "create or mount the state directory")
     if stats.f_flag & os.ST_RDONLY:
-        return fail(f"{path} is mounted read-only", "mount it read-write")
+        return fail(f"{path} is mounted read-only", "mount the state directory read-write")
     if not os.access(path, os.W_OK | os.X_OK):
-        return fail(f"{path} is not writable by this user", "run as root, or change its owner")
+        return fail(f"{path} is not writable by this user", "run as root, or change the directory's owner")
     if stats.f_bavail * stats.f_frsize < MIN_FREE_FOR_STATE or (stats.f_files and not stats.f_favail):
         return fail(
             f"the disk of {path} is full, so the node may not rejoin the cluster after a restart",
-            "free some space on it",
+            "free some space on that disk",
         )
     return Check.STATE_DIR.ok(f"{path} is writable")
 
@@ -63,7 +63,7 @@ def full_disk(root: Path, needed: int = MIN_FREE_FOR_IMAGES) -> Finding | None:
         return None
     return Check.CONTAINERD.fail(
         f"the disk of {path} has only {usage.free // 1_000_000} MB free, so pulls will fail",
-        "free some space on it: `crictl rmi --prune` removes unused images",
+        "free some space on that disk: `crictl rmi --prune` removes unused images",
         cause="containerd's disk is full",
     )
 
@@ -77,15 +77,15 @@ def ports(listeners: Sequence[tuple[str, Address]]) -> Finding:
         summary = f"cannot bind {flag} {address} ({os.strerror(error).lower()})"
         match error:
             case errno.EADDRNOTAVAIL:
-                remedy = f"give an address of this machine as {flag}"
+                remedy = f"set {flag} to an address of this machine"
             case errno.EACCES:
-                remedy = f"run as root, or give {flag} a port above 1023"
+                remedy = f"run as root, or set {flag} to a port above 1023"
             case _:
                 program = _listening_at(address.port)
                 summary = f"{flag} {address} is taken by {program or 'another program'}"
-                remedy = f"stop that program, or give another port as {flag}"
+                remedy = f"stop that program, or set {flag} to another port"
                 if program.startswith(_PROGRAM):
-                    remedy = "a node is running there: give its --state-dir or --admin-socket to query it"
+                    remedy = "a node is already running: pass its --state-dir or --admin-socket to query it"
         return Check.SETTINGS.fail(summary, remedy)
     return Check.SETTINGS.ok("the settings are valid, and the ports are free")
 
@@ -161,7 +161,7 @@ def containerd(
 
 
 def complaint(check: Check, reason: str, *, level: Level = Level.FAIL) -> Finding:
-    """Convert an error message of the form `problem: remedy` to a finding."""
+    """Convert an error message of the form `problem: remedy` to a health check result."""
     summary, _, remedy = reason.rpartition(": ")
     return Finding(
         check=check,
@@ -172,7 +172,7 @@ def complaint(check: Check, reason: str, *, level: Level = Level.FAIL) -> Findin
 
 
 def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
-    """Check the machine against a node's settings, given by field name. Changes nothing."""
+    """Check, without changing anything, whether a node with these settings could run on this machine."""
     values = dict(values)
     if values["cluster_key_file"] is None:
         # The service may have a key file that was not passed to this command.

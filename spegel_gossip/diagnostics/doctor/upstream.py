@@ -41,7 +41,7 @@ CONNECT_TIMEOUT: Final = 5.0
 ENDPOINT_TIMEOUT: Final = 10.0
 
 SLOW_RESPONSE: Final = 2.0
-"""Seconds for one response that are worth reporting. A pull waits for five in sequence."""
+"""A registry is reported as slow if one response takes this many seconds. A pull needs five in sequence."""
 
 _PROXY_VARIABLES: Final = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")
 
@@ -49,7 +49,10 @@ _POD_CAVEAT: Final = ", or see containerd's log: its proxy and CA settings are n
 
 
 def check_registry(name: Reference, settings: Mapping[str, str], method: str) -> RegistryReport:
-    """Return how the registry responds now. `settings` are those of the running node. Blocks."""
+    """Request an image from its registry and report the result. This call blocks.
+
+    `settings` are those of the running node, which locate containerd's hosts.toml files and proxy settings.
+    """
     environment = environment_of(Path(settings["containerd_address"]))
     if environment is not None:
         for variable in _PROXY_VARIABLES:
@@ -59,14 +62,17 @@ def check_registry(name: Reference, settings: Mapping[str, str], method: str) ->
     host, _, port = settings[own].rpartition(":")
     directories = ConfigPath.parse(settings["hosts_dir"]).directories
     endpoints = registry_endpoints(directories, Address(host.strip("[]"), int(port)), name.registry)
-    usable = [one for one in endpoints if one.can_resolve_tags or name.digest]
+    usable = [endpoint for endpoint in endpoints if endpoint.can_resolve_tags or name.digest]
     return trio.run(_try_in_order, usable, name, method, _POD_CAVEAT if environment is None else "")
 
 
 async def _try_in_order(
     endpoints: Sequence[RegistryEndpoint], name: Reference, method: str, caveat: str
 ) -> RegistryReport:
-    """Return the first success, or else all failures. `caveat` qualifies the remedy for network errors."""
+    """Try each endpoint in turn, and report the first success or else all failures.
+
+    `caveat` is appended to the suggested fix for a network error.
+    """
     failures: list[RegistryReport] = []
     for endpoint in endpoints:
         try:
@@ -79,9 +85,13 @@ async def _try_in_order(
             failures.append(_report(exc, caveat))
     if not failures:
         summary = f"hosts.toml for {name.registry} lists no server besides the mirror"
-        return RegistryReport(RegistryStatus.FAILING, summary, "add the registry as `server`")
-    decisive = next((one for one in failures if one.status is RegistryStatus.DENIED), failures[-1])
-    return replace(decisive, summary="; ".join(dict.fromkeys(one.summary for one in failures)))
+        return RegistryReport(
+            RegistryStatus.FAILING, summary, "set `server` in hosts.toml to the registry's URL"
+        )
+    decisive = next(
+        (failure for failure in failures if failure.status is RegistryStatus.DENIED), failures[-1]
+    )
+    return replace(decisive, summary="; ".join(dict.fromkeys(failure.summary for failure in failures)))
 
 
 def _report(error: SpegelGossipError, caveat: str) -> RegistryReport:
@@ -89,9 +99,11 @@ def _report(error: SpegelGossipError, caveat: str) -> RegistryReport:
     if not summary:
         summary, remedy = remedy, "check the registry"
     if isinstance(error, DeniedError):
-        return RegistryReport(RegistryStatus.DENIED, summary, "check the name and the pod's imagePullSecrets")
+        return RegistryReport(
+            RegistryStatus.DENIED, summary, "check the image name and the pod's imagePullSecrets"
+        )
     if isinstance(error, NotThereError):
-        return RegistryReport(RegistryStatus.NOT_FOUND, summary, "check the name")
+        return RegistryReport(RegistryStatus.NOT_FOUND, summary, "check the image name")
     return RegistryReport(RegistryStatus.FAILING, summary, remedy + caveat)
 
 
@@ -102,7 +114,7 @@ async def _start_pull(server: RegistryEndpoint, name: Reference, method: str) ->
         summary = f"the DNS lookup of {endpoint.host} takes {seconds:.0f} s"
         return RegistryReport(RegistryStatus.FAILING, summary, "check the node's /etc/resolv.conf")
     # The node's CA files may not be mounted in the pod.
-    ca_files = tuple(Path(one) for one in server.ca_files if os.access(one, os.R_OK))
+    ca_files = tuple(Path(file) for file in server.ca_files if os.access(file, os.R_OK))
     config = ClientConfig(connect_timeout=CONNECT_TIMEOUT, ca_files=ca_files, skip_verify=server.skip_verify)
     requests = [manifest_ask(method, name.repository, name.digest or name.tag or "")]
     async with Session(config, Anonymous()) as session:
@@ -111,9 +123,11 @@ async def _start_pull(server: RegistryEndpoint, name: Reference, method: str) ->
             _, content = await session.call(endpoint, requests.pop(), max_bytes=MAX_MANIFEST_BYTES)
             if (seconds := trio.current_time() - started_at) >= SLOW_RESPONSE:
                 summary = f"the registry is slow: {endpoint.host} takes {seconds:.0f} s to respond"
-                return RegistryReport(RegistryStatus.FAILING, summary, "check it, and the network path to it")
+                return RegistryReport(
+                    RegistryStatus.FAILING, summary, "check the registry and the network path to it"
+                )
             requests += _next_request(name.repository, content)
-    return RegistryReport(summary=f"{endpoint.host} serves it now")
+    return RegistryReport(summary=f"{endpoint.host} serves the image now")
 
 
 async def _dns_seconds(url: str) -> float:
@@ -125,7 +139,7 @@ async def _dns_seconds(url: str) -> float:
 
 
 def _next_request(repository: str, content: bytes) -> Iterator[Ask]:
-    """Yield the request that follows an index or a manifest."""
+    """Yield a pull's next request: the platform's manifest after an index, or the config after a manifest."""
     try:
         manifest = parse_manifest_untrusted(content)
     except InvalidManifestError:

@@ -35,16 +35,16 @@ BUILD_INFO.labels(__version__).set(1)
 _VALUES = {Level.OK: 0, Level.WARN: 1, Level.FAIL: 2}
 
 INTERVALS: Final = {"status": 1.0, "activity": 1.0, "members": 3.0, "images": 10.0}
-"""Seconds between snapshots, by event. `status` includes the uptime, so it also serves as a heartbeat."""
+"""Seconds between updates of each server-sent event. `status` always changes, so it is the heartbeat."""
 
 MAX_VIEWERS: Final = 16
-"""Concurrent event streams. Further pages get an empty stream and retry."""
+"""Maximum number of concurrent event streams. Further browsers get an empty stream and retry."""
 
 Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
 
 
 class Live:
-    """Streams changed snapshots to open pages as server-sent events."""
+    """Streams changes in the node's state to open status pages as server-sent events."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], stopping: trio.Event) -> None:
         """`stopping` ends all streams, so that an open page does not delay shutdown."""
@@ -58,7 +58,7 @@ class Live:
             return
         self._viewers += 1
         sent: dict[str, str] = {}
-        snapshots = {name: one for name, one in self._snapshots.items() if name in names}
+        snapshots = {name: snapshot for name, snapshot in self._snapshots.items() if name in names}
         due_at = dict.fromkeys(snapshots, trio.current_time())
         try:
             while snapshots and not self._stopping.is_set():
@@ -106,7 +106,7 @@ def content_security_policy() -> str:
 
 
 SNAPSHOT_TIMEOUT = 10.0
-"""Seconds for one snapshot, including its requests to other nodes."""
+"""Seconds that an API request may take, including its requests to other nodes."""
 
 _HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 
@@ -180,7 +180,7 @@ async def _take(snapshot: Snapshot, query: Mapping[str, str]) -> tuple[Response,
 
 
 class FindingsCollector(Collector):
-    """Exports the most severe level of each check."""
+    """Exports the most severe result of each health check as a Prometheus gauge."""
 
     def __init__(self, read: Callable[[], Sequence[Finding]]) -> None:
         self._read = read
@@ -204,7 +204,7 @@ class FindingsCollector(Collector):
 
 
 async def export_findings(read: Callable[[], Sequence[Finding]]) -> None:
-    """Export the findings as metrics until cancelled."""
+    """Export the health check results as Prometheus metrics until cancelled."""
     collector = FindingsCollector(read)
     REGISTRY.register(collector)
     try:

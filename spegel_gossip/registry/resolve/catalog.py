@@ -1,4 +1,7 @@
-"""Publishes the origin of each image on this node, and finds the cluster's best image for a name."""
+"""Publishes whether each local image was pulled, imported or retagged, and looks up images by name.
+
+Nodes share this information as *facts*: small versioned values in the cluster's directory.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ from spegel_gossip.stores.content import (
 PullSources = Callable[[Digest], Awaitable[Collection[str]]]
 """Returns each `host/repository`, without a port, from which the store pulled a manifest."""
 
-# Ranks of images that the registry has not confirmed. An import ranks by its time, above both.
+# Ranks order the images that the registry has not confirmed; the highest rank wins. The rank of an imported
+# image is its import time in Unix milliseconds, so it exceeds both of these.
 _RETAGGED: Final = 1
 _PULLED: Final = 2
 
@@ -44,17 +48,17 @@ _PORT: Final = re.compile(r":[0-9]+$")
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """The image with which the cluster would resolve a name."""
+    """An image in the cluster that a requested name could resolve to."""
 
     digest: Digest
     confirmed_at_ms: int = 0
     rank: int = _PULLED
 
     is_presumed: bool = False
-    """Whether `confirmed_at_ms` is inferred from a pull that no resolver saw."""
+    """Whether `confirmed_at_ms` is an estimate, because the mirror did not see the image being pulled."""
 
     is_contested: bool = False
-    """Whether this import replaces an image that was presumably pulled."""
+    """Whether this imported image has the same tag as an older image that was probably pulled."""
 
     @property
     def origin(self) -> Origin:
@@ -74,7 +78,7 @@ class Catalog:
     started_at_ms: int
 
     pull_sources: PullSources | None
-    """None for a store that does not record them."""
+    """Looks up the repositories that a manifest was pulled from. None if the store does not record them."""
 
     # -- the cluster's images -------------------------------------------------------------------
 
@@ -112,7 +116,10 @@ class Catalog:
         return _choose(found)
 
     def adopt(self, name: Reference, candidate: Candidate) -> None:
-        """Copy the facts about an image that this node receives, so that they outlive its first holder."""
+        """Republish the origin and pull time of an image that this node is pulling from its peers.
+
+        The information then survives when the node that first published it leaves.
+        """
         if candidate.confirmed_at_ms and candidate.is_presumed:
             self.presume(name, candidate.digest, candidate.confirmed_at_ms)
         elif candidate.confirmed_at_ms:
@@ -121,7 +128,10 @@ class Catalog:
             self.facts.publish(_local_key(name, candidate.digest), Fact(candidate.rank, candidate.digest))
 
     async def expect_spare(self, name: Reference, digest: Digest) -> None:
-        """Like `adopt`, for a spare copy, whose digest need not be the name's latest."""
+        """Republish the origin and pull time of an image that this node receives as a spare copy.
+
+        Unlike in `adopt`, the digest may be an older version of the tag.
+        """
         if (local := await self.facts.lookup(_local_key(name, digest))) is not None:
             self.facts.publish(_local_key(name, digest), local)
         confirmed = await self.copy_confirmation(name)
@@ -130,7 +140,10 @@ class Catalog:
             self.router.tag_answered(name.tag_name, at_ms / 1000)
 
     async def copy_confirmation(self, name: Reference) -> Fact | None:
-        """Republish the cluster's latest confirmation of a name, so that it outlives the node that pulled."""
+        """Republish and return the digest that the registry last returned for a name, if it is known.
+
+        The digest then stays known when the node that pulled the image leaves.
+        """
         confirmed = await self.facts.lookup(FactKey(FactKind.CONFIRMED, str(name)))
         if confirmed is not None:
             self.confirm(name, confirmed.digest, confirmed.version)
@@ -139,22 +152,29 @@ class Catalog:
     # -- this node's images ---------------------------------------------------------------------
 
     def confirm(self, name: Reference, digest: Digest, at_ms: int) -> None:
-        """Record the registry's response. It outlives the image, so that a tag never rolls back."""
+        """Publish that the upstream registry resolved `name` to `digest` at Unix time `at_ms`.
+
+        The entry is kept after the image is deleted, so that the tag never reverts to an older digest.
+        """
         self.facts.withdraw(_local_key(name, digest))
         for subject in (name, pinned(name, digest)):
             self.facts.publish(FactKey(FactKind.CONFIRMED, str(subject)), Fact(at_ms, digest))
 
     def presume(self, name: Reference, digest: Digest, at_ms: int) -> None:
-        """Record when a tag came to a digest. The first time stands: later ones reflect relabelling."""
+        """Publish the estimated time at which a tag was pulled, for a pull that the mirror did not see.
+
+        The first estimate for a digest is kept, because a label change also updates the image's timestamp.
+        """
         key = FactKey(FactKind.PRESUMED, str(name))
         known = self.facts.own(key)
         if name.tag is not None and (known is None or known.digest != digest):
             self.facts.publish(key, Fact(at_ms, digest))
 
     def account_for_unseen_pull(self, image: ImageChanged, *, has_other_tag: bool) -> None:
-        """Date an image that was pulled before the mirror ran, by an older release, or bypassing the mirror.
+        """Estimate and publish the pull time of an image whose pull the mirror did not see.
 
-        A digest that is explained otherwise may have got its tag from `ctr images tag`.
+        Such a pull ran before the mirror started, ran under an older release, or bypassed the mirror. A
+        digest whose origin is already known is skipped, because its new tag may come from `ctr images tag`.
         """
         confirmed = FactKey(FactKind.CONFIRMED, str(pinned(image.name, image.digest)))
         if self.facts.own(confirmed) or self.facts.own(_local_key(image.name, image.digest)):
@@ -166,7 +186,10 @@ class Catalog:
             self.presume(image.name, image.digest, int(image.updated_at * 1000))
 
     async def origin_in_store(self, image: ImageChanged) -> Origin:
-        """Return the origin as the store records it. To the store, a copy of a peer's import was pulled."""
+        """Return whether an image was pulled, imported or retagged, according to the local store.
+
+        An image that was imported on a peer and copied from there counts as pulled.
+        """
         if image.is_imported:
             return Origin.IMPORTED  # k3s labels the content of its imports as if it had been pulled
         if image.is_spare:
@@ -182,7 +205,7 @@ class Catalog:
         return Origin.RETAGGED if sources else Origin.IMPORTED
 
     async def describe(self, image: ImageChanged, origin: Origin) -> dict[FactKey, Fact]:
-        """Publish the image's manifests and origin, and return the `HELD` facts for its tag.
+        """Publish an image's manifests and origin, and return the directory entries to publish for its tag.
 
         The image need not be complete: containerd skips a layer whose unpacked form it already has.
         """
@@ -200,7 +223,8 @@ class Catalog:
         facts = {}
         for manifest in manifests.values():
             if manifest.kind is not ManifestKind.INDEX:
-                # An incomplete import must not take a pull away from a registry that is up.
+                # Rank an incomplete import like a pulled image, so that a working registry still resolves the
+                # tag.
                 is_complete = all(child.digest in held for child in manifest.children)
                 key = FactKey(FactKind.HELD, str(image.name), await self._platform_of(manifest))
                 facts[key] = Fact(rank if is_complete else min(rank, _PULLED), image.digest)
@@ -208,7 +232,7 @@ class Catalog:
         return {key: fact for key, fact in facts.items() if key.platform or not has_platforms}
 
     def _record_origin(self, image: ImageChanged, origin: Origin) -> int:
-        """Return the image's rank."""
+        """Publish that an image was imported or retagged, if so, and return its priority for its tag."""
         key = _local_key(image.name, image.digest)
         if origin is Origin.IMPORTED:
             self.facts.publish(key, Fact(max(int(image.updated_at * 1000), _PULLED + 1), image.digest))
@@ -235,7 +259,7 @@ class Catalog:
         return manifests
 
     async def _platform_of(self, manifest: Manifest) -> str:
-        """Read an image's platform from its config. An artifact suits every platform."""
+        """Read an image's platform from its config. Non-image artifacts match every platform."""
         if manifest.kind is not ManifestKind.IMAGE or manifest.config is None:
             return _ANY_PLATFORM
         try:
@@ -254,14 +278,15 @@ class Catalog:
 
 
 def _choose(found: Collection[Candidate]) -> Candidate:
-    """Return the image that the registry confirmed last, or else the one with the highest rank.
+    """Choose among the images that share a name, preferring the most recently pulled one.
 
-    A presumed pull may really be a copy of an import. So it yields to an import of the same digest, and to a
-    newer import wherever the registry cannot have the tag.
+    Imported images compete only if no mirror has seen the registry resolve the name, because an unseen pull
+    may really be a copy of an import. An import of the same digest then wins. A newer import of another
+    digest wins too, but is served only while the registry is down or lacks the tag.
     """
-    pulled = max(found, key=lambda one: (one.confirmed_at_ms, one.rank, str(one.digest)))
-    imported = max(found, key=lambda one: (one.rank, str(one.digest)))
-    is_confirmed = any(one.confirmed_at_ms and not one.is_presumed for one in found)
+    pulled = max(found, key=lambda image: (image.confirmed_at_ms, image.rank, str(image.digest)))
+    imported = max(found, key=lambda image: (image.rank, str(image.digest)))
+    is_confirmed = any(image.confirmed_at_ms and not image.is_presumed for image in found)
     if is_confirmed or imported.origin is not Origin.IMPORTED:
         return pulled
     if imported.digest == pulled.digest:
@@ -271,7 +296,7 @@ def _choose(found: Collection[Candidate]) -> Candidate:
 
 def _runnable_on(platform: Platform) -> set[str]:
     normal = normalize(platform)
-    older = (replace(normal, variant=one) for one in _ARM_VARIANTS if one < normal.variant)
+    older = (replace(normal, variant=variant) for variant in _ARM_VARIANTS if variant < normal.variant)
     return {_ANY_PLATFORM, *map(_platform_key, (normal, *older))}
 
 

@@ -1,4 +1,4 @@
-"""Decides whether the registry or the cluster resolves a name. No I/O."""
+"""Decides, without I/O, whether the upstream registry or the cluster resolves an image name."""
 
 from __future__ import annotations
 
@@ -14,22 +14,25 @@ _RUNTIME: Final = re.compile(r"(?:^|[\s(])(?:containerd|docker|buildkit|nerdctl)
 
 
 class RegistryState(Enum):
-    """What an anonymous probe says about the registry and the requested name."""
+    """The state of an upstream registry, as determined by an anonymous request for an image."""
 
     HAS_IMAGE = auto()
     LACKS_IMAGE = auto()
 
     UNDISCLOSED = auto()
-    """Up, but only containerd can learn more: it has the credentials, the CA or the network path."""
+    """The registry is up, but the mirror cannot tell whether it has the image.
+
+    Only containerd has the necessary credentials, CA certificate or network access.
+    """
 
     RATE_LIMITED = auto()
-    """429, for a repository that is known to be public."""
+    """The registry responded with HTTP 429 for a repository that is known to be public."""
 
     DOWN = auto()
 
 
 class Origin(Enum):
-    """How the cluster's best image for a name got that name."""
+    """How an image entered the cluster. `ABSENT` means that no node has the image."""
 
     PULLED = auto()
     IMPORTED = auto()
@@ -45,7 +48,7 @@ class Action(StrEnum):
     """Respond with 404. containerd then asks the registry, with the pod's credentials."""
 
     REPORT_OUTAGE = "report_outage"
-    """Respond with 503. containerd still tries the registry, and quotes the mirror if that fails."""
+    """Respond with 503. containerd still tries the registry, and shows the mirror's error if that fails."""
 
     # The cluster responds. These values label the fallback metric.
     SERVE_IMPORT = "import"
@@ -68,12 +71,15 @@ _TABLE: Final = {
 
 
 def decide(state: RegistryState, origin: Origin) -> Action:
-    """Return the action under the default policy, `fallback`."""
+    """Return how to respond to a request to resolve an image name, under the default resolve policy."""
     return _TABLE[state][list(Origin).index(origin)]
 
 
 def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -> Action:
-    """Like `decide`, for a client whose credentials the registry never sees: public images only."""
+    """Like `decide`, but serve only public images.
+
+    This is for clients such as podman, whose credentials the registry does not check if the mirror responds.
+    """
     return decide(state, origin) if is_public and origin is Origin.PULLED else Action.DEFER
 
 

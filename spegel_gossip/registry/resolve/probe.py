@@ -1,4 +1,4 @@
-"""One anonymous `HEAD` request for a manifest, sent to the endpoints that containerd would use."""
+"""Probes a registry with an anonymous manifest `HEAD` request to the endpoints that containerd uses."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ PROBE_TIMEOUT: Final = 2.9
 """Seconds for a whole probe, including the token request and redirects."""
 
 MIN_SILENCE: Final = 1.8
-"""Seconds without a response that indicate an outage. A probe that runs out of time sooner is only slow."""
+"""Minimum seconds that a request must go unanswered for a probe timeout to count as an outage."""
 
 NEXT_ENDPOINT_AFTER: Final = 1.0
 """Seconds after which the remaining endpoints are tried without waiting for the current one."""
 
 MAX_LOOP_LAG: Final = 1.0
-"""Seconds for which this process may stall during a probe without invalidating a failure."""
+"""A failed probe is ignored if this process's event loop stalled for more than this many seconds."""
 
 LAG_SAMPLE_INTERVAL: Final = 0.1
 ATTEMPTS_WHEN_STALLED: Final = 2
@@ -54,7 +54,7 @@ _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errn
 
 
 class Outcome(IntEnum):
-    """Ordered by precedence: with several endpoints, the lowest value counts."""
+    """The result of probing a registry endpoint. If several endpoints are probed, the lowest value wins."""
 
     FOUND = auto()
     DENIED = auto()
@@ -87,20 +87,20 @@ _BY_STATUS: Final = {
 class ProbeResult:
     outcome: Outcome
     detail: str
-    """For operators: `registry.example: connection refused`."""
+    """A description for operators, such as `registry.example: connection refused`."""
 
     server: ProbeResult | None = None
-    """The result from the registry's own server; None if an endpoint before it settled the probe."""
+    """The result from the registry's own server, or None if an earlier hosts.toml entry ended the probe."""
 
     digest: Digest | None = None
-    """The digest to which the registry resolved the name, if it said so."""
+    """The digest in the registry's `Docker-Content-Digest` response header, if any."""
 
     is_server_error: bool = False
     """Whether the failure is a 5xx response."""
 
 
 class Prober:
-    """Probes registries. Both callables may block."""
+    """Probes upstream registries. `endpoints_of` and `proxies` run in a worker thread, so they may block."""
 
     def __init__(
         self, endpoints_of: Callable[[str], Sequence[RegistryEndpoint]], proxies: Callable[[], Proxies]
@@ -109,7 +109,11 @@ class Prober:
         self._proxies = proxies
 
     async def probe(self, name: Reference) -> ProbeResult:
-        """Repeat a probe that failed while this process was frozen or starved: it proves no outage."""
+        """Probe the registry of an image.
+
+        A probe that fails while this process is frozen or starved of CPU is repeated, because the registry
+        may not be at fault.
+        """
         for _ in range(ATTEMPTS_WHEN_STALLED):
             stalled = trio.Event()
             async with trio.open_nursery() as nursery:
@@ -118,7 +122,7 @@ class Prober:
                 nursery.cancel_scope.cancel()
             if not (result.outcome.is_failure and stalled.is_set()):
                 return result
-        return ProbeResult(Outcome.INCONCLUSIVE, "the mirror stalled during the probe")
+        return ProbeResult(Outcome.INCONCLUSIVE, "the mirror process stalled while probing the registry")
 
     async def _probe_once(self, name: Reference) -> ProbeResult:
         try:
@@ -126,7 +130,7 @@ class Prober:
         except (OSError, ValueError) as exc:
             return ProbeResult(Outcome.INCONCLUSIVE, f"cannot determine the registry's address: {exc}")
         if not probes:
-            return ProbeResult(Outcome.FAILED, "hosts.toml names no server but this mirror")
+            return ProbeResult(Outcome.FAILED, "hosts.toml lists only this mirror and no upstream server")
         started_at = trio.current_time()
         results: dict[_EndpointProbe, ProbeResult] = {}
 
@@ -142,11 +146,17 @@ class Prober:
                 nursery.start_soon(run, probe, done := trio.Event())
                 with trio.move_on_at(started_at + NEXT_ENDPOINT_AFTER):
                     await done.wait()
-        return replace(min(results.values(), key=lambda one: one.outcome), server=results.get(probes[-1]))
+        return replace(
+            min(results.values(), key=lambda result: result.outcome), server=results.get(probes[-1])
+        )
 
     def _prepare(self, name: Reference) -> list[_EndpointProbe]:
         proxies = self._proxies()
-        usable = (one for one in self._endpoints_of(name.registry) if one.can_resolve_tags or name.digest)
+        usable = (
+            endpoint
+            for endpoint in self._endpoints_of(name.registry)
+            if endpoint.can_resolve_tags or name.digest
+        )
         return [_EndpointProbe(endpoint, name, proxies) for endpoint in usable]
 
 
@@ -159,7 +169,7 @@ class _Response:
 
 
 class _EndpointProbe:
-    """The exchange with one endpoint and its token service."""
+    """Probes one registry endpoint, requesting an anonymous token first if the endpoint requires one."""
 
     def __init__(self, endpoint: RegistryEndpoint, name: Reference, proxies: Proxies) -> None:
         self._name = name
@@ -203,7 +213,7 @@ class _EndpointProbe:
         except Exception as exc:  # noqa: BLE001 - a malformed response is no outage, and must not stop the node
             return Outcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
         if deadline - self._requested_at < MIN_SILENCE:
-            return Outcome.INCONCLUSIVE, "slow responses"
+            return Outcome.INCONCLUSIVE, "responded too slowly for the probe to finish"
         return Outcome.FAILED if self._has_connected else Outcome.UNREACHABLE, "timed out"
 
     async def _status(self) -> int:
@@ -272,7 +282,7 @@ def _proxy(url: str) -> httpcore.Proxy:
 
 
 def _token_url(challenge: str, repository: str) -> str | None:
-    """Return where a `Bearer` challenge offers a token; None for any other challenge."""
+    """Return the token URL for a `Bearer` authentication challenge, or None for any other challenge."""
     scheme, _, rest = challenge.strip().partition(" ")
     pairs = (item.partition("=") for item in parse_http_list(rest))
     parameters = {key.strip().lower(): value.strip(' "') for key, _, value in pairs}
@@ -292,7 +302,7 @@ def _classify_error(error: BaseException) -> tuple[Outcome, str]:
             return Outcome.FAILED, "connection closed"
         return Outcome.INCONCLUSIVE, f"TLS error ({error.reason})"
     if isinstance(error, socket.gaierror):
-        return Outcome.FAILED, "the name does not resolve"
+        return Outcome.FAILED, "DNS lookup failed"
     if isinstance(error, OSError) and error.errno:
         outcome = Outcome.INCONCLUSIVE if error.errno in _LOCAL_ERRORS else Outcome.FAILED
         return outcome, os.strerror(error.errno).lower()
@@ -310,7 +320,8 @@ def _cause_of(error: BaseException) -> BaseException | None:
 
 def _read_all(paths: Sequence[str]) -> Iterator[str]:
     for path in paths:
-        # A pod may not see the node's file. The resulting certificate error is no outage.
+        # The node's CA file may not be mounted in the pod. The resulting TLS error does not count as an
+        # outage.
         with suppress(OSError), open(path, encoding="ascii", errors="ignore") as file:  # noqa: PTH123
             yield file.read()
 

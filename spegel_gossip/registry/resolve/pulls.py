@@ -1,7 +1,7 @@
-"""Infers from a runtime's requests which pulls the registry confirmed. No I/O.
+"""Infers from containerd's requests which digest the upstream registry returned for a pull.
 
-The mirror never sees the registry's response. It sees a resolve request that it deferred, then the manifest
-requests that follow, and finally the image in the store.
+The mirror never sees the registry's response. It sees the resolve request, which it leaves to the registry,
+then the manifest requests that follow, and finally the image in the store. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_PULL_MS: Final = 2 * 3_600_000
-"""Longest time from a resolve request to the stored image."""
+"""Maximum time between a pull's first request and the image appearing in the store."""
 
 MAX_UNCHANGED_PULL_MS: Final = 30_000
-"""The same for a pull that requests no manifest, because the node has the image."""
+"""Like `MAX_PULL_MS`, for a pull that requests no manifest because the node already has the image."""
 
 MAX_REPOSITORIES: Final = 1_024
 
 MAX_PULLS: Final = 64
-"""Unfinished pulls per repository, and manifests per pull."""
+"""Maximum number of unfinished pulls tracked per repository, and of manifests tracked per pull."""
 
 
 def repository_of(name: Reference) -> str:
@@ -42,7 +42,7 @@ class DeferredPull:
     is_registry_down: bool = False
     probes_blocked_since_ms: int = 0
     fetched: set[Digest] = field(default_factory=set)
-    """Manifests of the repository that the runtime has requested since."""
+    """The digests of the repository's manifests that the runtime has requested since this pull began."""
 
     def may_have_stored(self, digest: Digest, stored_at_ms: int) -> bool:
         age_ms = stored_at_ms - self.resolved_at_ms
@@ -59,7 +59,7 @@ class _Repository:
     """Whether the latest resolve request was left to the registry."""
 
     fallbacks: BoundedTable[Reference, int] = field(default_factory=lambda: BoundedTable(MAX_PULLS))
-    """When the cluster resolved each name whose pull has not finished."""
+    """The unfinished pulls that the cluster resolved, each with its start time in Unix milliseconds."""
 
 
 class PullTracker:
@@ -78,7 +78,10 @@ class PullTracker:
         repository.is_deferred = False
 
     def are_all_confirmed(self, name: Reference, now_ms: int) -> bool:
-        """Whether the registry resolved every running pull of a repository. Blob requests name no pull."""
+        """Return whether the upstream registry resolved all running pulls of a repository.
+
+        All pulls are checked because a blob request does not say which pull it belongs to.
+        """
         repository = self._get(name)
         return repository.is_deferred and all(
             now_ms - at > MAX_PULL_MS for at in repository.fallbacks.values()
@@ -91,18 +94,23 @@ class PullTracker:
                     pull.fetched.add(digest)
 
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
-        """Return the deferred pull that stored an image, if any, and forget it and earlier attempts."""
+        """Match a newly stored image to a pull that the registry resolved, and return that pull, if any.
+
+        The pull and any earlier attempts for the same name are no longer tracked.
+        """
         repository = self._get(name)
         repository.fallbacks.pop(name, None)
         matching = [
-            one for one in repository.pulls if one.name == name and one.may_have_stored(digest, stored_at_ms)
+            pull
+            for pull in repository.pulls
+            if pull.name == name and pull.may_have_stored(digest, stored_at_ms)
         ]
         best = max(matching, key=lambda pull: (digest in pull.fetched, pull.resolved_at_ms), default=None)
         if best is not None:
             repository.pulls = [
-                one
-                for one in repository.pulls
-                if one.name != name or one.resolved_at_ms > best.resolved_at_ms
+                pull
+                for pull in repository.pulls
+                if pull.name != name or pull.resolved_at_ms > best.resolved_at_ms
             ]
         return best
 

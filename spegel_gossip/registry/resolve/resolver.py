@@ -1,4 +1,4 @@
-"""Applies the decision table to a runtime's requests, and follows the images that result from them."""
+"""Handles a container runtime's requests to resolve image names, and tracks the images that it stores."""
 
 from __future__ import annotations
 
@@ -56,16 +56,19 @@ log = structlog.get_logger(__name__)
 MAX_TRACKED_BLOBS: Final = 4_096
 
 _REASONS: Final = {
-    Action.SERVE_IMPORT: "imported on a node, and the registry is not known to have it",
+    Action.SERVE_IMPORT: "the image was imported on a node, and the registry is not known to have it",
     Action.SERVE_OUTAGE: "the registry is down",
     Action.SERVE_RATE_LIMIT: "the registry is rate limiting a public repository",
 }
-_STRICT: Final = "--resolve-policy requires the registry's consent"
+_STRICT: Final = "--resolve-policy allows only the registry to resolve this image"
 _REGISTRY_DECIDES: Final = "the registry resolves names and checks credentials while it is up"
 
 
 class Resolver:
-    """Handles names whose policy is `fallback` or `registry`. A name has either a tag or a digest."""
+    """Resolves the image names whose `--resolve-policy` is `fallback` or `registry`.
+
+    Each name has either a tag or a digest, never both.
+    """
 
     def __init__(
         self,
@@ -112,10 +115,10 @@ class Resolver:
         return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
 
     async def resolve(self, name: Reference, manifests: Manifests) -> tuple[VerifiedManifest, str]:
-        """Return the manifest with which the cluster responds in place of the registry, and the reason.
+        """Resolve an image name in the cluster, and return the manifest and the reason for serving it.
 
         Raises:
-            DeferredToRegistryError: the registry decides.
+            DeferredToRegistryError: the upstream registry must resolve the name.
             RegistryDownError: the registry is down and no node has the image.
         """
         if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
@@ -146,13 +149,14 @@ class Resolver:
     async def resolve_anonymously(
         self, name: Reference, load: Callable[[Digest], Awaitable[VerifiedManifest]]
     ) -> tuple[VerifiedManifest, str]:
-        """Resolve a name for a client that fetches from whichever host resolves it.
+        """Resolve an image name for a client, such as podman, that downloads from the resolving host.
 
-        The probe stands in for the client's own request to the registry.
+        The client never contacts the registry, so the mirror checks that the image is public with an
+        anonymous request of its own.
 
         Raises:
             DeferredToRegistryError: the image is not known to be public.
-            ForeignManifestError: no node holds it for this repository.
+            ForeignManifestError: no node holds the manifest for this repository.
         """
         policy = effective_policy(name, self._config)
         if policy is ResolvePolicy.REGISTRY:
@@ -179,7 +183,10 @@ class Resolver:
         raise DeferredToRegistryError(f"{name} is not known to be public ({registry.detail})")
 
     async def preview(self, name: Reference) -> tuple[Candidate | None, bool, str]:
-        """Return the cluster's image, whether `resolve` would use it, and why. Sends no probe."""
+        """Predict the result of `resolve` without contacting the registry.
+
+        Return the cluster's image for the name, whether the mirror would serve it, and the reason.
+        """
         candidate = await self.catalog.find(name)
         if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
             return candidate, False, _STRICT
@@ -187,7 +194,7 @@ class Resolver:
         return candidate, action in _REASONS, _REASONS.get(action, _REGISTRY_DECIDES)
 
     def resolved_by_cluster(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
-        """Log and count a response that was given in place of the registry."""
+        """Record, count and log that the cluster resolved an image name instead of the registry."""
         self._pulls.resolved_by_cluster(name, self._unix_ms())
         self.catalog.presume(name, digest, 0)
         metrics.FALLBACKS.labels(reason).inc()
@@ -196,11 +203,11 @@ class Resolver:
         )
 
     async def fetch_manifest(self, name: Reference, digest: Digest, manifests: Manifests) -> VerifiedManifest:
-        """Return a manifest that the runtime requests after it has resolved a name.
+        """Return a manifest that the runtime requests by digest after it has resolved an image name.
 
         Raises:
-            ForeignManifestError: no node holds it for this repository.
-            RoutingError: no node holds it.
+            ForeignManifestError: no node holds the manifest for this repository.
+            RoutingError: no node holds the manifest at all.
         """
         self._pulls.manifest_requested(name, digest)
         self.scope.requested(name, digest)
@@ -210,7 +217,7 @@ class Resolver:
         return manifest
 
     async def admit_blob(self, name: Reference, digest: Digest, *, is_head: bool) -> None:
-        """Keep `/blobs/` from becoming a second path to a manifest.
+        """Check that a `/blobs/` request does not bypass the access rules for manifests.
 
         Raises:
             DeferredToRegistryError: the request resolves a digest after `/manifests/` has failed.
@@ -224,7 +231,10 @@ class Resolver:
         self._confirmed_blobs[digest] = name.registry if is_confirmed else None
 
     def confirming_registry(self, digest: Digest) -> str | None:
-        """The registry that resolved the pull that last requested this blob, and so can send it."""
+        """Return the upstream registry from which containerd could download a blob instead of from peers.
+
+        Return None unless that registry resolved the pull that last requested the blob.
+        """
         return self._confirmed_blobs.get(digest)
 
     def _defer(self, name: Reference, registry: Assessment) -> None:
@@ -281,7 +291,10 @@ class Resolver:
                 del self._tag_counts[key]
 
     async def _update(self, name: Reference) -> None:
-        """Publish a new image at once. Those found at startup must not delay the store's other events."""
+        """Publish the current state of a local image to the cluster.
+
+        Images that existed at startup are queued, so that they do not delay the store's other events.
+        """
         if (image := self._images.get(name)) is None:
             return
         if image.updated_at * 1000 >= self.catalog.started_at_ms:

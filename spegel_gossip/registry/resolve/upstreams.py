@@ -1,6 +1,8 @@
-"""Determines the state of a registry from probes, and from evidence that the probes mislead.
+"""Tracks whether each upstream registry is up, using anonymous requests (probes).
 
-Probes run only for a pull. Successful results are not cached, so the first pull of an outage detects it.
+A failed probe does not count as an outage if containerd can still pull from the registry, as when a network
+policy blocks only the mirror. Probes run on demand. Successful results are not cached, so the first pull
+during an outage detects it.
 """
 
 from __future__ import annotations
@@ -27,16 +29,19 @@ from spegel_gossip.util.findings import Check, Finding, some_of
 log = structlog.get_logger(__name__)
 
 UNREACHABLE_INTERVAL: Final = 5.0
-"""Seconds for which a connect timeout is reused for all images of a registry."""
+"""Seconds after a connect timeout during which a registry counts as down without another probe."""
 
 FLAPPING_INTERVAL_MS: Final = 60_000
-"""For this long after a successful pull, 5xx responses from a registry that used to work are no outage."""
+"""For this long after a successful pull, a registry's 5xx responses to probes do not count as an outage.
+
+This applies only to a registry that probes have reached before.
+"""
 
 REPORT_INTERVAL: Final = 600.0
 """Seconds for which `doctor` reports a failed probe. The kubelet retries a pull every five minutes."""
 
 MAX_PROBES: Final = 256
-"""Concurrent probes. Further requests are deferred to the registry."""
+"""Maximum number of concurrent probes. Beyond it, a registry is assumed to be up."""
 
 MAX_REGISTRIES: Final = 256
 
@@ -49,17 +54,17 @@ class Assessment:
     detail: str
 
     blocked_since_ms: int = 0
-    """Since when probes are known to fail although containerd reaches the registry; 0 if they are not."""
+    """The Unix time since which the mirror's probes have failed although containerd's pulls work, or 0."""
 
     digest: Digest | None = None
-    """The registry's digest for the name; set only by an exact assessment."""
+    """The digest that the registry returned for the image. Set only by `assess(is_exact=True)`."""
 
 
 @dataclass(slots=True)
 class _Probe:
     name: Reference
     done: trio.Event = field(default_factory=trio.Event)
-    result: ProbeResult = ProbeResult(Outcome.INCONCLUSIVE, "too many concurrent probes")  # noqa: RUF009
+    result: ProbeResult = ProbeResult(Outcome.INCONCLUSIVE, "too many concurrent registry probes")  # noqa: RUF009
 
 
 @dataclass(slots=True)
@@ -92,7 +97,7 @@ class Upstreams:
                 nursery.start_soon(self._run_probe, probe)
 
     async def refresh(self, registry: str) -> None:
-        """Ask the cluster whether probes of a registry are blocked. Call this before `assess`."""
+        """Look up whether any node has found its probes of a registry blocked. Call this before `assess`."""
         blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
         if blocked is None:
             self._blocked.pop(registry, None)
@@ -100,12 +105,13 @@ class Upstreams:
             self._blocked[registry] = blocked.version
 
     async def assess(self, name: Reference, *, is_exact: bool) -> Assessment:
-        """Return the registry's state, waiting for at most one probe.
+        """Probe the registry of an image, and return the registry's state.
 
         Args:
-            name: the image that is being pulled
-            is_exact: whether it matters if the registry has this name. Otherwise any running probe of the
-                repository is shared, and a probe that is known to be blocked is not awaited.
+            name: the image that is being pulled.
+            is_exact: True to learn whether the registry has this particular image. False to learn only
+                whether the registry is up: the call may then share a running probe for the same repository,
+                and returns at once if probes are known to be blocked.
         """
         result = self._recent_timeout(name.registry)
         if result is None:
@@ -114,7 +120,11 @@ class Upstreams:
                 await probe.done.wait()
             result = probe.result
         if since := self._blocked_since(name.registry):
-            return Assessment(RegistryState.UNDISCLOSED, "the mirror's probes are blocked", since)
+            return Assessment(
+                RegistryState.UNDISCLOSED,
+                "the mirror cannot reach the registry, although containerd can",
+                since,
+            )
         if result.is_server_error and await self._is_flapping(name.registry):
             return Assessment(RegistryState.UNDISCLOSED, result.detail, self._unix_ms())
         if result.outcome.is_failure:
@@ -125,7 +135,10 @@ class Upstreams:
         return Assessment(state, result.detail, digest=result.digest if is_exact else None)
 
     async def assess_for_import(self, name: Reference) -> Assessment:
-        """Like an exact `assess`, but an earlier anonymous 200 for the name stands until a 404."""
+        """Probe the registry for an image that was imported or retagged on a node.
+
+        Once the registry has returned 200 for the image, it is assumed to have it until it returns 404.
+        """
         assessment, key = await self.assess(name, is_exact=True), FactKey(FactKind.LISTED, str(name))
         if assessment.state is RegistryState.HAS_IMAGE:
             self._facts.publish(key, Fact(self._unix_ms()))
@@ -136,7 +149,10 @@ class Upstreams:
         return assessment
 
     def note_pulled_image(self, registry: str) -> None:
-        """Record that the cluster holds an image pulled from a registry, which is thus not air-gapped."""
+        """Record that the cluster has an image pulled from a registry.
+
+        `doctor` then reports failed probes as an outage, instead of assuming an air-gapped cluster.
+        """
         if (failure := self._failures.get(registry)) is not None:
             failure.has_pulled_images = True
 
@@ -144,7 +160,7 @@ class Upstreams:
         """Return the registry's state as far as it is known without a probe."""
         failure = self._recent_failures().get(registry)
         if failure is None or failure.is_contradicted or self._blocked_since(registry):
-            return Assessment(RegistryState.UNDISCLOSED, "not known to be down")
+            return Assessment(RegistryState.UNDISCLOSED, "the registry is not known to be down")
         return Assessment(RegistryState.DOWN, failure.result.detail)
 
     async def is_public(self, name: Reference) -> bool:
@@ -154,7 +170,7 @@ class Upstreams:
         return public is not None and (private is None or private.version < public.version)
 
     def pull_succeeded(self, name: Reference, *, failing_since_ms: int) -> None:
-        """Record that containerd reached a registry for a pull whose probe did not."""
+        """Record that containerd pulled an image although the mirror's probe of the registry failed."""
         if self._reached_at(name.registry) > failing_since_ms:
             return
         failure = self._failures.get(name.registry)
@@ -178,7 +194,8 @@ class Upstreams:
         for registry in filter(self._blocked_since, self._blocked):
             yield Check.REGISTRY.warn(
                 f"containerd reaches {registry} but the mirror's probes do not, so outages go undetected",
-                "allow the mirror's egress to the registry, or give it containerd's HTTPS_PROXY",
+                "allow outbound connections from the mirror to the registry, or set the same HTTPS_PROXY "
+                "as for containerd",
             )
         air_gapped = []
         for registry, failure in self._recent_failures().items():
@@ -197,17 +214,21 @@ class Upstreams:
             yield Check.REGISTRY.warn(
                 f"{registry} is considered down ({failure.result.detail}, {age:.0f} s ago); "
                 "the cluster serves the images that it holds",
-                "check the registry; if it is up, allow the mirror's egress or set its HTTPS_PROXY",
+                "check the registry; if it is up, allow outbound connections from the mirror or set the "
+                "mirror's HTTPS_PROXY",
             )
         yield Check.REGISTRY.ok(
-            f"never reached, so considered down or air-gapped: {some_of(air_gapped)}"
+            "these registries have never responded, as expected in an air-gapped cluster: "
+            f"{some_of(air_gapped)}"
             if air_gapped
-            else "no registry is considered down"
+            else "no upstream registry outage detected"
         )
 
     def _recent_failures(self) -> dict[str, _Failure]:
         since = trio.current_time() - REPORT_INTERVAL
-        return {registry: one for registry, one in self._failures.items() if one.failed_at > since}
+        return {
+            registry: failure for registry, failure in self._failures.items() if failure.failed_at > since
+        }
 
     def _recent_timeout(self, registry: str) -> ProbeResult | None:
         failure = self._failures.get(registry)
@@ -216,7 +237,10 @@ class Upstreams:
         return failure.result if trio.current_time() - failure.failed_at < UNREACHABLE_INTERVAL else None
 
     def _blocked_since(self, registry: str) -> int:
-        """A block on any node applies here too, unless a probe from this node has succeeded since."""
+        """Return the Unix time in milliseconds since which probes of a registry have been blocked, or 0.
+
+        A block reported by any node counts, unless a later probe from this node has succeeded.
+        """
         since = self._blocked.get(registry, 0)
         return since if since >= self._reached_at(registry) else 0
 
@@ -256,9 +280,9 @@ class Upstreams:
             self._record_response(probe.name, result)
 
     async def _without_cache_miss(self, registry: str, result: ProbeResult) -> ProbeResult:
-        """Ignore a cache's 404 while the registry behind it is down.
+        """Treat a pull-through cache's 404 as an outage if the registry behind the cache is down.
 
-        Where no node has ever reached the registry itself, the cache is the authority and its 404 stands.
+        The 404 is kept if no node has ever reached that registry, because the cache is then the only source.
         """
         server = result.server
         if result.outcome is not Outcome.NOT_FOUND or server is None or not server.outcome.is_failure:
@@ -274,7 +298,7 @@ class Upstreams:
 
     def _record_response(self, name: Reference, result: ProbeResult) -> None:
         if self._failures.pop(name.registry, None) is not None:
-            log.info("registry responds again", registry=name.registry)
+            log.info("registry is reachable again", registry=name.registry)
         now = Fact(self._unix_ms())
         self._facts.withdraw(FactKey(FactKind.PROBES_BLOCKED, name.registry))
         self._facts.publish(FactKey(FactKind.REACHED, name.registry), now)

@@ -1,8 +1,8 @@
-"""The holder's side of the directory, which delivers this member's records to their owners.
+"""Advertises this node's content to the ring owners: the members that track who holds each key.
 
-Each owner has an account with its unacknowledged keys and a summary (checksum) of all the records that it
-should have. Only changes are sent, and a ring change sends records only to their new owners. A full resync
-happens only if the summaries differ, so an idle cluster sends nothing.
+For each owner, this node keeps the unacknowledged keys and a summary (checksum) of all the records that the
+owner should have. Only changes are sent, and a ring change sends records only to their new owners. A full
+resync happens only if the summaries differ, so an idle cluster sends nothing.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from spegel_gossip.routing.directory.messages import (
 from spegel_gossip.util.backoff import Timers, backoff
 
 RESYNC_INTERVAL: Final = 5.0
-"""Minimum seconds between resyncs with one owner. Doubles while the summaries keep differing."""
+"""Minimum seconds between full resends to one ring owner. Doubles while the checksums keep differing."""
 
 MAX_RESYNC_INTERVAL: Final = 300.0
 
@@ -41,10 +41,13 @@ COALESCE_INTERVAL: Final = 0.01
 """Seconds to batch changes. A pull commits manifest, config and layers in quick succession."""
 
 SPREAD_INTERVAL: Final = 2.0
-"""Maximum random delay in seconds before sending records to a new owner, to avoid a burst."""
+"""Maximum random delay in seconds before sending records to a new ring owner, to avoid a burst."""
 
 CLOSE_AGAIN_INTERVAL: Final = 10.0
-"""Seconds after a join during which each ring change repeats the `Closing`, as rings may still differ."""
+"""Seconds after a member joins during which every ring change resends the end-of-sync marker to it.
+
+The member accepts the marker only if its ring matches the sender's, and rings differ just after a join.
+"""
 
 ACK_TIMEOUT: Final = 0.5
 """Seconds to wait for an acknowledgement of a datagram."""
@@ -61,12 +64,12 @@ STREAM_AFTER_FAILURES: Final = 2
 """Consecutive lost datagrams before falling back to TCP, in case UDP is blocked."""
 
 MAX_OWN_RECORDS: Final = 100_000
-"""Maximum number of advertised keys. Matches an owner's limit per holder."""
+"""Maximum number of keys that this node advertises. Equal to the receiver's `MAX_RECORDS_PER_HOLDER`."""
 
 
 @dataclass(frozen=True, slots=True)
 class OutgoingAdvertise:
-    """An advertisement ready to be sent to an owner."""
+    """An `Advertise` message that is ready to be sent, with its recipient."""
 
     owner: str
     message: Advertise
@@ -75,7 +78,7 @@ class OutgoingAdvertise:
 
 
 class Advertisement:
-    """This member's records and their delivery state for each owner."""
+    """The directory records that this node advertises, and their delivery state for each ring owner."""
 
     def __init__(
         self,
@@ -116,7 +119,7 @@ class Advertisement:
         return None if record is None or record.is_withdrawn else record
 
     def tells(self, owner: str, key: PackedKey) -> bool:
-        """Return whether an owner has this member's record for a key, or is about to receive it."""
+        """Return whether a ring owner has this node's record for a key, or is about to receive it."""
         is_told = self.held_record(key) is not None and owner in self._ring.preference_list(token_of(key))
         return is_told and self._accounts[owner].tells(key)
 
@@ -139,13 +142,16 @@ class Advertisement:
             self._publish(Record(key, RecordKind.WITHDRAWN, self._sequence + 1), now)
 
     def repeat(self, key: PackedKey, now: float) -> None:
-        """Advertise a record again with a new sequence number, so that owners stop hiding it."""
+        """Advertise a key again with a new sequence number.
+
+        This makes the record visible again on ring owners that hid it after a peer reported a 404.
+        """
         old = self._own.get(key)
         if old is not None and not old.is_withdrawn:
             self._publish(replace(old, sequence=self._sequence + 1), now)
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Switch to a new boot number and resend all records."""
+        """Switch to a new boot number (the ID of this process run), and resend all records under it."""
         self._boot = boot
         for name in self._accounts:
             self._timers.clear(name)
@@ -153,7 +159,7 @@ class Advertisement:
         self.ring_changed(RingChange(Ring(), self._ring), now)
 
     def ring_changed(self, change: RingChange, now: float) -> None:
-        """Schedule records for their new owners, and stop tracking them for their former owners."""
+        """Queue each record for the members that now own its key, and dequeue it for the former owners."""
         self._ring, zones = change.after, change.after.zones
         for name in [name for name in self._accounts if name not in zones]:
             del self._accounts[name]
@@ -168,7 +174,7 @@ class Advertisement:
         self._accounts.update(new)
         for key, handover in change.among(self._own):
             touched.update(dict.fromkeys(handover.gained))
-            # A new account has no records to remove.
+            # A newly added owner has no records to remove.
             lost = [name for name in handover.lost if name not in new]
             self._hand_over(key, gained=handover.gained, lost=lost)
         for name in touched:
@@ -177,7 +183,7 @@ class Advertisement:
         self._stale_notes = dict.fromkeys(self._accounts)
 
     def renewed(self, owners: Collection[str], now: float) -> None:
-        """Schedule a resend of all records to owners that restarted and lost their state."""
+        """Schedule a resend of all records to ring owners that restarted and lost their state."""
         owners = [name for name in owners if name in self._accounts]
         for name in owners:
             self._timers.clear(name)
@@ -192,14 +198,14 @@ class Advertisement:
             self._stale_notes[name] = None
 
     def acknowledged(self, owner: str, id_: int, status: int, now: float) -> None:
-        """Handle an owner's receipt for message `id_`."""
+        """Handle a ring owner's acknowledgement of message `id_`, and resync if the checksums differ."""
         account = self._accounts.get(owner)
         if account is None or account.in_flight is None or account.in_flight.id != id_:
             return
         flight, account.in_flight, account.failures = account.in_flight, None, 0
         if status == ReceiptStatus.DIFFERS:
             self.resync(owner, now)
-            # If the resync was rate-limited, repeat the closing until it is allowed.
+            # If the resync was rate-limited, repeat the end-of-sync marker until it is allowed.
             account.must_close = True
         elif flight.has_closing and account.is_clean:
             account.resync_interval = RESYNC_INTERVAL
@@ -216,7 +222,7 @@ class Advertisement:
         self._due(owner, now + pause * self._rng.uniform(0.8, 1.2))
 
     def resync(self, owner: str, now: float) -> None:
-        """Resend all of an owner's records, subject to a rate limit."""
+        """Resend to a ring owner all the records that it should have, subject to a rate limit."""
         account = self._accounts.get(owner)
         if account is None or now < account.resync_at:
             return
@@ -245,10 +251,10 @@ class Advertisement:
         return outgoing
 
     def notes(self) -> list[tuple[str, bytes]]:
-        """Return the (owner, ping note) pairs that changed since the last call.
+        """Return the record checksums to attach to SWIM pings, as (member, payload) pairs.
 
-        A note is empty while records are pending, because the owner would see a difference that is only
-        transient.
+        Only those that changed since the last call are returned. The payload is empty while records are
+        pending, because the member would see a difference that is only transient.
         """
         stale, self._stale_notes = self._stale_notes, {}
         epoch = self._ring.epoch
@@ -315,7 +321,7 @@ class Advertisement:
                 del self._own[key]
 
     def _spread(self, owner: str, now: float) -> None:
-        """Schedule an owner's records and a `Closing` after a random delay."""
+        """Schedule a ring owner's pending records and an end-of-sync marker, after a random delay."""
         account = self._accounts[owner]
         account.must_close = True
         if account.in_flight is None:
@@ -323,10 +329,10 @@ class Advertisement:
             self._timers.set_earlier(owner, now + pause)
 
     def _mark(self, owner: str, now: float) -> None:
-        """Schedule a prompt send to an owner, unless an acknowledgement or retry is pending.
+        """Schedule a prompt send to a ring owner, unless an acknowledgement or retry is pending.
 
-        This overrides the random delay after a ring change. A node that has just pulled may be the only
-        holder, and an owner that already has its `Closing` would report an authoritative miss.
+        This overrides the random delay after a ring change. This node may have the only copy of a blob that
+        it just pulled, and until the record arrives the owner would report that no node has the blob.
         """
         account = self._accounts[owner]
         # A retry that found nothing to send leaves failures above 0 but no timer.
@@ -356,32 +362,32 @@ class Flight:
     keys: dict[PackedKey, None]
     has_closing: bool
     by_stream: bool = False
-    """Whether it was sent over TCP, which can take much longer."""
+    """Whether the message was sent over TCP, which can take much longer than UDP."""
 
 
 @dataclass(slots=True)
 class OwnerAccount:
-    """The pending and in-flight records for one owner."""
+    """The records that are queued for one ring owner, or sent to it but not yet acknowledged."""
 
     pending: dict[PackedKey, None] = field(default_factory=dict)
     must_close: bool = False
-    """Whether a `Closing` still has to be sent."""
+    """Whether the end-of-sync marker (`Closing`) still has to be sent."""
     closes_again_until: float = 0.0
-    """Until this time, each ring change repeats the `Closing`. An owner accepts one only for its own ring."""
+    """Until this time, each ring change resends the end-of-sync marker, which is valid for one ring only."""
     in_flight: Flight | None = None
     failures: int = 0
     round: int = 0
     round_sequence: int = 0
-    """The holder's sequence number at the start of the current resync round."""
+    """This node's record sequence number at the start of the current resync."""
     resync_at: float = 0.0
     """When the next resync may begin."""
     resync_interval: float = RESYNC_INTERVAL
     summary: Summary = field(default_factory=Summary)
-    """The summary of all records that the owner should have, including undelivered ones."""
+    """The checksum of all records that the ring owner should have, including undelivered ones."""
 
     @property
     def is_clean(self) -> bool:
-        """Whether the owner has acknowledged everything."""
+        """Whether the ring owner has acknowledged all records, and nothing remains to be sent."""
         return not self.pending and not self.must_close and self.in_flight is None
 
     def owes(self, key: PackedKey) -> bool:
@@ -389,24 +395,27 @@ class OwnerAccount:
         return key in self.pending or (self.in_flight is not None and key in self.in_flight.keys)
 
     def tells(self, key: PackedKey) -> bool:
-        """Return whether the owner has a key's latest record, or should get it within a round trip."""
+        """Return whether the ring owner has a key's latest record, or should get it within a round trip."""
         is_prompt = self.failures == 0 and (self.in_flight is None or not self.in_flight.by_stream)
         return is_prompt or not self.owes(key)
 
     def learn(self, record: Record, boot: int) -> None:
-        """Queue a record whose key the owner has just gained."""
+        """Queue a record for this ring owner, which has just become responsible for the record's key."""
         self.summary = self.summary.with_change(old=None, new=record, boot=boot)
         self.pending[record.key] = None
 
     def forget(self, record: Record, boot: int) -> None:
-        """Stop tracking a record whose key the owner has lost."""
+        """Stop tracking a record for this ring owner, which is no longer responsible for the record's key."""
         self.summary = self.summary.with_change(old=record, new=None, boot=boot)
         self.pending.pop(record.key, None)
         if self.in_flight is not None:
             self.in_flight.keys.pop(record.key, None)
 
     def next_batch(self, id_: int, own: Mapping[PackedKey, Record]) -> list[PackedKey]:
-        """Mark one message's worth of keys as in flight and return them. The last batch has the closing."""
+        """Mark as many pending keys as fit in one message as in flight, and return them.
+
+        The last batch also carries the end-of-sync marker, if one is due.
+        """
         keys: dict[PackedKey, None] = {}
         size = 0
         for key in self.pending:

@@ -1,8 +1,8 @@
-"""The owner's side of the directory, which answers lookups.
+"""Answers lookups for the keys that the hash ring assigns to this node (their *owner*).
 
 An owner is *young* for a key while it may be missing records: a new member has not finished advertising, or
-the owner has only just gained the key. A young owner's miss is not authoritative. That lasts seconds and
-costs the requester one more request, so an owner in doubt reports itself as young.
+the ring has only just assigned the key. A young owner's miss is not authoritative. This state lasts seconds
+and costs the requester only one more request, so an owner reports it whenever in doubt.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from spegel_gossip.routing.directory.shard import Holder, Shard
 from spegel_gossip.swim.names import name_hash
 
 YOUNG_INTERVAL: Final = 30.0
-"""Seconds after which an owner stops waiting for advertisements and is no longer young."""
+"""Seconds after a join or ring change at which this node assumes that all advertisements have arrived."""
 
 Found = Sequence[tuple[Holder, Record]]
 Named = Sequence[tuple[Holder, Record, PackedKey]]
 
 DescribeSpread = Callable[[PackedKey, str, float, int], Spreading | None]
-"""Returns a blob's swarm state for `explain`. Arguments: key, requester, now, unix_ms."""
+"""Returns a blob's downloads in progress, for `explain`. Arguments: key, requester, now, unix_ms."""
 
 NoteHolder = Callable[[PackedKey, str, float], None]
-"""Called with (key, holder, now) when a complete record is received, possibly repeatedly."""
+"""Called with (key, member name, now) when a member advertises a complete copy, possibly repeatedly."""
 
 
 class KeyOwner:
@@ -57,18 +57,21 @@ class KeyOwner:
         self._rng = rng
         self._awaited = AwaitedHolders(roster.name, rings)
         self.describe_spread: DescribeSpread = lambda *_: None
-        """Supplied by the swarm, because the directory knows nothing about leases."""
+        """Describes a blob's downloads in progress.
+
+        The swarm engine, which tracks them, sets this callback.
+        """
         self.note_holder: NoteHolder = lambda _key, _name, _now: None
         """Lets the swarm know that a member has a blob and no longer needs a source."""
 
     def member_alive(self, name: str, boot: int, zone: str, now: float, *, is_new_boot: bool) -> None:
-        """Include a member in answers and, after a new boot, wait for its advertisements."""
+        """Include a live member in lookup results. If it has just started, wait for its advertisements."""
         self.shard.member_alive(name, boot, zone, now)
         if is_new_boot and not self.shard.has_closed(name, boot):
             self._awaited.member_joined(name, now)
 
     def member_gone(self, name: str, now: float) -> None:
-        """Exclude a member from all answers."""
+        """Exclude a member that died or left from all lookup results."""
         self.shard.member_gone(name, now)
         self._awaited.member_gone(name)
 
@@ -77,7 +80,7 @@ class KeyOwner:
         self.shard.ring_changed(change, now)
 
     def advertised(self, sender: str, message: Advertise, now: float) -> ReceiptStatus:
-        """Store a holder's records and return the status for the receipt."""
+        """Store the records that a member advertises, and return the status for the acknowledgement."""
         status = self.shard.advertised(sender, message, now)
         for record in message.records:
             if record.kind == RecordKind.COMPLETE and self.shard.has_record(sender, record.key):
@@ -96,10 +99,11 @@ class KeyOwner:
         now: float,
         unix_ms: int,
     ) -> KeyAnswer:
-        """Answer a lookup of one key. `owners` is its preference list on the local ring.
+        """Return the nodes that hold a key, in response to a lookup.
 
-        A non-owner may be asked when rings differ or the owners do not respond. It then includes itself if it
-        holds the key, using its record `own`.
+        `owners` are the members responsible for the key on the local ring. This node may be asked without
+        being one of them, when rings differ or the owners do not respond. It then lists itself if it holds
+        the key, using its own record `own`.
         """
         key, is_explained = asked.key, purpose == AskedFor.EXPLAIN
         purged_at_ms = self._purges.purged_at_ms(key, now)
@@ -143,11 +147,11 @@ class KeyOwner:
         return tuple(name_hash(holder.name) for holder in holders[:MAX_HOLDERS_ANSWERED])
 
     def _some(self, found: Found, zone: str) -> tuple[int, ...]:
-        """Return the name hashes of a sample of holders, those in the requester's zone first."""
+        """Return the name hashes of a random sample of a key's holders, those in `zone` first."""
         # Sample at random, so that a thousand requesters do not all get the same 64 holders.
         holders = [holder for holder, record in found if record.kind == RecordKind.COMPLETE]
-        names = self._sample([one.name for one in holders if one.zone == zone], MAX_HOLDERS_ANSWERED)
-        far = [one.name for one in holders if one.zone != zone]
+        names = self._sample([holder.name for holder in holders if holder.zone == zone], MAX_HOLDERS_ANSWERED)
+        far = [holder.name for holder in holders if holder.zone != zone]
         names += self._sample(far, MAX_HOLDERS_ANSWERED - len(names))
         return tuple(name_hash(name) for name in names)
 
@@ -161,11 +165,11 @@ class _Awaited:
 
     until: float
     closed_epoch: int | None = None
-    """The ring epoch in the member's latest `Closing`, if any."""
+    """The ring epoch (version) for which the member last finished advertising, if any."""
 
 
 class AwaitedHolders:
-    """Tracks the members that have not finished advertising to this owner."""
+    """Tracks the new members that have not finished advertising their content to this node."""
 
     def __init__(self, name: str, rings: RingHistory) -> None:
         self._name = name
@@ -179,9 +183,10 @@ class AwaitedHolders:
         self._unclosed[name] = _Awaited(now + YOUNG_INTERVAL)
 
     def member_closed(self, name: str, epoch: int) -> None:
-        """Record a member's `Closing`, and stop waiting once its epoch matches the local ring.
+        """Record that a member has finished advertising for the ring with this epoch (version).
 
-        With a different ring, the member may have skipped keys that this node owns.
+        The wait ends only once the local ring has the same epoch. With a different ring, the member may have
+        skipped keys that this node owns.
         """
         awaited = self._unclosed.get(name)
         if awaited is not None:
@@ -193,12 +198,12 @@ class AwaitedHolders:
         self._unclosed.pop(name, None)
 
     def ring_changed(self, epoch: int) -> None:
-        """Stop waiting for members whose `Closing` matches the new ring."""
+        """Stop waiting for the members that have already finished advertising for the new ring."""
         self._epoch = epoch
         self._drop_closed()
 
     def is_young(self, token: int, now: float) -> bool:
-        """Return whether this owner may be missing records for the key at `token`."""
+        """Return whether this node may still be missing records for the key at ring position `token`."""
         while self._unclosed:
             # Entries are in join order, so the first one expires first.
             name, awaited = next(iter(self._unclosed.items()))
@@ -208,7 +213,7 @@ class AwaitedHolders:
         return self._rings.has_gained(self._name, token, now - YOUNG_INTERVAL)
 
     def _drop_closed(self) -> None:
-        for name in [name for name, one in self._unclosed.items() if one.closed_epoch == self._epoch]:
+        for name in [name for name, awaited in self._unclosed.items() if awaited.closed_epoch == self._epoch]:
             del self._unclosed[name]
 
 
@@ -225,7 +230,7 @@ def _credible(found: Found, unix_ms: int, purged_at_ms: int) -> Named:
 
 
 def _namings(named: Named) -> tuple[Naming, ...]:
-    """Return every digest that holders report for a tag, newest first."""
+    """Return the digests that nodes advertise for a tag, newest first and at most `MAX_NAMINGS`."""
     by_digest: dict[PackedKey, list[tuple[int, str]]] = {}
     for holder, record, digest in named:
         by_digest.setdefault(digest, []).append((record.observed_at_ms, holder.name))
@@ -237,12 +242,12 @@ def _namings(named: Named) -> tuple[Naming, ...]:
         )
         for digest, said in by_digest.items()
     ]
-    namings.sort(key=lambda one: (-one.observed_at_ms, one.digest))
+    namings.sort(key=lambda naming: (-naming.observed_at_ms, naming.digest))
     return tuple(namings[:MAX_NAMINGS])
 
 
 def _newest(named: Named) -> tuple[PackedKey | None, int, Found]:
-    """Return a tag's most recently observed digest, the observation time and the digest's holders.
+    """Return the digest that the registry last returned for a tag, that time, and the digest's holders.
 
     Ties, including unknown times, go to the digest with the most holders and then to the smaller digest, so
     that all owners agree.

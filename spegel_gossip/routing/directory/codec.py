@@ -70,7 +70,7 @@ _FLAG_SAME_VIEW = 2
 _HASH_BYTES = 8
 
 _EXPLAINED_FIELDS = 8
-"""Index of the last field that every `EXPLAIN` answer has."""
+"""Index of the last mandatory field in a lookup response that carries details for `explain`."""
 
 _DECODE_FAILURES = (ValueError, TypeError, OverflowError, msgpack.exceptions.UnpackException)
 
@@ -92,7 +92,7 @@ def array(value: object, *, at_least: int = 0, at_most: int = MAX_ARRAY) -> Sequ
 def packed_key(value: object) -> PackedKey:
     """Validate the type and length of a packed key, or raise `DecodeError`."""
     if not isinstance(value, bytes) or not MIN_PACKED_KEY <= len(value) <= MAX_PACKED_KEY:
-        raise DecodeError("expected a packed key")
+        raise DecodeError(f"expected a directory key of {MIN_PACKED_KEY} to {MAX_PACKED_KEY} bytes")
     return PackedKey(value)
 
 
@@ -119,7 +119,7 @@ def encode(message: Message) -> bytes:
 
 
 def encode_answer_within(answer: OwnerAnswer, max_bytes: int) -> bytes:
-    """Encode an answer in at most `max_bytes`, truncating its holder lists if necessary.
+    """Encode a lookup response in at most `max_bytes`, truncating its lists of nodes if necessary.
 
     The best holders come first and are kept. If that is not enough, trailing keys are dropped, because a
     crafted request could make the answer arbitrarily large.
@@ -128,7 +128,7 @@ def encode_answer_within(answer: OwnerAnswer, max_bytes: int) -> bytes:
     encoded = encode(answer)
     while len(encoded) > max_bytes and limit > 1:
         limit //= 2
-        answer = replace(answer, answers=tuple(_naming_fewer(one, limit) for one in answer.answers))
+        answer = replace(answer, answers=tuple(_naming_fewer(result, limit) for result in answer.answers))
         encoded = encode(answer)
     while len(encoded) > max_bytes and answer.answers:
         answer = replace(answer, answers=answer.answers[:-1])
@@ -187,7 +187,7 @@ def _decode_advertise(id_: int, fields: Sequence[object]) -> Message:
         id_,
         integer(boot, U64),
         integer(round_, U32),
-        tuple(_record(one) for one in packed),
+        tuple(_record(item) for item in packed),
         None if closing is None else _closing(closing),
     )
 
@@ -203,15 +203,15 @@ def _decode_resync(id_: int, fields: Sequence[object]) -> Message:
 def _decode_question(id_: int, fields: Sequence[object]) -> Message:
     purpose, keys, *_ = array(fields, at_least=2)
     asked = []
-    for one in array(keys, at_most=MAX_QUESTION_KEYS):
-        key, view, *_ = array(one, at_least=2)
+    for item in array(keys, at_most=MAX_QUESTION_KEYS):
+        key, view, *_ = array(item, at_least=2)
         asked.append(QuestionKey(packed_key(key), integer(view, U64)))
     return OwnerQuestion(id_, integer(purpose, U8), tuple(asked))
 
 
 def _decode_answer(id_: int, fields: Sequence[object]) -> Message:
     epoch, answers, *_ = array(fields, at_least=2)
-    decoded = tuple(_key_answer(one) for one in array(answers, at_most=MAX_QUESTION_KEYS))
+    decoded = tuple(_key_answer(item) for item in array(answers, at_most=MAX_QUESTION_KEYS))
     return OwnerAnswer(id_, integer(epoch, U64), decoded)
 
 
@@ -226,8 +226,8 @@ def _decode_recheck(id_: int, fields: Sequence[object]) -> Message:
 
 def _decode_purge(id_: int, fields: Sequence[object]) -> Message:
     items = []
-    for one in array(array(fields, at_least=1)[0], at_most=MAX_PURGES_TOLD):
-        key, at_ms, *_ = array(one, at_least=2)
+    for item in array(array(fields, at_least=1)[0], at_most=MAX_PURGES_TOLD):
+        key, at_ms, *_ = array(item, at_least=2)
         items.append(PurgeItem(packed_key(key), integer(at_ms, U64)))
     return Purge(id_, tuple(items))
 
@@ -282,7 +282,9 @@ def _answer_fields(answer: KeyAnswer) -> list[object]:
     if answer.digest is not None or is_explained:
         fields += [answer.digest, answer.observed_at_ms]
     if is_explained:
-        namings = [[one.digest, one.observed_at_ms, _pack_hashes(one.holders)] for one in answer.namings]
+        namings = [
+            [naming.digest, naming.observed_at_ms, _pack_hashes(naming.holders)] for naming in answer.namings
+        ]
         fields += [namings, _pack_hashes(answer.hidden), answer.purged_at_ms]
     if answer.spreading is not None:
         fields.append(_spreading_fields(answer.spreading))
@@ -309,8 +311,8 @@ def _key_answer(value: object) -> KeyAnswer:
 
 def _namings(value: object) -> tuple[Naming, ...]:
     namings = []
-    for one in array(value, at_most=MAX_NAMINGS):
-        digest, observed_at_ms, holders, *_ = array(one, at_least=3)
+    for item in array(value, at_most=MAX_NAMINGS):
+        digest, observed_at_ms, holders, *_ = array(item, at_least=3)
         hashes = _unpack_hashes(holders)[:MAX_NAMING_HOLDERS]
         namings.append(Naming(packed_key(digest), integer(observed_at_ms, U64), hashes))
     return tuple(namings)
@@ -318,7 +320,8 @@ def _namings(value: object) -> tuple[Naming, ...]:
 
 def _spreading_fields(spreading: Spreading) -> list[object]:
     arrivals = [
-        [one.holder, one.offset, one.total, one.lease_age_ms, one.parent] for one in spreading.arrivals
+        [arrival.holder, arrival.offset, arrival.total, arrival.lease_age_ms, arrival.parent]
+        for arrival in spreading.arrivals
     ]
     # The zero fills a retired field that older releases still expect.
     fields: list[object] = [arrivals, spreading.receivers, spreading.waiting, 0]
@@ -330,8 +333,8 @@ def _spreading_fields(spreading: Spreading) -> list[object]:
 def _spreading(value: object) -> Spreading:
     packed, receivers, waiting, _, *advice = array(value, at_least=4)
     arrivals = []
-    for one in array(packed, at_most=MAX_ARRIVALS_TOLD):
-        holder, offset, total, age_ms, parent, *_ = array(one, at_least=5)
+    for item in array(packed, at_most=MAX_ARRIVALS_TOLD):
+        holder, offset, total, age_ms, parent, *_ = array(item, at_least=5)
         arrivals.append(
             Arrival(
                 integer(holder, U64),
@@ -351,7 +354,7 @@ def _spreading(value: object) -> Spreading:
 
 def _advice(sources: object, must_wait: object, why: object) -> Advice:
     if not isinstance(why, str) or len(why) > MAX_WHY:
-        raise DecodeError("expected a short text")
+        raise DecodeError(f"expected a reason string of at most {MAX_WHY} characters")
     return Advice(_unpack_hashes(sources), bool(integer(must_wait, 2)), why)
 
 
@@ -365,5 +368,5 @@ def _unpack_hashes(value: object) -> tuple[int, ...]:
         raise DecodeError("expected a byte string of 8-byte name hashes")
     count = len(value) // _HASH_BYTES
     if count > MAX_HOLDERS_ANSWERED:
-        raise DecodeError(f"too many holders in an answer: {count}")
+        raise DecodeError(f"lookup response lists too many nodes: {count}")
     return struct.unpack(f">{count}Q", value)

@@ -1,7 +1,8 @@
-"""The directory engine: one member's holder, owner and requester roles, without I/O.
+"""The directory's state machine: advertises local content, stores peers' records and answers lookups.
 
-The driver (the node or the simulator) feeds in messages and the time, and sends the resulting messages and
-ping notes. The driver also applies ring changes, so it chooses when, and in which thread, a ring is built.
+The engine does no I/O. Its driver (the node or the simulator) feeds in messages and the time, and sends the
+resulting messages and ping payloads. The driver also applies ring changes, so it chooses when, and in which
+thread, a ring is built.
 """
 
 from __future__ import annotations
@@ -40,11 +41,17 @@ from spegel_gossip.routing.directory.purges import OWNER_DELAY, Purges
 from spegel_gossip.swim.names import name_hash
 
 MAX_RECHECKS: Final = 1_024
-"""Capacity of the recheck queue. Overflow is dropped, and those records stay hidden."""
+"""Maximum number of keys queued for a check in the local store after peers reported them missing.
+
+Further keys are dropped, so their records stay hidden from lookups until the report expires.
+"""
 
 
 class Directory:
-    """The directory of one member. Mutators may make `next_timer_at` earlier: wake the driver."""
+    """One member's part of the distributed table that maps digests and tags to the nodes that hold them.
+
+    Any call that changes state may make `next_timer_at` earlier, so wake the timer loop afterwards.
+    """
 
     def __init__(
         self,
@@ -63,7 +70,7 @@ class Directory:
             name, boot, max_datagram=max_datagram, rng=rng, spread_interval=spread_interval
         )
         self.purges = Purges(max_datagram=max_datagram, rng=rng)
-        """Known purges. Callers may read it and drain `news`, but must add purges through `purge`."""
+        """The active tag purges. Callers may read them, but must add new ones through `Directory.purge`."""
         self._rings = RingHistory()
         self._answering = KeyOwner(self._roster, self._rings, self.purges, rng=rng)
         self._shard = self._answering.shard
@@ -84,7 +91,10 @@ class Directory:
         self._ring_changed_at = now - RING_CHANGE_INTERVAL
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Switch to a higher boot number. Peers treat this as a restart, so all records are resent."""
+        """Switch to a higher boot number (the ID of this process run).
+
+        Peers treat this as a restart, so all records are resent.
+        """
         self._roster.raise_boot(boot)
         self._shard.member_alive(self.name, boot, self.members[self.name], now)
         self._advertisement.boot_raised(boot, now)
@@ -92,7 +102,7 @@ class Directory:
     # Membership.
 
     def member_alive(self, name: str, boot: int, zone: str, now: float) -> None:
-        """Add a live member, or update its boot or zone. Idempotent."""
+        """Add a live member, or record that it restarted or changed zone. Idempotent."""
         if name == self.name:
             return
         is_new_boot, changes_ring = self._roster.put(name, boot, zone)
@@ -104,7 +114,7 @@ class Directory:
             self.purges.owe((name,), owned, now, delay=0.0)
 
     def member_gone(self, name: str, now: float) -> None:
-        """Remove a member that died or left, and exclude it from answers."""
+        """Remove a member that died or left, and exclude it from lookup results."""
         if not self._roster.remove(name):
             return
         self._answering.member_gone(name, now)
@@ -160,7 +170,7 @@ class Directory:
     ) -> None:
         """Advertise a key. For a tag, pass its digest and when the registry last confirmed it."""
         if is_tag(key) and self.purges.covers(key, observed_at_ms, now):
-            # The observation predates a purge and must not be advertised.
+            # The registry confirmed this digest before the tag was purged, so it must not be advertised.
             self._advertisement.withdraw(key, now)
             return
         self._advertisement.put(key, now, size=size, digest=digest, observed_at_ms=observed_at_ms)
@@ -170,23 +180,29 @@ class Directory:
         self._advertisement.withdraw(key, now)
 
     def rechecked(self, key: PackedKey, *, is_here: bool, now: float) -> None:
-        """Readvertise or withdraw a key after checking the store because of a reported miss."""
+        """Readvertise a key that a peer reported missing here, or withdraw it if the store lacks it."""
         if is_here:
             self._advertisement.repeat(key, now)
         else:
             self._advertisement.withdraw(key, now)
 
     def purge(self, key: PackedKey, at_ms: int, now: float) -> None:
-        """Invalidate a tag's observations on all members, up to `at_ms`: the current cluster time."""
+        """Make all members discard the digests that they have learned for a tag so far.
+
+        `at_ms` is the current Unix time, corrected for this node's clock offset from the cluster.
+        """
         if self._take_purge(PurgeItem(key, at_ms), now, self.purges.by_own_clock(at_ms)):
             self._tell_all(key, now, delay=0.0)
 
     def recall_purge(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> None:
-        """Restore a purge from before a restart."""
+        """Restore a tag purge that was saved before a restart."""
         self._take_purge(PurgeItem(key, at_ms), now, unix_ms)
 
     def has_advertised(self, key: PackedKey, *, to: str = "") -> bool:
-        """Return whether a key is advertised. With `to`, whether that owner has the record or soon will."""
+        """Return whether this node advertises a key.
+
+        With `to`, also require that the named ring owner has the record or is about to receive it.
+        """
         return self._advertisement.tells(to, key) if to else self._advertisement.held_record(key) is not None
 
     def counts(self) -> EngineCounts:
@@ -197,11 +213,11 @@ class Directory:
     # Requester.
 
     def owners(self, key: PackedKey) -> tuple[str, ...]:
-        """Return the preference list of a key."""
+        """Return the members that the ring makes responsible for a key, in order of preference."""
         return self._ring.preference_list(token_of(key))
 
     def live_owners(self, key: PackedKey) -> tuple[str, ...]:
-        """Return the preference list without members that died after the ring was built."""
+        """Return a key's ring owners, without those that died after the ring was built."""
         return tuple(name for name in self.owners(key) if name in self.members)
 
     def former_owner(self, key: PackedKey, now: float) -> str | None:
@@ -219,7 +235,7 @@ class Directory:
     def ask_self(
         self, key: PackedKey, now: float, unix_ms: int, purpose: AskedFor = AskedFor.READ
     ) -> KeyAnswer:
-        """Answer a lookup from this member's own shard."""
+        """Answer a lookup from the records stored on this node, without sending a request."""
         asked = QuestionKey(key, view_of(self.owners(key)))
         return self._answer_key(asked, purpose, self.name, now, unix_ms)
 
@@ -232,7 +248,7 @@ class Directory:
         return self._roster.name_of(hashed)
 
     def report_miss(self, key: PackedKey, holder: str, now: float) -> None:
-        """Tell the owners of a key that a holder does not have it."""
+        """Report to a key's ring owners that the node `holder` advertises the key but does not have it."""
         for owner in self.live_owners(key):
             self._next_id += 1
             miss = Miss(self._next_id, key, name_hash(holder))
@@ -275,7 +291,7 @@ class Directory:
         return None
 
     def receive_note(self, sender: str, data: bytes) -> bool:
-        """Compare the summary in a member's ping note with the records stored here.
+        """Compare the record checksum in a member's ping with that member's records on this node.
 
         If they differ, queue a resync request and return True.
         """
@@ -325,17 +341,20 @@ class Directory:
         return outbox
 
     def answers_received(self) -> list[Answered]:
-        """Drain the responses to this member's lookups."""
+        """Return and clear the responses received for this node's lookups."""
         answered, self._answered = self._answered, []
         return answered
 
     def keys_to_recheck(self) -> list[PackedKey]:
-        """Drain the keys that peers reported missing here. Check the store, then call `rechecked`."""
+        """Return and clear the keys that peers reported missing on this node.
+
+        The caller checks the store for each key, and passes the result to `rechecked`.
+        """
         rechecks, self._rechecks = self._rechecks, []
         return rechecks
 
     def notes_to_set(self) -> list[tuple[str, bytes]]:
-        """Drain the changed record summaries to attach to SWIM pings, as (member, note) pairs."""
+        """Return and clear the changed record checksums for SWIM pings, as (member, payload) pairs."""
         return self._advertisement.notes()
 
     def _answer(self, question: OwnerQuestion, asker: str, now: float, unix_ms: int) -> bytes:
@@ -351,7 +370,10 @@ class Directory:
         return self._answering.answer(asked, purpose, asker, self.owners(asked.key), own, now, unix_ms)
 
     def _hear_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
-        """Apply a received purge, forward it if this member owns the tag, and return whether it is active."""
+        """Apply a tag purge received from a peer, and return whether the purge is in effect.
+
+        If this node is a ring owner of the tag, it also forwards a new purge to all members.
+        """
         is_news = self._take_purge(item, now, unix_ms)
         if is_news and self.name in self.owners(item.key):
             self._tell_all(item.key, now, delay=OWNER_DELAY)

@@ -1,7 +1,7 @@
-"""Facts: small versioned values that nodes publish in the directory for name resolution.
+"""Facts: small versioned values about images and registries that nodes share through the directory.
 
-A fact travels as a tag record under a key that no image name can produce. Owners of every release therefore
-store it, drop it when its publisher leaves, and respond with the highest version.
+A fact is encoded as a tag record, under a key that no image name can produce. Older releases therefore handle
+facts too: they store them, drop them when the publisher leaves, and return the highest version.
 """
 
 from __future__ import annotations
@@ -15,29 +15,35 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.keys import PackedKey, pack_private_tag
 
 NO_DIGEST: Final = Digest.of(b"")
-"""The value of a fact that has only a version."""
+"""The placeholder digest for a `Fact` that carries only a version."""
 
 
 class FactKind(StrEnum):
-    """The values are part of the wire format and of `facts.json`."""
+    """The kinds of statement that a node can publish. The values appear on the wire and in `facts.json`."""
 
     MANIFEST = "manifest"
-    """The publisher holds this manifest. Subject: `repository@digest`, and the bare digest."""
+    """The publishing node holds this manifest. Published for both `repository@digest` and the bare digest."""
 
     HELD = "held"
-    """The publisher holds an image with this tag. The version ranks the image's origin."""
+    """The publishing node holds an image with this tag.
+
+    The version is a priority: imported images rank above pulled ones, and pulled above retagged ones.
+    """
 
     LOCAL = "local"
-    """`repository@digest` was imported or tagged on a node. The version is as for `HELD`."""
+    """`repository@digest` was imported or retagged on a node. The version is a priority, as for `HELD`."""
 
     CONFIRMED = "confirmed"
     """The registry resolved this tag or `repository@digest` for a pull."""
 
     PRESUMED = "presumed"
-    """This tag appears to have been pulled while no resolver watched. Version 0: it came from a peer."""
+    """This tag was probably pulled from the registry, but the mirror did not see the pull.
+
+    The version is the estimated pull time, or 0 if the image came from a peer.
+    """
 
     LISTED = "listed"
-    """The registry granted an anonymous request for this name, which a node has imported too."""
+    """The registry publicly serves an image with the same name as one that a node has imported."""
 
     PUBLIC = "public"
     """The repository granted an anonymous request."""
@@ -52,23 +58,26 @@ class FactKind(StrEnum):
     """A probe got a response from the registry's own server."""
 
     PROBES_BLOCKED = "probes-blocked"
-    """containerd reached this registry although the publisher's probes fail."""
+    """containerd on the publishing node reached this registry, although the mirror's probes fail."""
 
     PROBES_REJECTED = "probes-rejected"
-    """containerd pulled from this registry although the publisher's probe got a 5xx response."""
+    """containerd pulled from this registry, although the mirror's probe got a 5xx response."""
 
     USED = "used"
-    """For `--min-copies`: the publisher pulled or imported this image."""
+    """The publishing node pulled or imported this image. Used by `--min-copies`."""
 
     COMPLETE = "complete"
-    """For `--min-copies`: the publisher holds all of this image without a spare."""
+    """The publishing node has a complete copy of this image that is not a spare. Used by `--min-copies`."""
 
     SPARE = "spare"
-    """The publisher holds a spare of this image. The version is since when no node uses it, or 0."""
+    """The publishing node holds a spare copy of this image.
+
+    The version is the time since which no node has used the image, or 0 while it is in use.
+    """
 
     @property
     def is_durable(self) -> bool:
-        """Whether it is saved across restarts. The others are derived from the content store."""
+        """Whether facts of this kind are saved across restarts, instead of rebuilt from the content store."""
         return self not in {
             FactKind.MANIFEST,
             FactKind.HELD,
@@ -93,6 +102,6 @@ class FactKey:
 @dataclass(frozen=True, slots=True)
 class Fact:
     version: int
-    """The highest version in the cluster wins. Unix milliseconds, unless the kind says otherwise."""
+    """Usually a Unix time in milliseconds. If several nodes publish a key, the highest version wins."""
 
     digest: Digest = NO_DIGEST

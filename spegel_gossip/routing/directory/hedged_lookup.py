@@ -1,4 +1,4 @@
-"""Looks up a key at its owners, with hedged requests.
+"""Asks a key's ring owners which nodes hold the key, using hedged requests.
 
 One owner is asked first. The next is asked if the first is slow or reports a miss that is not authoritative.
 The lookup ends when an owner returns holders or an authoritative miss, or when all owners report a miss.
@@ -15,10 +15,10 @@ from spegel_gossip.routing.directory.messages import KeyAnswer
 from spegel_gossip.swim.names import name_hash
 
 HEDGE_AFTER: Final = (0.025, 0.1)
-"""Seconds from the start after which the second and the third owner are asked too."""
+"""Seconds after the start of a lookup at which the key's second and third ring owners are also asked."""
 
 REPEAT_AFTER: Final = 0.4
-"""Seconds from the start after which unresponsive owners are asked again over TCP."""
+"""Seconds after the start of a lookup at which unanswered requests are repeated over TCP."""
 
 LOOKUP_TIMEOUT: Final = 1.0
 """Total seconds allowed for a lookup."""
@@ -33,7 +33,7 @@ class LookupOutcome(Enum):
 
 
 def view_of(owners: Sequence[str]) -> int:
-    """Hash a preference list, so that requester and owner can check that they agree on it."""
+    """Hash a key's list of ring owners, so that two nodes can check that their rings agree on it."""
     hasher = hashlib.blake2b(digest_size=8)
     for owner in owners:
         hasher.update(name_hash(owner).to_bytes(8, "big"))
@@ -41,7 +41,7 @@ def view_of(owners: Sequence[str]) -> int:
 
 
 def reading_order(owners: Sequence[str], asker: str) -> tuple[str, ...]:
-    """Return the order in which to ask a key's owners.
+    """Return the order in which to query a key's ring owners.
 
     The requester comes first if it is an owner, which saves a packet. Otherwise its name hash picks the
     starting owner, which spreads the load of a popular key.
@@ -56,7 +56,7 @@ class HedgedLookup:
     """The state of one lookup of one key."""
 
     def __init__(self, order: Sequence[str], now: float) -> None:
-        """`order` lists the live owners in the order in which to ask them."""
+        """`order` lists the key's live ring owners, in the order in which to query them."""
         self._order = tuple(order)
         self._started_at = now
         self._asked: dict[str, None] = {}
@@ -65,15 +65,15 @@ class HedgedLookup:
         self._repeated = False
         self._wants_next = True
         self.outcome: tuple[KeyAnswer, LookupOutcome] | None = None
-        """The deciding answer and the outcome, or None while the lookup is running."""
+        """The final response and the outcome, or None while the lookup is running."""
 
     @property
     def hedges(self) -> int:
-        """How many owners beyond the first were asked."""
+        """The number of ring owners that were queried in addition to the first."""
         return max(0, len(self._asked) - 1)
 
     def owners_to_ask(self, now: float) -> list[str]:
-        """Return the owners that are now due to be asked for the first time."""
+        """Return the ring owners whose first request is now due, and mark them as queried."""
         owners = []
         due = 1 + sum(self._is_after(delay, now) for delay in HEDGE_AFTER)
         for owner in self._order:
@@ -87,7 +87,7 @@ class HedgedLookup:
         return owners
 
     def owners_to_repeat(self, now: float) -> list[str]:
-        """Return the unresponsive owners to retry over TCP. This happens once per lookup."""
+        """Return the unresponsive ring owners to retry over TCP. This happens once per lookup."""
         if self._repeated or not self._is_after(REPEAT_AFTER, now) or self.outcome is not None:
             return []
         self._repeated = True
@@ -103,13 +103,13 @@ class HedgedLookup:
         return self._started_at + min(after)
 
     def handle_timer(self, now: float) -> None:
-        """End the lookup if it has timed out or has no owners."""
+        """End the lookup if it has timed out or there is no member to query."""
         if self._is_after(LOOKUP_TIMEOUT, now) or not self._order:
             # No authoritative answer arrived, so this does not count as a miss.
             self._give_up()
 
     def failed(self, owner: str) -> None:
-        """Handle an unreachable owner. The next one becomes due immediately."""
+        """Record that a ring owner is unreachable, so that the next owner is queried immediately."""
         if owner in self._asked and owner not in self._answered:
             self._wants_next = True
             self._failed[owner] = None
@@ -117,7 +117,10 @@ class HedgedLookup:
                 self._give_up()
 
     def answered(self, owner: str, answer: KeyAnswer) -> None:
-        """Handle an answer. A hit ends the lookup, and so does an authoritative or unanimous miss."""
+        """Handle a ring owner's response.
+
+        The lookup ends on a hit, on an authoritative miss, or once all owners have reported a miss.
+        """
         if owner not in self._order or self.outcome is not None:
             return
         self._answered[owner] = None

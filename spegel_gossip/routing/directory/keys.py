@@ -1,7 +1,7 @@
-"""The binary form of directory keys, and their tokens on the ring.
+"""The binary form of directory keys, and their positions (tokens) on the hash ring.
 
-A packed key is a kind byte followed by the key. Owners treat it as opaque, so an older release can own keys
-of a kind that it does not know.
+A packed key is a kind byte followed by the key. Receivers treat it as opaque, so an older release can store
+records for a kind of key that it does not know.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _TOKEN_BYTES = 8
 
 MIN_PACKED_KEY = 2
 MAX_PACKED_KEY = 700
-"""Fits a kind byte, a registry (253 plus port), a repository (255), a tag (128) and two separators."""
+"""Maximum key size in bytes: the kind, a registry (253 plus port), a repository (255) and a tag (128)."""
 
 
 def pack_key(key: Key) -> PackedKey:
@@ -40,7 +40,7 @@ def pack_key(key: Key) -> PackedKey:
 
 
 def pack_private_tag(name: bytes) -> PackedKey:
-    """Return a key that owners treat as a tag, and that no `TagName` packs to."""
+    """Return a key that the directory handles like a tag, but that cannot collide with a real tag."""
     return PackedKey(bytes((_TAG, 0)) + name)
 
 
@@ -59,8 +59,10 @@ def unpack_key_untrusted(packed: bytes) -> Key:
         if len(rest) == _DIGEST_BYTES.get(kind):
             return Digest.parse(f"{_ALGORITHMS[kind]}:{rest.hex()}")
     except (UnicodeDecodeError, InvalidReferenceError, InvalidDigestError) as exc:
-        raise DecodeError(f"bad key: {exc}") from exc
-    raise DecodeError(f"bad key: kind {kind}, {len(packed)} bytes")
+        raise DecodeError(f"invalid directory key: {exc}") from exc
+    raise DecodeError(
+        f"invalid directory key: unknown kind or wrong length (kind {kind}, {len(packed)} bytes)"
+    )
 
 
 def is_tag(packed: PackedKey) -> bool:
@@ -68,10 +70,10 @@ def is_tag(packed: PackedKey) -> bool:
 
 
 def token_of(packed: PackedKey) -> int:
-    """Return a key's token on the ring.
+    """Return a key's position (token) on the hash ring.
 
-    A digest supplies its own first bytes. Any other key, including unknown kinds, is hashed without its kind
-    byte.
+    For a digest, this is its first 8 bytes. Any other key, even of an unknown kind, is hashed without its
+    kind byte.
     """
     if packed[0] in _DIGEST_BYTES:
         return int.from_bytes(packed[1 : 1 + _TOKEN_BYTES], "big")

@@ -53,7 +53,7 @@ class Roster:
         return self._boots[self.name]
 
     def boot_of(self, name: str) -> int | None:
-        """Return the boot of a live member."""
+        """Return the number that identifies a member's current process run, or None if it is not live."""
         return self._boots.get(name)
 
     def name_of(self, hashed: int) -> str | None:
@@ -64,7 +64,10 @@ class Roster:
         self._boots[self.name] = boot
 
     def put(self, name: str, boot: int, zone: str) -> tuple[bool, bool]:
-        """Add a live member. Return whether its boot is new and whether the ring must change."""
+        """Add or update a live member.
+
+        Return (whether it is new or restarted, whether the ring must change).
+        """
         is_new_boot = self._boots.get(name) != boot
         if is_new_boot:
             self._renewed[name] = None
@@ -82,7 +85,7 @@ class Roster:
         return True
 
     def take_renewed(self) -> dict[str, None]:
-        """Drain the members that joined or restarted since the last call, and so have no records."""
+        """Return and clear the members that joined or restarted, and so need this node's records again."""
         renewed, self._renewed = self._renewed, {}
         return renewed
 
@@ -142,29 +145,29 @@ class RingHistory:
         self._since = 0.0
 
     def replaced(self, ring: Ring, now: float) -> None:
-        """Remember a replaced ring, unless it was empty.
+        """Add a replaced ring to the history, unless it was empty.
 
-        When the history is full, drop the oldest unsettled ring, or else the second oldest. Queries need the
-        latest rings and the settled one from a minute ago.
+        When the history is full, drop the oldest short-lived ring, or else the second oldest ring. Lookups
+        need the latest rings and the stable ring of a minute ago.
         """
         self._drop_old(now)
         if len(self._rings) == MAX_REMEMBERED_RINGS:
-            del self._rings[next((at for at, one in enumerate(self._rings) if not one.has_settled), 1)]
+            del self._rings[next((at for at, past in enumerate(self._rings) if not past.has_settled), 1)]
         if ring.zones:
             self._rings.append(_PastRing(ring, self._since, now))
         self._since = now
 
     def has_gained(self, name: str, token: int, since: float) -> bool:
-        """Return whether a member did not own a token on some ring in use after `since`."""
-        return any(name not in one.ring.preference_list(token) for one in self._rings if one.until > since)
+        """Return whether any ring in use after `since` assigned `token` only to members other than `name`."""
+        return any(name not in past.ring.preference_list(token) for past in self._rings if past.until > since)
 
     def owners_a_minute_ago(self, key: PackedKey, now: float) -> tuple[str, ...]:
-        """Return a key's preference list on the ring of a minute ago.
+        """Return a key's owners on the ring that was in use a minute ago.
 
         The list is empty during this member's first minute, since its initial ring has it owning every key.
         """
         self._drop_old(now)
-        oldest = next((one for one in self._rings if one.has_settled), None)
+        oldest = next((past for past in self._rings if past.has_settled), None)
         if oldest is None or oldest.since > now - REMEMBERED_INTERVAL:
             return ()
         return oldest.ring.preference_list(token_of(key))

@@ -1,7 +1,8 @@
-"""Directory records, summaries and messages, and the engine's output types.
+"""Directory records, checksums and messages, and the engine's output types.
 
-Only a holder writes records about itself. Records are versioned by (boot, sequence) and the highest version
-wins, so they may arrive in any order. A reply carries the `id` of its request.
+A *holder* is a node that has some content, and an *owner* is a node that the ring makes responsible for
+tracking its holders. Only a holder writes records about itself. The highest (boot number, sequence number)
+wins, so records may arrive in any order. A reply carries the `id` of its request.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ MAX_U64: Final = (1 << 64) - 1
 
 
 class RecordKind(IntEnum):
-    """How much of a key's content the holder has.
+    """How much of a key's content the advertising node has.
 
-    Values are append-only. An owner stores and counts unknown kinds, but leaves them out of answers.
+    Values are append-only. Records of unknown kinds are stored and counted, but left out of lookup results.
     """
 
     WITHDRAWN = 0
@@ -32,14 +33,14 @@ class RecordKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A holder's latest statement about one key."""
+    """A node's announcement that it has, or no longer has, one blob or tag."""
 
     key: PackedKey
     kind: int
     """A `RecordKind`, or an unknown value from a newer release."""
     sequence: int
     size: int = 0
-    """Bytes of the blob; for a tag, of the manifest; 0 if unknown."""
+    """The size in bytes of the blob, or of a tag's manifest. 0 if unknown."""
     digest: PackedKey | None = None
     """For a tag, the digest that it points to."""
     observed_at_ms: int = 0
@@ -54,7 +55,7 @@ _HASHED = struct.Struct(">QQQ")
 
 
 def record_hash(record: Record, boot: int) -> int:
-    """Return the 64-bit hash of (key, kind, boot, sequence) that goes into a `Summary`."""
+    """Return a 64-bit hash of a record's key, kind and version, for use in a `Summary` checksum."""
     numbers = _HASHED.pack(record.kind, boot, record.sequence)
     return int.from_bytes(hashlib.blake2b(numbers + record.key, digest_size=8).digest(), "big")
 
@@ -68,7 +69,7 @@ class Summary:
 
     @classmethod
     def of(cls, records: Iterable[Record], boot: int) -> Self:
-        """Summarise a holder's records, ignoring withdrawals."""
+        """Compute the checksum of one node's records, ignoring withdrawn ones."""
         count, xor = 0, 0
         for record in records:
             if not record.is_withdrawn:
@@ -77,7 +78,7 @@ class Summary:
         return cls(count, xor)
 
     def with_change(self, *, old: Record | None, new: Record | None, boot: int) -> Summary:
-        """Return the summary after `old` has become `new`."""
+        """Return the checksum after replacing the record `old` with `new`."""
         count, xor = self.count, self.xor
         if old is not None and not old.is_withdrawn:
             count, xor = count - 1, xor ^ record_hash(old, boot)
@@ -92,22 +93,22 @@ _LOW_EPOCH = 0xFFFFFFFF
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """The summary of all records that a holder advertises to one owner, piggybacked on SWIM pings.
+    """A checksum of all records that the sender advertises to the recipient, piggybacked on SWIM pings.
 
     It reveals lost records without any extra packets.
     """
 
     epoch_low: int
-    """The low 32 bits of the sender's ring epoch. A note from a different ring is ignored."""
+    """The low 32 bits of the sender's ring epoch (version). Checksums for a different ring are ignored."""
     summary: Summary
 
     def is_of(self, epoch: int) -> bool:
-        """Return whether the note was computed for the ring with this epoch."""
+        """Return whether the checksum was computed for the ring with this epoch (version)."""
         return self.epoch_low == epoch & _LOW_EPOCH
 
     @classmethod
     def decode_untrusted(cls, data: bytes) -> Self | None:
-        """Parse a note. Return None if it is empty or too short, which means "do not compare"."""
+        """Parse a ping's payload. Return None if it is too short to contain a checksum."""
         if len(data) < _NOTE.size:
             return None
         epoch_low, count, xor = _NOTE.unpack_from(data)
@@ -115,7 +116,7 @@ class Note:
 
 
 def encode_note(epoch: int, summary: Summary) -> bytes:
-    """Encode a 16-byte note.
+    """Encode a ring epoch and a record checksum as the 16-byte payload of a SWIM ping.
 
     This skips building a `Note`, because every ring change encodes one for each member.
     """
@@ -123,29 +124,29 @@ def encode_note(epoch: int, summary: Summary) -> bytes:
 
 
 MAX_HOLDERS_ANSWERED: Final = 64
-"""Maximum holders per answer. They take 512 bytes, and no requester tries that many."""
+"""Maximum number of nodes listed per key in a lookup response. No requester tries that many."""
 
 MAX_NAMINGS: Final = 8
-"""Maximum digests per tag in an `EXPLAIN` answer."""
+"""Maximum number of digests listed per tag in a response for the `explain` command."""
 
 MAX_NAMING_HOLDERS: Final = 4
-"""Maximum holders per digest of a tag in an `EXPLAIN` answer."""
+"""Maximum number of nodes listed for each digest of a tag in a response for the `explain` command."""
 
 MAX_ARRIVALS_TOLD: Final = 12
-"""Maximum downloading nodes per blob in an `EXPLAIN` answer, including lease holders."""
+"""Maximum number of downloading nodes listed per blob in a response for the `explain` command."""
 
 MAX_WHY: Final = 200
-"""Maximum length of `Advice.why`."""
+"""Maximum length in characters of the explanation in `Advice.why`."""
 
 MAX_PURGES_TOLD: Final = 512
-"""Maximum purges per message."""
+"""Maximum number of tags in one `Purge` message."""
 
 MAX_QUESTION_KEYS: Final = 24
-"""Maximum keys per request, so that a one-datagram answer still fits a few holders for each."""
+"""Maximum number of keys per lookup request, so that a response with a few nodes each fits a datagram."""
 
 
 class DirectoryKind(IntEnum):
-    """The first field of every message. Values are append-only."""
+    """The message type, which is the first field of every message. Values are append-only."""
 
     ADVERTISE = 1
     ACK = 2
@@ -162,31 +163,31 @@ class AskedFor(IntEnum):
 
     READ = 0
     FETCH = 1
-    """Every release treats this like `READ`. This one no longer sends it."""
+    """Sent only by older releases, and always treated like `READ`."""
 
     EXPLAIN = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Closing:
-    """Marks the end of a holder's advertisements, with a summary of what the owner should now have."""
+    """The end-of-sync marker, with a checksum of all records that the recipient should have received."""
 
     epoch: int
-    """The holder's ring epoch. An owner with a different ring skips the comparison."""
+    """The sender's ring epoch (version). A recipient with a different ring does not compare checksums."""
     summary: Summary
     last_sequence: int
-    """The holder's sequence number when the resync began. Older records that were not resent are deleted."""
+    """The sender's sequence number when the resync began. Older records that were not resent are deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Advertise:
-    """Holder to owner: new or changed records for keys that the recipient owns."""
+    """Carries a node's new or changed records to a member that the ring makes responsible for their keys."""
 
     id: int
     boot: int
-    """The holder's boot number. A record's version is (boot, sequence)."""
+    """Identifies the sender's current process run. Records from a later run replace all earlier ones."""
     round: int
-    """How many resyncs the holder has begun with this owner; 0 at first."""
+    """The number of full resyncs that the sender has begun with this recipient."""
     records: tuple[Record, ...]
     closing: Closing | None = None
 
@@ -197,12 +198,12 @@ class ReceiptStatus(IntEnum):
     OK = 0
     DIFFERS = 1
     REFUSED = 2
-    """A purge has expired by the receiver's clock. Older builds always reply OK."""
+    """The purge was rejected because it has expired by the receiver's clock. Older releases reply `OK`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """Acknowledges an `Advertise` or `Purge`. `DIFFERS` means that the closing summary did not match."""
+    """Acknowledges an `Advertise` or `Purge` message. `status` is a `ReceiptStatus`."""
 
     id: int
     status: int
@@ -210,11 +211,11 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """Owner to holder: the summaries differ, so resend all records."""
+    """Asks a node to advertise all its records to the sender again, because their checksums differ."""
 
     id: int
     boot: int
-    """The holder's boot as known to the owner. A request for another boot is ignored."""
+    """Identifies the recipient's process run. A recipient that has since restarted ignores the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,33 +224,33 @@ class QuestionKey:
 
     key: PackedKey
     view: int
-    """The hash of the key's preference list on the requester's ring."""
+    """A hash of the key's owners on the requester's ring, used to detect that two nodes' rings differ."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerQuestion:
-    """Requester to owner: look up the holders of these keys."""
+    """Asks a ring owner which nodes hold the given keys."""
 
     id: int
     purpose: int
-    """An `AskedFor`, or an unknown value from a newer release."""
+    """A member of `AskedFor`, or an unknown value from a newer release."""
     keys: tuple[QuestionKey, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Naming:
-    """One digest that holders report for a tag."""
+    """One of the digests that nodes advertise for a tag."""
 
     digest: PackedKey
     observed_at_ms: int
-    """The latest observation of this digest, in Unix milliseconds. 0 if unknown."""
+    """When the registry last returned this digest for the tag, in Unix milliseconds. 0 if unknown."""
     holders: tuple[int, ...]
-    """Name hashes of some holders that report this digest."""
+    """The name hashes of some of the nodes that advertise this digest."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """A node that is downloading a blob."""
+    """The progress of one node's download of a blob."""
 
     holder: int
     """The node's name hash."""
@@ -257,14 +258,14 @@ class Arrival:
     total: int
     """The blob's size in bytes, or 0 if unknown."""
     lease_age_ms: int | None = None
-    """How long the node has held the fetch lease, or None if it has no lease."""
+    """How long the node has held the lease to fetch the blob from the registry, or None if it has none."""
     parent: int = 0
-    """The name hash of the peer that it reads from, or 0 if none."""
+    """The name hash of the peer that the node downloads from, or 0 if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """The decision that this owner would make if the requester pulled the blob now."""
+    """The sources that a blob's ring owner would assign if the requester pulled the blob now."""
 
     sources: tuple[int, ...]
     """Name hashes of the peers to read from."""
@@ -275,55 +276,55 @@ class Advice:
 
 @dataclass(frozen=True, slots=True)
 class Spreading:
-    """An owner's view of a blob's downloads in progress."""
+    """The downloads of a blob that are in progress in the cluster, as known to the blob's ring owner."""
 
     arrivals: tuple[Arrival, ...] = ()
-    """Lease holders first, then the nodes with the most progress."""
+    """The downloads in progress: first those from the registry, then those with the most bytes."""
     receivers: int = 0
     """Total number of downloading nodes, including those omitted from `arrivals`."""
     waiting: int = 0
-    """Number of nodes waiting for the owner to assign a source."""
+    """Number of nodes that are waiting to be assigned a download source."""
     advice: Advice | None = None
-    """None from older releases."""
+    """Where the requester would download the blob from. None if the responder runs an older release."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyAnswer:
-    """An owner's answer for one key. It is a miss if there are no holders and no digest."""
+    """The result of looking up one key. It is a miss if it has no holders and no digest."""
 
     is_young: bool
-    """Whether the owner may still be missing some holders' advertisements."""
+    """Whether the responder's records may be incomplete after a recent join or ring change."""
     has_same_view: bool
-    """The responder has the same preference list as the requester, and is on it."""
+    """Whether the responder is a ring owner of the key, and agrees with the requester on the key's owners."""
     holders: tuple[int, ...] = ()
-    """Name hashes of live holders other than the requester, those in its zone first."""
+    """Name hashes of the other live nodes that hold the key, those in the requester's zone first."""
     size: int = 0
     digest: PackedKey | None = None
-    """For a tag, the most recently observed digest."""
+    """For a tag, the digest that the registry returned most recently."""
     observed_at_ms: int = 0
     namings: tuple[Naming, ...] = ()
-    """`EXPLAIN` only: all digests reported for the tag, newest first."""
+    """All digests that nodes advertise for the tag, newest first. Set only for `explain`."""
     hidden: tuple[int, ...] = ()
-    """`EXPLAIN` only: name hashes of holders that are hidden after a reported miss."""
+    """Name hashes of nodes omitted from `holders` because they returned a 404. Set only for `explain`."""
     purged_at_ms: int = 0
-    """`EXPLAIN` only: when the tag was purged, or 0."""
+    """When the tag was purged, in Unix milliseconds, or 0. Set only for `explain`."""
     spreading: Spreading | None = None
-    """`EXPLAIN` only: the blob's current or recent downloads."""
+    """The blob's current or recent downloads. Set only for `explain`."""
 
     @property
     def is_nobody(self) -> bool:
-        """Whether the owner knows of no complete copy."""
+        """Whether the responder knows of no node with a complete copy."""
         return not self.holders and self.digest is None
 
     @property
     def is_authoritative(self) -> bool:
-        """Whether a miss can be trusted without asking another owner."""
+        """Whether a miss can be trusted without querying the key's other ring owners."""
         return self.has_same_view and not self.is_young
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerAnswer:
-    """Owner to requester: one answer per requested key, in order. Trailing answers may be omitted."""
+    """The response to a lookup: one result per requested key, in order. Trailing results may be omitted."""
 
     id: int
     epoch: int
@@ -332,7 +333,7 @@ class OwnerAnswer:
 
 @dataclass(frozen=True, slots=True)
 class Miss:
-    """Requester to owner: this holder returned 404 for a key that it advertises."""
+    """Reports to a key's ring owner that a node returned 404 for a key that it advertises."""
 
     id: int
     key: PackedKey
@@ -341,7 +342,7 @@ class Miss:
 
 @dataclass(frozen=True, slots=True)
 class Recheck:
-    """Owner to holder: a peer got a 404 for this key, so check the store and withdraw or readvertise it."""
+    """Asks a node that returned 404 for a key to check its store, and to withdraw or readvertise the key."""
 
     id: int
     key: PackedKey
@@ -349,7 +350,7 @@ class Recheck:
 
 @dataclass(frozen=True, slots=True)
 class PurgeItem:
-    """A tag, and the time up to which its observations are invalid."""
+    """A tag to purge. Digests that the registry returned for it up to Unix time `at_ms` are discarded."""
 
     key: PackedKey
     at_ms: int
@@ -357,7 +358,7 @@ class PurgeItem:
 
 @dataclass(frozen=True, slots=True)
 class Purge:
-    """Any member to all others: withdraw and ignore earlier observations of these tags."""
+    """Tells a member to discard the digests that it has learned for these tags."""
 
     id: int
     items: tuple[PurgeItem, ...]
@@ -368,7 +369,7 @@ Message = Advertise | Receipt | Resync | OwnerQuestion | OwnerAnswer | Miss | Re
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
-    """A message for a member."""
+    """An encoded message for the driver to send to another member."""
 
     to: str
     id: int
@@ -379,7 +380,7 @@ class Outgoing:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """An owner's response to one of this member's lookups."""
+    """A response to one of this node's lookups, with the name of the responder."""
 
     owner: str
     id: int
@@ -389,10 +390,10 @@ class Answered:
 @dataclass(frozen=True, slots=True)
 class EngineCounts:
     records: dict[str, int]
-    """Records kept as an owner, by kind."""
+    """Number of directory records stored on this node, by kind."""
 
     advertised: int
-    """Keys advertised as a holder."""
+    """Number of keys that this node advertises."""
 
     moved: int
     """Records queued for new owners after ring changes."""
@@ -401,4 +402,4 @@ class EngineCounts:
     """Records not stored or not advertised because a table was full."""
 
     resyncs: int
-    """Resyncs requested because a ping note revealed differing records."""
+    """Number of resyncs requested because the checksum in a ping did not match the stored records."""

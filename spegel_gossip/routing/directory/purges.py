@@ -1,9 +1,9 @@
-"""Purges, with which an operator invalidates all earlier observations of a tag.
+"""Distributes purges, with which an operator makes the cluster forget the digests known for a tag.
 
-Every member keeps a purge for a day. Holders withdraw older observations, and owners leave them out of
-answers. The initiating member sends the purge to all others until each acknowledges it. The tag's three
-owners do the same two seconds later, in case the initiator dies, and also send it to members that join.
-Purges are rare, so this redundancy is cheap.
+Every member keeps a purge for a day. Records that predate it are withdrawn and left out of lookup results.
+The initiating member sends the purge to all others until each acknowledges it. The tag's three ring owners do
+the same two seconds later, in case the initiator dies, and also send it to members that join. Purges are
+rare, so this redundancy is cheap.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from spegel_gossip.routing.directory.messages import Purge, PurgeItem, ReceiptSt
 from spegel_gossip.util.backoff import Timers, backoff
 
 PURGE_INTERVAL: Final = 86_400.0
-"""Seconds a purge is kept. A node that was away for longer may bring old observations back."""
+"""Seconds for which a purge is kept. A node that was offline for longer may bring a purged digest back."""
 
 MAX_PURGES: Final = 4_096
 """Maximum number of purges kept. The one closest to expiry is evicted first."""
 
 MAX_CLOCK_LEAD_MS: Final = 300_000
-"""How far in the future a timestamp may be before its clock is considered wrong.
+"""How far in the future a timestamp may be before the sender's clock is considered wrong.
 
-A purge beyond this limit is dated to the present, since the operator means the current observations.
+A purge with a later timestamp is given the current time, so that it does not also invalidate future pulls.
 """
 
 ACK_TIMEOUT: Final = 0.5
@@ -36,7 +36,7 @@ SPREAD_PER_MEMBER: Final = 0.002
 """Seconds of send jitter per recipient, so that 1,000 members are reached within 2 s."""
 
 OWNER_DELAY: Final = 2.0
-"""Seconds before an owner resends a purge to all members. The initiator is normally done by then."""
+"""Seconds before a tag's ring owner resends a purge to all members, in case the initiator has died."""
 
 _ITEM_OVERHEAD: Final = 16
 _MESSAGE_OVERHEAD: Final = 32
@@ -74,9 +74,10 @@ class Purges:
         self._timers = Timers()
         self._news: list[PurgeItem] = []
         self.clock_lead_ms = 0
-        """How far the local clock is ahead of the cluster's, as measured by the driver.
+        """How far the local clock is ahead of the other members' clocks, as measured by the driver.
 
-        Purges use cluster time, while local observations use the local clock.
+        Purge times are corrected by this offset ("cluster time"), whereas local tag records use the local
+        clock.
         """
 
     def add(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> bool:
@@ -92,12 +93,12 @@ class Purges:
             return False
         self._known[key] = (at_ms, until)
         if len(self._known) > MAX_PURGES:
-            del self._known[min(self._known, key=lambda one: self._known[one][1])]
+            del self._known[min(self._known, key=lambda tag: self._known[tag][1])]
         self._news.append(PurgeItem(key, at_ms))
         return True
 
     def news(self) -> list[PurgeItem]:
-        """Drain the newly added purges, including those started on this member."""
+        """Return and clear the newly added purges, including those started on this node."""
         news, self._news = self._news, []
         return news
 
@@ -107,11 +108,11 @@ class Purges:
         return at_ms if until > now else 0
 
     def by_own_clock(self, at_ms: int) -> int:
-        """Convert cluster time to local time."""
+        """Convert a timestamp from the cluster's clock to this node's clock."""
         return at_ms + self.clock_lead_ms
 
     def covers(self, key: PackedKey, observed_at_ms: int, now: float) -> bool:
-        """Return whether a purge invalidates an observation made at this local time."""
+        """Return whether a purge invalidates a tag record dated `observed_at_ms` by the local clock."""
         at_ms = self.purged_at_ms(key, now)
         return at_ms > 0 and observed_at_ms <= self.by_own_clock(at_ms)
 
@@ -147,7 +148,7 @@ class Purges:
         self._timers.clear(name)
 
     def acknowledged(self, name: str, id_: int, status: int, now: float) -> bool:
-        """Handle a receipt. Return False if it does not belong to a purge message."""
+        """Handle an acknowledgement. Return False if it does not belong to a purge message."""
         delivery = self._deliveries.get(name)
         if delivery is None or delivery.in_flight is None or delivery.in_flight[0] != id_:
             return False

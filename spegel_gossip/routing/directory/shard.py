@@ -1,8 +1,8 @@
-"""An owner's table of records for its part of the ring.
+"""The table of directory records for the keys that the hash ring assigns to this node.
 
-Records are indexed by holder, so that one flag hides a dead holder from all answers and restores it when it
-refutes. They are also indexed by key, for lookups. Owners never copy records from each other: holders resend
-whatever is missing.
+Records are indexed by holder (the node that has the content), so that one flag hides a dead node from all
+lookups and restores it if it returns. They are also indexed by key, for lookups. Shards never copy records
+from each other: holders resend whatever is missing.
 """
 
 from __future__ import annotations
@@ -27,30 +27,33 @@ from spegel_gossip.routing.directory.messages import (
 )
 
 MAX_RECORDS: Final = 500_000
-"""Maximum records per owner. With 2,000 keys on each member, an owner has about 6,000."""
+"""Maximum number of records stored on one node.
+
+If each member advertises 2,000 keys, about 6,000 are used.
+"""
 
 MAX_RECORDS_PER_HOLDER: Final = 100_000
-"""Limit per holder, so that one broken member cannot fill the table."""
+"""Maximum number of records from one member, so that a broken member cannot fill the table."""
 
 MAX_HOLDERS: Final = 10_000
-"""Maximum number of holders tracked, live or not."""
+"""Maximum number of members, live or not, whose records are stored."""
 
 FORMER_OWNER_INTERVAL: Final = 60.0
-"""Seconds to keep and serve records of keys that this member no longer owns, or does not own yet."""
+"""Seconds to keep and serve the records of a key that the ring does not currently assign to this node."""
 
 TOMBSTONE_INTERVAL: Final = 60.0
-"""Seconds to keep a withdrawal. This outlasts any delayed packet with an older record."""
+"""Seconds to remember that a record was withdrawn, so that a delayed packet cannot restore it."""
 
 HIDDEN_INTERVAL: Final = 30.0
-"""Seconds for which a record is hidden after a miss was reported, unless its holder advertises it again."""
+"""Seconds for which a record is hidden after a peer reports a 404, unless it is advertised again."""
 
 GONE_HOLDER_INTERVAL: Final = 600.0
-"""Seconds to keep the hidden records of a dead or departed holder, in case it returns."""
+"""Seconds to keep the records of a member that died or left, in case it returns."""
 
 
 @dataclass(slots=True)
 class KeptRecord:
-    """A stored record with the owner's bookkeeping."""
+    """A stored record, with the state needed to resync it and to hide it from lookups."""
 
     record: Record
     round: int
@@ -60,7 +63,7 @@ class KeptRecord:
 
 @dataclass(slots=True)
 class Holder:
-    """One holder's records and liveness."""
+    """The records that one member has advertised to this node, and whether the member is alive."""
 
     name: str
     boot: int
@@ -69,11 +72,14 @@ class Holder:
     has_closed: bool = False
     entries: dict[PackedKey, KeptRecord] = field(default_factory=dict)
     summary: Summary = field(default_factory=Summary)
-    """Covers the keys currently owned here, and is compared with the holder's ping notes."""
+    """The checksum of the member's records for keys that this node owns.
+
+    The member's pings should match it.
+    """
 
 
 class Shard:
-    """The records one member keeps as an owner."""
+    """Stores which members hold each of the keys that the ring assigns to this node."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -86,25 +92,31 @@ class Shard:
         self._records = 0
         self._kinds: Counter[int] = Counter()
         self.refused = 0
-        """Records rejected because the table was full. Their holders keep getting `DIFFERS`."""
+        """Number of records rejected because the table was full.
+
+        Their senders keep seeing checksum mismatches.
+        """
         self._ring = Ring()
 
     def member_alive(self, name: str, boot: int, zone: str, now: float) -> None:
-        """Include a member in answers, and drop the records of its earlier boots."""
+        """Include a live member in lookup results, and drop its records from before its last restart."""
         holder = self._holder(name, boot, now)
         if holder is not None and holder.boot == boot:
             holder.zone, holder.is_live = zone, True
             self._gone.pop(name, None)
 
     def member_gone(self, name: str, now: float) -> None:
-        """Exclude a member from answers. Its records are kept for a while in case it returns."""
+        """Exclude a member from lookup results. Its records are kept for a while in case it returns."""
         holder = self._holders.get(name)
         if holder is not None and holder.is_live:
             holder.is_live = False
             self._gone[name] = now + GONE_HOLDER_INTERVAL
 
     def ring_changed(self, change: RingChange, now: float) -> None:
-        """Switch to a new ring. Lost keys are still served for `FORMER_OWNER_INTERVAL`."""
+        """Switch to a new ring.
+
+        The records of keys that move to other members are still served for `FORMER_OWNER_INTERVAL` seconds.
+        """
         self._ring = change.after
         for key, handover in change.among(self._by_key):
             is_foreign = self._name in handover.lost
@@ -119,10 +131,10 @@ class Shard:
                 self._count(self._holders[name], old=old, new=new)
 
     def advertised(self, name: str, message: Advertise, now: float) -> ReceiptStatus:
-        """Merge a holder's records. Reordered and duplicate messages are harmless."""
+        """Store the records that a member advertises. Reordered and duplicate messages are harmless."""
         holder = self._holder(name, message.boot, now)
         if holder is None or message.boot < holder.boot:
-            # A delayed packet from an earlier boot, whose sender no longer exists.
+            # This is a delayed packet from before the sender restarted, or the holder table is full.
             return ReceiptStatus.OK
         for record in message.records:
             self._put(holder, record, message.round, now)
@@ -131,22 +143,22 @@ class Shard:
         return self._close(holder, message.closing, message.round)
 
     def has_record(self, name: str, key: PackedKey) -> bool:
-        """Return whether a holder currently advertises a key."""
+        """Return whether the named member currently advertises a key."""
         entry = self._by_key.get(key, {}).get(name)
         return entry is not None and not entry.record.is_withdrawn
 
     def summary_of(self, name: str, boot: int | None = None) -> Summary:
-        """Return the summary of a holder's records that are owned here now."""
+        """Return the checksum of a member's records for the keys that this node currently owns."""
         holder = self._holders.get(name)
         return Summary() if holder is None or boot not in {None, holder.boot} else holder.summary
 
     def has_closed(self, name: str, boot: int) -> bool:
-        """Return whether a holder has finished its initial advertisements in this boot."""
+        """Return whether a member has finished its initial advertisements in the process run `boot`."""
         holder = self._holders.get(name)
         return holder is not None and holder.boot == boot and holder.has_closed
 
     def hide(self, key: PackedKey, name: str, now: float) -> bool:
-        """Hide a holder of a key for a while; return whether there was something to hide."""
+        """Hide a member's record from lookups for `HIDDEN_INTERVAL`. Return whether it was visible before."""
         entry = self._by_key.get(key, {}).get(name)
         if entry is None or entry.record.is_withdrawn or entry.hidden_until > now:
             return False
@@ -161,7 +173,7 @@ class Shard:
                 yield holder, entry.record
 
     def hidden_holders(self, key: PackedKey, now: float) -> list[Holder]:
-        """Return a key's live holders that are hidden because of a reported miss."""
+        """Return the live members whose record for a key is hidden because a peer reported a 404."""
         return [
             self._holders[name]
             for name, entry in self._by_key.get(key, {}).items()
@@ -178,19 +190,19 @@ class Shard:
         return key not in self._foreign if key in self._by_key else self._owns(key)
 
     def counts(self) -> dict[str, int]:
-        """Return how many records there are, by kind; `unknown` are those of later releases."""
+        """Return the number of records by kind. Kinds from newer releases are counted as `unknown`."""
         counts = {kind.name.lower(): self._kinds[kind] for kind in RecordKind}
         return {**counts, "unknown": self._records - sum(counts.values())}
 
     def next_timer_at(self) -> float | None:
-        """Return when the next tombstone, foreign key or departed holder expires."""
+        """Return when `handle_timer` next has expired records to remove, or None."""
         ends = [self._tombstones[0][0]] if self._tombstones else []
         for kept in (self._foreign, self._gone):
             ends += list(islice(kept.values(), 1))
         return min(ends, default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Remove expired tombstones, foreign keys and departed holders."""
+        """Remove expired records: tombstones, keys owned by other members, and those of departed members."""
         while self._tombstones and self._tombstones[0][0] <= now:
             _, name, key, sequence = heapq.heappop(self._tombstones)
             entry = self._by_key.get(key, {}).get(name)

@@ -135,11 +135,11 @@ def test_a_containerd_without_room_for_images_is_told(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("answer", "summary", "remedy"),
     [
-        ("404 Not Found", "does not have manifest v1 of team/app", "check the name"),
+        ("404 Not Found", "does not have manifest v1 of team/app", "check the image name"),
         ("401 Unauthorized", "denied access to manifest v1 of team/app", "imagePullSecrets"),
         ("429 Too Many Requests", "rate limited by", "try again later"),
         ("", "cannot connect to", "check that it is running"),
-        ("200 OK", "serves it now", "pull it again"),
+        ("200 OK", "serves the image now", "retry it"),
         ("no blobs", "rate limited by", "try again later"),
     ],
 )

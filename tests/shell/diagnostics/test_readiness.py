@@ -69,7 +69,7 @@ async def test_a_first_node_that_returns_alone_names_those_it_remembers(autojump
     # They may have been taken away for good.
     assert (finding.check, finding.level) == (Check.SEEDS, Level.WARN)
     assert "10.0.0.2:29501" in finding.summary
-    assert "do nothing" in finding.remedy
+    assert "no action is needed" in finding.remedy
     [reason] = node.check().reasons
     assert reason.startswith(finding.summary)
 

@@ -58,8 +58,8 @@ async def test_what_was_purged_is_not_answered_although_it_is_here(
 @pytest.mark.parametrize(
     ("policy", "why"),
     [
-        (NEVER, "its policy is never"),
-        (TagPolicy(5.0), "tag by fresh:5s, seen 10 s ago: too old"),
+        (NEVER, "the policy for this tag is `never`"),
+        (TagPolicy(5.0), r"too old \(tag by fresh:5s, seen 10 s ago\)"),
         (TagPolicy(15.0), None),
         (CLUSTER, None),
     ],
