@@ -47,25 +47,25 @@ while (texts.nextNode()) {
 }
 return poor;
 """
-"""Texts with less contrast than WCAG 2 asks for at level AA."""
+"""Finds the texts whose contrast is below WCAG 2 level AA."""
 
 CUT_OFF = """
 return [...document.querySelectorAll(".row > *")]
   .filter((cell) => cell.checkVisibility() && cell.scrollWidth > cell.clientWidth)
   .map((cell) => cell.innerText);
 """
-"""Cells that are too narrow for their content."""
+"""Finds the cells that are too narrow for their content."""
 
 TREE = """
 return [...document.querySelectorAll(".branch")]
   .filter((branch) => branch.checkVisibility())
   .map((branch) => [branch.querySelectorAll(".guide").length, branch.innerText.trim()]);
 """
-"""The indentation and label of each row."""
+"""Returns the indentation and label of each row of a roll-out tree."""
 
 
 class Stage:
-    """Serves one scene after the other at the same address."""
+    """Serves the status page for successive cluster states at the same address."""
 
     def __init__(self, browser: Browser) -> None:
         self.port = free_port()
@@ -222,7 +222,7 @@ def test_a_page_over_the_viewer_limit_resumes_when_another_closes(stage: Stage) 
 
 
 @pytest.mark.parametrize("scene", ["empty", "busy", "broken", "thousand"])
-def test_it_can_be_read_on_every_screen(stage: Stage, scene: str) -> None:
+def test_the_page_is_legible_at_every_width_and_colour_scheme(stage: Stage, scene: str) -> None:
     stage.show(scene)
     for width in (1200, 360):
         for is_dark in (False, True):

@@ -1,7 +1,7 @@
-"""Many directories on one virtual network: seeded, lossy, and as fast as the processor.
+"""Simulates many directory engines on a seeded, lossy network in virtual time.
 
-Membership is fed by hand, each member hearing of a change after a delay of its own,
-as gossip would have it; notes ride on imaginary pings.
+SWIM is not simulated. Each member learns of a membership change after a random delay, and record checksums
+are exchanged periodically as they would be on pings.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from spegel_gossip.swim.names import name_hash
 
 MAX_DATAGRAM: Final = 1_100
 GOSSIP_DELAY: Final = 3.0
-"""Seconds within which everybody has heard of a change of the membership."""
+"""Seconds within which every member learns of a membership change."""
 
 JOIN_DELAY: Final = 0.5
-"""Seconds within which a new member has asked somebody for all members."""
+"""Seconds within which a new member receives the full member list."""
 
 MAX_RINGS: Final = 256
-"""Rings kept for those who come to the same one later."""
+"""Number of rings cached for reuse by other members."""
 
 MAX_LATENESS: Final = 30.0
-"""Seconds after which the second of two packets arrives at the latest; withdrawals are kept for longer."""
+"""Maximum delay in seconds of a duplicated packet. Tombstones are kept for longer."""
 
 PING_INTERVAL: Final = 1.0
 UNIX_MS: Final = 1_700_000_000_000
@@ -54,7 +54,7 @@ UNIX_MS: Final = 1_700_000_000_000
 
 @dataclass(slots=True)
 class SimMember:
-    """A member: its engine, and what its content store would hold."""
+    """A simulated member: its directory engine and the contents of its store."""
 
     engine: Directory
     boot: int
@@ -65,7 +65,7 @@ class SimMember:
 
 
 class SimDirectories:
-    """The cluster. Datagrams are lost at random; `cut` says between whom everything is."""
+    """The simulated cluster. Datagrams are lost at random, and `cut` partitions the network."""
 
     def __init__(self, *, seed: int, loss: float = 0.0, max_delay: float = 0.05) -> None:
         self.rng = random.Random(seed)
@@ -77,10 +77,10 @@ class SimDirectories:
         """The share of messages that arrive twice, the second time up to `MAX_LATENESS` later."""
 
         self.slow: dict[str, float] = {}
-        """Members whose every packet takes some seconds more, either way."""
+        """Extra latency in seconds for all packets to and from a member."""
 
         self.delivered: Callable[[str, str, Advertise], None] = lambda _from, _to, _message: None
-        """Told of every advertisement when it has been taken in."""
+        """Called after each advertisement is processed."""
 
         self.packets = 0
         self.records_told = 0
@@ -92,12 +92,12 @@ class SimDirectories:
         self._dying: dict[str, SimMember] = {}
         self._rings: dict[object, Ring] = {}
         self.detection = 0.0
-        """Seconds until the first hears that a member died: what membership takes, which is not simulated."""
+        """The failure detection delay: seconds until the first member learns of a death."""
 
     def start(self, name: str, *, zone: str = "", boot: int | None = None) -> SimMember:
-        """Start a member, or start it anew under a new boot; it and the others hear of each other.
+        """Start or restart a member, and introduce it to the cluster.
 
-        Under an earlier `boot` that is given, it is to the others what it was before: `raise_boot` follows.
+        If `boot` is an earlier boot number, the other members see no restart until `raise_boot` is called.
         """
         member = self.make(name, zone, boot=boot)
         self.after(self.rng.uniform(0.0, JOIN_DELAY), lambda: self._join(member))
@@ -108,7 +108,7 @@ class SimDirectories:
         return member
 
     def make(self, name: str, zone: str = "", *, boot: int | None = None) -> SimMember:
-        """Make a member that nobody has heard of, and that does nothing before it has begun."""
+        """Create a member that is unknown to the cluster, and idle until `begin` is called."""
         self._boots += 1
         rng = random.Random(self.rng.getrandbits(64))
         boot = self._boots if boot is None else boot
@@ -120,13 +120,13 @@ class SimDirectories:
         return member
 
     def begin(self, member: SimMember) -> None:
-        """Have a member ping, and do what it has to."""
+        """Start a member's pings and timers."""
         name = member.engine.name
         self.after(self.rng.uniform(0.0, PING_INTERVAL), lambda: self._ping(name, member))
         self._drive(name)
 
     def raise_boot(self, name: str) -> None:
-        """Have a member live on under a new boot, as when it hears of itself under one not below its own."""
+        """Raise a running member's boot number, as happens when gossip shows that it was used before."""
         member = self.members[name]
         self._boots += 1
         member.boot = self._boots
@@ -137,7 +137,7 @@ class SimDirectories:
         self._drive(name)
 
     def stop(self, name: str) -> None:
-        """End a member without a word; the others find out in their time."""
+        """Crash a member. The other members detect the failure after a delay."""
         gone = self._dying[name] = self.members.pop(name)
         self.after(self.detection + GOSSIP_DELAY, lambda: self._bury_at_last(name, gone))
         for other in list(self.members.values()):
@@ -145,39 +145,39 @@ class SimDirectories:
             self.after(delay, self._forgetting(other, name, gone.boot))
 
     def leave(self, name: str) -> None:
-        """End a member that says goodbye: the others know within half a second."""
+        """Shut a member down gracefully. The other members learn of it within half a second."""
         gone = self._dying[name] = self.members.pop(name)
         self.after(GOSSIP_DELAY, lambda: self._bury_at_last(name, gone))
         for other in list(self.members.values()):
             self.after(self.rng.uniform(0.0, JOIN_DELAY), self._forgetting(other, name, gone.boot))
 
     def put(self, name: str, key: PackedKey, size: int = 1) -> None:
-        """Have a member hold a key."""
+        """Add a blob to a member's store and advertise it."""
         member = self.members[name]
         member.held[key] = None
         member.engine.put(key, self.now, size=size)
         self._drive(name)
 
     def put_tag(self, name: str, key: PackedKey, digest: PackedKey, observed_at_ms: int) -> None:
-        """Have a member hold a tag."""
+        """Add a tag to a member's store and advertise it."""
         member = self.members[name]
         member.engine.put(key, self.now, digest=digest, observed_at_ms=observed_at_ms)
         self._drive(name)
 
     def purge(self, name: str, key: PackedKey) -> None:
-        """Have a member purge a tag."""
+        """Start the purge of a tag on a member."""
         self.members[name].engine.purge(key, UNIX_MS, self.now)
         self._drive(name)
 
     def withdraw(self, name: str, key: PackedKey) -> None:
-        """Have a member hold a key no more."""
+        """Remove a key from a member's store and withdraw it."""
         member = self.members[name]
         member.held.pop(key, None)
         member.engine.withdraw(key, self.now)
         self._drive(name)
 
     def lose(self, name: str, key: PackedKey) -> None:
-        """Have a member's store lose a key without a word to its engine."""
+        """Remove a key from a member's store without notifying its engine."""
         self.members[name].held.pop(key, None)
 
     def report_miss(self, name: str, key: PackedKey, holder: str) -> None:
@@ -186,12 +186,12 @@ class SimDirectories:
         self._drive(name)
 
     def after(self, delay: float, do: Callable[[], None]) -> None:
-        """Do something later."""
+        """Schedule a callback after `delay` virtual seconds."""
         self._count += 1
         heapq.heappush(self._events, (self.now + delay, self._count, do))
 
     def run_for(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time."""
         end = self.now + seconds
         while self._events and self._events[0][0] <= end:
             self.now, _, do = heapq.heappop(self._events)
@@ -199,27 +199,27 @@ class SimDirectories:
         self.now = end
 
     def holders(self, owner: str, key: PackedKey) -> set[str]:
-        """Return whom an owner names to a stranger as holders of a key."""
+        """Return the holders of a key that an owner reports to a non-member."""
         return {self._name_of(hashed) for hashed in self.ask(owner, key).holders}
 
     def holders_named(self, owner: str, key: PackedKey) -> set[str]:
-        """Return whom an owner names as holders, the dead too, by what it takes their names to be."""
+        """Like `holders`, but resolve the name hashes of dead members too."""
         engine = self.members[owner].engine
         names = {engine.name_of(hashed) for hashed in self.ask(owner, key).holders}
         return {name or "a member it does not know" for name in names}
 
     def ask(self, owner: str, key: PackedKey) -> KeyAnswer:
-        """Return what an owner answers to a stranger who sees the ring as it does."""
+        """Return an owner's response to a lookup from a non-member with the same ring."""
         engine = self.members[owner].engine
         asked = QuestionKey(key, view_of(engine.owners(key)))
         body = encode(OwnerQuestion(0, AskedFor.READ, (asked,)))
         reply = engine.receive(body, "a stranger", self.now, UNIX_MS)
         answer = decode_untrusted(reply or b"")
-        assert isinstance(answer, OwnerAnswer)  # a question is answered, or the engine is wrong
+        assert isinstance(answer, OwnerAnswer)  # the engine answers every lookup
         return answer.answers[0]
 
     def look_up(self, asker: str, key: PackedKey) -> LookupOutcome:
-        """Return what a lookup comes to whose packets take no time; the dead do not answer."""
+        """Return the outcome of a lookup with zero latency. Dead members do not respond."""
         engine = self.members[asker].engine
         order = reading_order(engine.live_owners(key), asker)
         lookup = HedgedLookup(order, self.now)
@@ -237,7 +237,7 @@ class SimDirectories:
         return lookup.outcome[1]
 
     def names_found(self, asker: str, key: PackedKey) -> set[str]:
-        """Return whom an asker's first owner names, the dead by what it takes their names to be."""
+        """Return the holders, including dead ones, that the first owner queried by a member reports."""
         engine = self.members[asker].engine
         for owner in reading_order(engine.live_owners(key), asker):
             if owner in self.members:
@@ -245,19 +245,19 @@ class SimDirectories:
         return set()
 
     def bury(self, name: str, other: str) -> None:
-        """Have one member hold another for dead, which it need not be."""
+        """Make one member consider another dead, whether or not it is."""
         self.members[name].engine.member_gone(other, self.now)
         self._drive(name)
 
     def introduce_all(self) -> None:
-        """Have everybody hear, each in its time, that everybody lives."""
+        """Tell every member, after a random delay, that all other members are alive."""
         for member in self.members.values():
             for other in self.members.values():
                 if other is not member:
                     self._hear(member, other)
 
     def live_holders(self, key: PackedKey) -> set[str]:
-        """Return who really has a key."""
+        """Return the live members whose store has a key."""
         return {name for name, member in self.members.items() if key in member.held}
 
     def _name_of(self, hashed: int) -> str:
@@ -268,7 +268,7 @@ class SimDirectories:
             del self._dying[name]
 
     def _join(self, member: SimMember) -> None:
-        """Have a member learn all at once what a push-pull tells: those who just died still live there."""
+        """Give a member the full member list, as a push-pull would. Recent deaths are not yet known."""
         if not self._is_here(member):
             return
         for about in [*self._dying.values(), *self.members.values()]:
@@ -301,7 +301,7 @@ class SimDirectories:
         return self.members.get(member.engine.name) is member
 
     def _ping(self, name: str, member: SimMember) -> None:
-        """Take a note to one other member, as a probe would, and bring one back."""
+        """Exchange record checksums with one other member, as a ping and its ack would."""
         if not self._is_here(member):
             return
         other = self.rng.choice(self._started)
@@ -325,7 +325,7 @@ class SimDirectories:
         return self.rng.uniform(0.0005, self._max_delay) + slowness
 
     def _drive(self, name: str) -> None:
-        """Do what a driver does after each thing that happens to an engine."""
+        """Run a member's timers and send its messages, as the real driver does after each event."""
         member = self.members[name]
         engine = member.engine
         change_at = engine.ring_change_at()
@@ -341,7 +341,7 @@ class SimDirectories:
         self._wake_at(member)
 
     def _ring_after(self, before: Ring, members: Mapping[str, str]) -> Ring:
-        """Return the ring of these members; those who go the same way share it, as rings do not change."""
+        """Return the ring for these members. Rings are immutable, so members share cached ones."""
         gone = tuple(name for name in before.zones if name not in members)
         changed = tuple(pair for pair in members.items() if before.zones.get(pair[0]) != pair[1])
         step = (before.epoch, gone, changed)

@@ -1,4 +1,4 @@
-"""What one node of a `virtual_swarm` knows of the others and of who has what (`swarm.node.Surroundings`)."""
+"""A fake directory and membership view for one node of a `virtual_swarm`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from fakes.virtual_swarm import VirtualSwarm
 
 OWNERS: Final = 3
-"""Nodes that look after a blob."""
+"""Number of ring owners per blob."""
 
 
 class VirtualDirectory:
-    """Knows at once what holders say, and whom this node can reach."""
+    """A directory without delays: it knows each blob's holders and which peers are reachable."""
 
     def __init__(self, swarm: VirtualSwarm, name: str) -> None:
         self.name = name

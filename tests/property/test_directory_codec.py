@@ -1,4 +1,4 @@
-"""Directory messages: what is encoded is decoded, and nothing that arrives raises but DecodeError."""
+"""Directory messages round-trip, and malformed input raises only `DecodeError`."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
 
 
 @given(messages)
-def test_what_is_encoded_is_decoded(message: Message) -> None:
+def test_messages_round_trip(message: Message) -> None:
     assert decode_untrusted(encode(message)) == message
 
 
@@ -133,12 +133,12 @@ def test_mutated_messages_raise_decode_error_only(
             decoded = decode_untrusted(mutated)
         except DecodeError:
             continue
-        # What gets through is a message like any other: it can be sent on.
+        # Any message that decodes must also round-trip.
         assert decoded is None or decode_untrusted(encode(decoded)) == decoded
 
 
 @given(st.binary(max_size=200))
-def test_noise_raises_decode_error_only(data: bytes) -> None:
+def test_random_bytes_raise_decode_error_only(data: bytes) -> None:
     for parse in (decode_untrusted, unpack_key_untrusted):
         with contextlib.suppress(DecodeError):
             parse(data)
@@ -159,7 +159,7 @@ JSONLIKE = st.recursive(
 
 @given(st.integers(0, 9), u64, st.lists(JSONLIKE, max_size=6))
 @settings(max_examples=300)
-def test_well_formed_nonsense_raises_decode_error_only(kind: int, id_: int, fields: list[object]) -> None:
+def test_arbitrary_msgpack_raises_decode_error_only(kind: int, id_: int, fields: list[object]) -> None:
     with contextlib.suppress(DecodeError):
         decode_untrusted(msgpack.packb([kind, id_, *fields]))
 
@@ -183,7 +183,7 @@ def test_an_advertisement_is_never_longer_than_its_estimate(
 
 
 @given(answers, st.integers(1_000, 1_200))
-def test_an_answer_is_cut_to_what_fits(answer: OwnerAnswer, max_bytes: int) -> None:
+def test_a_response_is_truncated_to_fit(answer: OwnerAnswer, max_bytes: int) -> None:
     encoded = encode_answer_within(answer, max_bytes)
     decoded = decode_untrusted(encoded)
     assert isinstance(decoded, OwnerAnswer)
@@ -193,7 +193,7 @@ def test_an_answer_is_cut_to_what_fits(answer: OwnerAnswer, max_bytes: int) -> N
     for cut, whole in zip(decoded.answers, answer.answers, strict=False):
         assert whole.holders[: len(cut.holders)] == cut.holders
         assert cut.digest == whole.digest
-        # One that is known must not come out as nobody.
+        # Truncation must not turn a hit into a miss.
         assert cut.is_nobody == whole.is_nobody
 
 
@@ -208,7 +208,7 @@ def test_a_digest_is_its_own_token(digest: Digest) -> None:
 
 
 @given(st.integers(4, 255), st.binary(min_size=1, max_size=100))
-def test_a_key_of_a_later_release_has_a_place_on_the_ring_and_no_meaning(kind: int, rest: bytes) -> None:
+def test_an_unknown_key_kind_has_a_token_but_does_not_parse(kind: int, rest: bytes) -> None:
     packed = PackedKey(bytes((kind,)) + rest)
     assert 0 <= token_of(packed) <= MAX_U64
     with pytest.raises(DecodeError):
@@ -216,7 +216,7 @@ def test_a_key_of_a_later_release_has_a_place_on_the_ring_and_no_meaning(kind: i
 
 
 @given(u64, summaries)
-def test_a_note_survives_its_sixteen_bytes(epoch: int, summary: Summary) -> None:
+def test_a_ping_note_round_trips_in_sixteen_bytes(epoch: int, summary: Summary) -> None:
     raw = encode_note(epoch, summary)
     assert len(raw) == 16
     note = Note.decode_untrusted(raw + b"more of a later release")

@@ -1,4 +1,4 @@
-"""The engine's promises, whatever happens to it and whatever it is sent."""
+"""The directory engine's invariants hold for arbitrary calls and messages."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ KEYS = [
 
 
 class Fuzzer:
-    """Does things to one engine, some sensible and some not, and checks its promises after each."""
+    """Applies random valid and invalid operations to an engine, and checks its invariants after each."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -179,7 +179,7 @@ class Fuzzer:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_the_engine_keeps_its_promises(seed: int) -> None:
+def test_the_engine_keeps_its_invariants(seed: int) -> None:
     Fuzzer(seed).run(400)
 
 

@@ -1,4 +1,4 @@
-"""The laws of owners and holders: order and repetition of messages make no difference."""
+"""Reordered and duplicated advertisements do not change an owner's final state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from spegel_gossip.routing.directory.shard import Shard
 
 KEYS = [pack_key(Digest.of(bytes([number]))) for number in range(3)]
 
-# One holder writes each number once: what a number says is a function of it.
+# A holder uses each version only once, so a record's content is derived from its version.
 words = st.tuples(st.integers(1, 3), st.integers(1, 12))
 
 
@@ -45,7 +45,7 @@ def owner(boot: int) -> Shard:
 
 
 @given(st.lists(words, min_size=1, max_size=15), st.randoms(use_true_random=False))
-def test_an_owner_ends_alike_whatever_the_order_and_repetition(
+def test_order_and_duplication_do_not_change_the_final_state(
     spoken: list[tuple[int, int]], rng: random.Random
 ) -> None:
     newest = max(boot for boot, _ in spoken)
@@ -59,7 +59,7 @@ def test_an_owner_ends_alike_whatever_the_order_and_repetition(
 
 
 @given(st.lists(words, min_size=1, max_size=15))
-def test_the_highest_number_is_what_counts(spoken: list[tuple[int, int]]) -> None:
+def test_the_highest_version_wins(spoken: list[tuple[int, int]]) -> None:
     newest = max(boot for boot, _ in spoken)
     shard = owner(newest)
     told(shard, spoken)
@@ -71,7 +71,7 @@ def test_the_highest_number_is_what_counts(spoken: list[tuple[int, int]]) -> Non
 
 
 @given(st.lists(words, max_size=15))
-def test_a_summary_kept_step_by_step_is_the_summary_of_the_whole(spoken: list[tuple[int, int]]) -> None:
+def test_an_incremental_summary_equals_a_recomputed_one(spoken: list[tuple[int, int]]) -> None:
     newest = max((boot for boot, _ in spoken), default=1)
     shard = owner(newest)
     told(shard, spoken)
@@ -80,9 +80,7 @@ def test_a_summary_kept_step_by_step_is_the_summary_of_the_whole(spoken: list[tu
 
 
 @given(st.lists(words, max_size=15), st.booleans())
-def test_a_dead_holder_is_named_no_more_and_a_refutation_brings_it_back(
-    spoken: list[tuple[int, int]], is_dead_first: bool
-) -> None:
+def test_a_dead_holder_is_hidden_until_it_refutes(spoken: list[tuple[int, int]], is_dead_first: bool) -> None:
     shard = owner(3)
     if is_dead_first:
         shard.member_gone("holder", now=0.0)

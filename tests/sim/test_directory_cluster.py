@@ -1,4 +1,4 @@
-"""Whole directories over a lossy network: what the owners say when all has come to rest."""
+"""Clusters of directory engines converge over a lossy network."""
 
 import random
 
@@ -12,7 +12,7 @@ from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of
 from spegel_gossip.routing.directory.messages import Advertise, Record, RecordKind
 
 SETTLED = 120.0
-"""Seconds after the last change by which everything is told and every grace is over."""
+"""Seconds after the last change by which all records are delivered and all grace periods have ended."""
 
 
 def key(number: int) -> PackedKey:
@@ -50,7 +50,7 @@ def disturb(cluster: SimDirectories, rng: random.Random, keys: list[PackedKey], 
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_at_rest_all_owners_list_exactly_the_live_holders(seed: int) -> None:
+def test_owners_converge_on_exactly_the_live_holders(seed: int) -> None:
     rng = random.Random(seed)
     cluster = SimDirectories(seed=seed, loss=0.2)
     keys = [key(number) for number in range(30)]
@@ -64,7 +64,7 @@ def test_at_rest_all_owners_list_exactly_the_live_holders(seed: int) -> None:
     assert_owners_agree(cluster, keys)
 
 
-def test_at_rest_nothing_is_sent() -> None:
+def test_an_idle_cluster_sends_nothing() -> None:
     cluster = SimDirectories(seed=1)
     for number in range(8):
         cluster.start(f"node-{number}")
@@ -93,7 +93,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 def grown(size: int, *, seed: int, keys: int = 0) -> SimDirectories:
-    """Return a cluster at rest, every member holding as many keys of its own."""
+    """Return a converged cluster in which each member holds `keys` distinct keys."""
     cluster = SimDirectories(seed=seed)
     for number in range(size):
         cluster.start(f"node-{number}")
@@ -110,7 +110,7 @@ def test_a_join_moves_only_what_the_joiner_owns_now(seed: int) -> None:
     cluster.start("joiner")
     cluster.run_for(SETTLED)
     held = 24 * 20
-    # What falls to one of 25: three of each key's owners, by its share of the ring.
+    # Each key has three owners, so the new member owns about 3/25 of the keys.
     owned = sum("joiner" in cluster.members["node-0"].engine.owners(key(number)) for number in range(held))
     assert cluster.records_told - told == owned
     assert owned < 1.5 * held * 3 / 25
@@ -146,14 +146,14 @@ def test_a_suspicion_moves_nothing() -> None:
     packets = cluster.packets
     for name, member in cluster.members.items():
         for other, about in cluster.members.items():
-            if name != other:  # suspected and refuted are both "lives", as the shell has it
+            if name != other:  # the driver reports suspicion and refutation as "alive"
                 member.engine.member_alive(other, about.boot, about.zone, cluster.now)
     cluster.run_for(SETTLED)
     assert cluster.packets == packets
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_two_halves_that_meet_again_know_all_within_a_minute(seed: int) -> None:
+def test_a_healed_partition_converges_within_a_minute(seed: int) -> None:
     cluster = grown(12, seed=seed, keys=5)
     left = {f"node-{number}" for number in range(6)}
     cluster.cut = lambda source, target: (source in left) != (target in left)
@@ -174,7 +174,7 @@ def test_two_halves_that_meet_again_know_all_within_a_minute(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_what_a_live_member_has_held_for_a_while_is_never_nobodys(seed: int) -> None:
+def test_an_established_key_never_gets_a_false_miss(seed: int) -> None:
     rng = random.Random(seed)
     cluster = SimDirectories(seed=seed, loss=0.05)
     stable = [f"stable-{number}" for number in range(5)]
@@ -194,14 +194,14 @@ def test_what_a_live_member_has_held_for_a_while_is_never_nobodys(seed: int) -> 
             cluster.start(name)
         cluster.run_for(rng.uniform(0.5, 4.0))
         for number, one in enumerate(held):
-            # Not the holder itself: owners do not name the asker.
+            # Query from another member, because owners omit the requester from the holders.
             asker = stable[(number + rng.randrange(1, 5)) % 5]
             wrong += cluster.look_up(asker, one) is LookupOutcome.NOBODY
-    # By design three owners who have all just joined would be believed; these seeds have none.
+    # A false miss is possible if all three owners have just joined, which these seeds avoid.
     assert wrong == 0
 
 
-def test_a_forged_withdrawal_is_found_and_mended_in_time() -> None:
+def test_a_forged_withdrawal_is_detected_and_repaired() -> None:
     cluster = grown(5, seed=1, keys=4)
     owner = next(name for name in cluster.members["node-0"].engine.owners(key(0)) if name != "node-0")
     boot = cluster.members["node-0"].boot
@@ -216,7 +216,7 @@ def test_a_forged_withdrawal_is_found_and_mended_in_time() -> None:
 def test_soon_after_a_join_no_owner_is_young(seed: int) -> None:
     cluster = grown(10, seed=seed, keys=3)
     cluster.start("joiner")
-    # Gossip takes three seconds, the ring up to one, the telling two.
+    # Gossip takes 3 s, the ring change up to 1 s, and advertising 2 s.
     cluster.run_for(7.0)
     young = [
         (name, number)

@@ -1,9 +1,10 @@
-"""The directory against a model of what is true, through histories of everything that can happen.
+"""Checks the directory against a reference model, over random histories of events and faults.
 
-Checked in the middle of it all: (b) who is named, and for which keys; (c) that no word older
-than a withdrawal wins; (d) that rings are functions of member sets. And once all has come to
-rest: (a) all owners of every key name exactly its live holders; (e) a suspicion moves no record,
-a change of the ring those of keys that change hands, and rest no packet.
+(a) After convergence, all owners of each key report exactly its live holders.
+(b) An owner reports only live members, and only for keys that it owns or recently owned.
+(c) An older record never overrides a withdrawal.
+(d) A ring depends only on the set of members.
+(e) A suspicion moves no record, a ring change moves only reassigned keys, and an idle cluster is silent.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from spegel_gossip.routing.directory.messages import Advertise, RecordKind
 from spegel_gossip.routing.directory.shard import FORMER_OWNER_INTERVAL
 
 SETTLED = 150.0
-"""Seconds by which every back-off has passed, every grace is over, and every late packet is in."""
+"""Seconds by which all backoffs and grace periods have ended, and all delayed packets have arrived."""
 
 LOOK_INTERVAL = 0.5
-"""Seconds between two looks at who owns what: rings change once a second at most."""
+"""Seconds between samples of key ownership. Rings change at most once a second."""
 
 LOSS = 0.15
 DUPLICATION = 0.1
@@ -34,7 +35,7 @@ KEYS = [pack_key(Digest.of(f"model {number}".encode())) for number in range(24)]
 
 
 class Model:
-    """A history over one cluster, and the truth beside it."""
+    """Applies random events to a simulated cluster, and tracks the expected state."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -47,7 +48,7 @@ class Model:
         self.lives: dict[str, int] = {}
         self.halves: frozenset[str] = frozenset()
         self.lost: dict[tuple[str, PackedKey], None] = {}
-        # What each life of an owner heard last: by owner and which life of it, holder and its boot, and key.
+        # The latest record received, by (owner, owner's process run, holder, holder's boot, key).
         self.heard: dict[tuple[str, int, str, int, PackedKey], tuple[int, bool, float]] = {}
         self.told_at: dict[tuple[str, int, PackedKey], float] = {}
         self.owned_at: dict[tuple[str, int, PackedKey], float] = {}
@@ -67,16 +68,16 @@ class Model:
             self.check(self.rng.sample(KEYS, 3))
 
     def wait(self, seconds: float) -> None:
-        """Let time pass, and remember who owned what meanwhile."""
+        """Advance virtual time, recording the owners of each key."""
         end = self.cluster.now + seconds
         while self.cluster.now < end:
             self.cluster.run_for(min(LOOK_INTERVAL, end - self.cluster.now))
             self.remember_owners()
 
-    # -- what happens --------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------
 
     def start(self, name: str, boot: int | None = None) -> None:
-        """Start a member on what its store holds, under a new boot or one that it had before."""
+        """Start a member with its existing store, under a new or a reused boot number."""
         self.lives[name] = self.lives.get(name, 0) + 1
         self.boots[name] = self.cluster.start(name, zone=self.rng.choice(ZONES), boot=boot).boot
         for key in self.stores[name]:
@@ -126,8 +127,11 @@ class Model:
             self.start(name)
 
     def come_back_as_before(self) -> None:
-        """Restart under the boot that the others remember, with all or nothing of its store, as after its
-        state directory was lost and its clock set back; when it hears of itself it raises its boot."""
+        """Restart a member under its old boot number, with a full or an empty store.
+
+        This happens if the state directory is lost and the clock is set back. The member raises its boot
+        number once gossip reveals the reuse.
+        """
         if self.halves:
             return
         name = self.rng.choice(self.live())
@@ -140,7 +144,7 @@ class Model:
         self.boots[name] = self.cluster.members[name].boot
 
     def part(self) -> None:
-        """Cut the cluster in two; each half holds the other for dead after a while."""
+        """Partition the cluster. Each half declares the other dead after a delay."""
         if self.halves or len(self.cluster.members) < 4:
             return
         half = self.halves = frozenset(self.rng.sample(self.live(), len(self.cluster.members) // 2))
@@ -161,7 +165,7 @@ class Model:
         self.cluster.slow = {self.rng.choice(self.names): self.rng.choice((0.3, 1.0))}
 
     def lose_and_find(self) -> None:
-        """Let a store lose a blob without an event; somebody misses it there and says so."""
+        """Remove a blob from a store without an event, and make a peer report the miss."""
         name = self.rng.choice(self.live())
         if not self.stores[name]:
             return
@@ -171,7 +175,7 @@ class Model:
         self.lost[name, key] = None
         self.cluster.report_miss(self.rng.choice(self.live()), key, name)
 
-    # -- what must hold ------------------------------------------------------------------------
+    # -- invariants ----------------------------------------------------------------------------
 
     def delivered(self, holder: str, owner: str, message: Advertise) -> None:
         for record in message.records:
@@ -190,7 +194,7 @@ class Model:
 
     def check(self, keys: list[PackedKey]) -> None:
         now = self.cluster.now
-        # (d) whichever way it came about
+        # (d) The order of membership changes does not matter.
         ring = self.cluster.members[self.rng.choice(self.live())].engine.ring
         anew = Ring.of(ring.zones)
         assert ring.epoch == anew.epoch
@@ -198,26 +202,26 @@ class Model:
         for name, member in self.cluster.members.items():
             for key in keys:
                 named = self.cluster.holders_named(name, key)
-                # (b) the dead and the left, as far as this owner has heard, are named by it no more
+                # (b) An owner omits the members that it knows to have died or left.
                 assert named <= set(member.engine.members)
-                # (b) what it has not owned for a minute, nor was told since, it answers for no more
+                # (b) An owner forgets a key a minute after it last owned it or received a record for it.
                 last = max(
                     self.owned_at.get((name, self.lives[name], key), -1e9),
                     self.told_at.get((name, self.lives[name], key), -1e9),
                 )
-                # (of itself everybody speaks, owner or not)
+                # Any member may report itself as a holder.
                 assert named <= {name} or now - last <= FORMER_OWNER_INTERVAL + LOOK_INTERVAL
                 for holder in named & set(self.cluster.members):
                     boot = self.cluster.members[holder].boot
                     heard = self.heard.get((name, self.lives[name], holder, boot, key))
-                    # (c) whatever came late, or twice
+                    # (c) Delayed and duplicated records do not undo a withdrawal.
                     assert heard is None or not heard[1], f"{holder} withdrew it from {name}"
 
     def check_at_rest(self) -> None:
         self.meet()
         self.cluster.slow = {}
         for name, key in self.lost:
-            # The report may have been lost; then it is the store that finds out, when it lists all it has.
+            # If the miss report was lost, the store's next full listing detects the missing blob.
             if name in self.cluster.members and key not in self.stores[name]:
                 self.cluster.withdraw(name, key)
         self.lost.clear()
@@ -235,7 +239,7 @@ class Model:
         self.check_bounds()
 
     def check_bounds(self) -> None:
-        """(e), of a network that loses nothing, as what is told again is no more than what is owed."""
+        """Check (e) on a lossless network, where no record needs to be resent."""
         cluster = self.cluster
         cluster.loss = cluster.duplication = 0.0
         packets = cluster.packets
@@ -243,7 +247,7 @@ class Model:
         assert cluster.packets == packets, "at rest nothing is sent"
         for name, member in cluster.members.items():
             for other, about in cluster.members.items():
-                if name != other:  # a suspicion and its refutation both say: lives
+                if name != other:  # suspicion and refutation are both reported as "alive"
                     member.engine.member_alive(other, about.boot, about.zone, cluster.now)
         self.wait(60.0)
         assert cluster.packets == packets, "a suspicion moves nothing"
@@ -252,7 +256,7 @@ class Model:
         cluster.loss, cluster.duplication = LOSS, DUPLICATION
 
     def check_join(self, name: str) -> None:
-        """A join moves what changes hands by it and nothing else: H * R / (n + 1) of H records on average."""
+        """Check that a join moves only reassigned records: on average H * R / (n + 1) of H records."""
         before = self.cluster.members[self.live()[0]].engine.ring
         told = self.cluster.records_told
         held = [token_of(key) for other in self.live() for key in self.stores[other]]
@@ -270,7 +274,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_directory_is_true(seed: int) -> None:
+def test_the_directory_matches_the_model(seed: int) -> None:
     model = Model(seed)
     for _ in range(2):
         model.run(40)
@@ -280,7 +284,7 @@ def test_the_directory_is_true(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", [101, 104, 106, 108])
-def test_the_directory_is_true_through_a_long_history(seed: int) -> None:
+def test_the_directory_matches_the_model_over_a_long_history(seed: int) -> None:
     model = Model(seed)
     for _ in range(10):
         model.run(300)

@@ -1,4 +1,4 @@
-"""Purges in whole clusters: everybody hears, and what is older is named by nobody."""
+"""A purge reaches every member of a cluster, and hides all older records of the tag."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def grown(size: int, *, seed: int, loss: float = 0.0) -> SimDirectories:
 
 
 def named(cluster: SimDirectories) -> set[PackedKey | None]:
-    """Return what the owners say that the tag names."""
+    """Return the digests that the tag's owners report."""
     owners = cluster.members["node-0"].engine.owners(TAG)
     return {cluster.ask(owner, TAG).digest for owner in owners}
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_everybody_hears_of_a_purge_and_only_newer_observations_are_named(seed: int) -> None:
+def test_a_purge_reaches_all_members_and_hides_older_records(seed: int) -> None:
     cluster = grown(10, seed=seed, loss=0.3)
     for name in ("node-3", "node-4"):
         cluster.put_tag(name, TAG, OLD, UNIX_MS - 5_000)
@@ -52,7 +52,7 @@ def test_everybody_hears_of_a_purge_and_only_newer_observations_are_named(seed: 
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_whoever_joins_or_comes_back_hears_of_it_too(seed: int) -> None:
+def test_joining_and_returning_members_receive_the_purge(seed: int) -> None:
     cluster = grown(8, seed=seed, loss=0.1)
     cluster.stop("node-5")
     cluster.run_for(10.0)
@@ -68,7 +68,7 @@ def test_whoever_joins_or_comes_back_hears_of_it_too(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_it_spreads_although_whoever_was_asked_dies_at_once(seed: int) -> None:
+def test_a_purge_spreads_although_its_initiator_dies(seed: int) -> None:
     cluster = grown(10, seed=seed)
     owner = cluster.members["node-0"].engine.owners(TAG)[0]
     asked = next(name for name in cluster.members if name != owner)
@@ -80,7 +80,7 @@ def test_it_spreads_although_whoever_was_asked_dies_at_once(seed: int) -> None:
     assert all(member.engine.purges.purged_at_ms(TAG, cluster.now) for member in cluster.members.values())
 
 
-def test_when_all_have_heard_nothing_more_is_sent() -> None:
+def test_an_acknowledged_purge_is_not_resent() -> None:
     cluster = grown(6, seed=1)
     cluster.purge("node-1", TAG)
     cluster.run_for(60.0)
@@ -93,7 +93,7 @@ MINUTE, DAY = 60_000, 86_400_000
 
 
 class SkewedClocks:
-    """Three members, of which one has a clock that is off; what they say arrives at once."""
+    """Three members on a network without latency. One member has a skewed clock."""
 
     def __init__(self, off_ms: int, *, is_known: bool) -> None:
         self.now = 0.0
@@ -127,13 +127,13 @@ class SkewedClocks:
                         one.receive(answer, sent.to, self.now, self.unix_ms(sender))
 
     def holding(self) -> list[str]:
-        """Who still advertises what it observed."""
+        """Return the members that still advertise the tag."""
         return [name for name, engine in self.engines.items() if engine.has_advertised(TAG)]
 
 
 @pytest.mark.parametrize("purger", ["a", "b"])
 @pytest.mark.parametrize("off_ms", [0, 3 * MINUTE, 10 * MINUTE, 2 * DAY, -3 * MINUTE, -10 * MINUTE, -2 * DAY])
-def test_a_purge_reaches_all_and_covers_all_whosever_clock_is_off(off_ms: int, purger: str) -> None:
+def test_a_purge_works_whichever_clock_is_skewed(off_ms: int, purger: str) -> None:
     cluster = SkewedClocks(off_ms, is_known=True)
     for name in "abc":
         cluster.observe(name)
@@ -160,7 +160,7 @@ def test_a_purge_from_the_future_by_an_unknown_clock_counts_from_now() -> None:
     assert cluster.holding() == []
 
 
-def test_those_who_refuse_a_purge_as_too_old_count_as_not_told() -> None:
+def test_an_expired_purge_counts_as_unacknowledged() -> None:
     cluster = SkewedClocks(-2 * DAY, is_known=False)
 
     cluster.purge("a")

@@ -32,7 +32,7 @@ def readiness(
     )  # fmt: skip
 
 
-async def test_nobody_is_sent_to_a_node_whose_listeners_are_not_open() -> None:
+async def test_a_node_is_not_ready_until_its_listeners_are_open() -> None:
     assert not readiness().check().is_ready
 
 
@@ -43,7 +43,7 @@ async def test_alone_without_seeds_is_ready_at_once() -> None:
     assert node.check().reasons == ()
 
 
-async def test_a_seed_that_does_not_answer_is_waited_for_a_second_and_no_longer(
+async def test_an_unresponsive_seed_delays_readiness_by_one_second(
     autojump_clock: MockClock,
 ) -> None:
     node = readiness(has_seeds=True)
@@ -59,14 +59,14 @@ async def test_a_seed_that_does_not_answer_is_waited_for_a_second_and_no_longer(
     assert finding.remedy == "give both the same; correct it"
 
 
-async def test_a_first_node_that_returns_alone_names_those_it_remembers(autojump_clock: MockClock) -> None:
+async def test_an_isolated_restarted_node_lists_its_former_peers(autojump_clock: MockClock) -> None:
     company = [False]
     node = readiness(remembered=["10.0.0.2:29501"], company=company)
     node.listening(trio.current_time())
     await trio.sleep(SEED_TIMEOUT)
 
     [finding] = node.findings()
-    # They may have been taken away for good.
+    # The former peers may have been removed permanently.
     assert (finding.check, finding.level) == (Check.SEEDS, Level.WARN)
     assert "10.0.0.2:29501" in finding.summary
     assert "no action is needed" in finding.remedy
@@ -88,7 +88,7 @@ async def test_a_seed_that_was_reached_makes_the_node_ready() -> None:
 
 
 @pytest.mark.parametrize(("availability", "is_ready"), [(AWAY, True), (UNREADABLE, False)])
-async def test_a_store_that_is_away_matters_only_if_nothing_can_be_read(
+async def test_a_disconnected_store_blocks_readiness_only_if_unreadable(
     availability: Availability, is_ready: bool
 ) -> None:
     store = MemoryStore()
@@ -99,7 +99,7 @@ async def test_a_store_that_is_away_matters_only_if_nothing_can_be_read(
     assert node.check().reasons == (availability.reason,)
 
 
-async def test_a_node_on_its_way_out_is_not_ready() -> None:
+async def test_a_stopping_node_is_not_ready() -> None:
     node = readiness()
     node.listening(trio.current_time())
     node.stopping()

@@ -21,7 +21,7 @@ LATER = Address("192.168.0.1", PORT)
 
 
 class NameServer:
-    """A source whose answer takes its time."""
+    """A seed source that responds after a delay."""
 
     name = "--seed-dns peers"
 
@@ -35,7 +35,7 @@ class NameServer:
 
 
 class ApiServer(NameServer):
-    """One that cannot be reached at first."""
+    """A seed source that is unreachable at first."""
 
     name = "--kubernetes-service peers"
     is_away = True
@@ -47,7 +47,7 @@ class ApiServer(NameServer):
 
 
 class Node:
-    """What one node advertises; it has one address in each network, and a default route unless it is down."""
+    """A node with one address in each network, and a default route unless its network is down."""
 
     def __init__(self, *sources: NamedSeeds | NameServer, given: str | None = None) -> None:
         self.is_down = False
@@ -78,7 +78,7 @@ class Node:
         return f"{network}.5" if network in {"10.0.0", "192.168.0"} else "203.0.113.5"
 
 
-async def test_a_slow_name_server_takes_no_static_seed_with_it(
+async def test_slow_dns_does_not_hide_static_seeds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     node = Node(NamedSeeds("--seed", SEED.host, PORT), NameServer(LATER, seconds=math.inf))
@@ -100,7 +100,7 @@ async def test_an_address_chosen_without_seeds_is_corrected_once_they_are_found(
     assert node.told == [["192.168.0.5"]]
 
 
-async def test_a_first_node_learns_from_those_who_join_where_it_is_reached(
+async def test_a_first_node_derives_its_address_from_joining_members(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     node = Node()
@@ -114,7 +114,7 @@ async def test_a_first_node_learns_from_those_who_join_where_it_is_reached(
     assert node.told == [["10.0.0.5"]]
 
 
-async def test_a_network_that_goes_away_for_a_while_is_told_to_nobody(
+async def test_a_brief_network_outage_does_not_change_the_address(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     node = Node(NameServer(SEED, seconds=0.0))
@@ -131,7 +131,7 @@ async def test_a_network_that_goes_away_for_a_while_is_told_to_nobody(
     assert node.told == []
 
 
-async def test_an_address_that_was_given_stays(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_configured_address_is_kept(autojump_clock: trio.testing.MockClock) -> None:
     node = Node(NameServer(SEED, seconds=0.0), given="198.51.100.1")
     assert await node.start() == ["198.51.100.1"]
     await node.find_seeds()
@@ -140,7 +140,7 @@ async def test_an_address_that_was_given_stays(autojump_clock: trio.testing.Mock
         await Node(NameServer(SEED, seconds=0.0), given="127.0.0.1").start()
 
 
-async def test_an_api_server_that_is_away_is_a_finding_until_it_answers(
+async def test_an_unreachable_api_server_is_reported_until_it_responds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     api_server = ApiServer(SEED, seconds=0.0)

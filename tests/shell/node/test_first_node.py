@@ -1,4 +1,4 @@
-"""The first node of a cluster, as it runs: alone, and told to join through itself."""
+"""Runs the first node of a cluster, whose only seed is itself."""
 
 import json
 import urllib.request
@@ -9,7 +9,7 @@ from lab.ports import free_ports
 from lab.process import Process, wait_until
 
 
-def test_the_first_node_is_its_own_seed_and_complains_of_nothing(tmp_path: Path) -> None:
+def test_the_first_node_is_its_own_seed_and_reports_no_problems(tmp_path: Path) -> None:
     registry, peer, status = free_ports(3)
     options = ["--plaintext", "--store", "layout", "--state-dir", str(tmp_path), "--node-name", "a"]
     for name, port in (("registry", registry), ("peer", peer), ("status", status)):
@@ -32,7 +32,7 @@ def test_the_first_node_is_its_own_seed_and_complains_of_nothing(tmp_path: Path)
     try:
         wait_until(lambda: level_of_seeds() == "ok", what="the node to know itself", logs=[log])
         assert b"seed" not in ask("readyz")
-        # Without a first 0, Prometheus would not count what came before its first look at a series.
+        # Counters must start at 0, or Prometheus misses the increase before its first scrape.
         metrics = ask("metrics").decode().splitlines()
     finally:
         process.stop()

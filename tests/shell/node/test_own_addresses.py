@@ -12,7 +12,7 @@ from spegel_gossip.swim.address import Address
 PORT = 29501
 
 
-def test_a_socket_bound_to_one_address_has_that_one() -> None:
+def test_a_specific_bind_address_is_advertised() -> None:
     assert own_addresses(bound_host="10.1.2.3", port=PORT, seeds=[]) == (Address("10.1.2.3", PORT),)
 
 
@@ -56,7 +56,7 @@ def test_a_socket_of_v4_alone_advertises_no_v6_address_though_the_seed_has_one()
     sources = {"192.0.2.1": "10.0.0.5", "fd00::1": "fd00::5", "10.9.0.1": "10.9.0.5"}
     for seeds, expected in ((["fd00::1"], "10.0.0.5"), (["fd00::1", "10.9.0.1"], "10.9.0.5")):
         found = own_addresses(
-            bound_host="0.0.0.0",  # noqa: S104 - what is asked about
+            bound_host="0.0.0.0",  # noqa: S104 - the case under test
             port=PORT,
             seeds=[Address(seed, PORT) for seed in seeds],
             source_towards=sources.get,
@@ -65,7 +65,7 @@ def test_a_socket_of_v4_alone_advertises_no_v6_address_though_the_seed_has_one()
 
 
 class Machine:
-    """The routes of a machine with two networks of v4 and one of v6."""
+    """The routes of a machine with two IPv4 networks and one IPv6 network."""
 
     def __init__(self) -> None:
         self.own = ["10.0.0.5", "192.168.0.5", "fd00::5"]
@@ -94,14 +94,14 @@ class Machine:
 NEAR, FAR, SIX = Address("10.0.0.5", PORT), Address("192.168.0.5", PORT), Address("fd00::5", PORT)
 
 
-def test_seeds_that_are_found_later_correct_what_the_default_route_said() -> None:
+def test_late_seeds_override_the_default_route() -> None:
     machine = Machine()
     held = machine.advertises()
     assert held == (FAR,)
     assert machine.advertises("10.0.0.1", held=held) == (NEAR,)
 
 
-def test_seeds_in_another_order_and_seeds_that_are_left_out_change_nothing() -> None:
+def test_reordered_or_missing_seeds_change_nothing() -> None:
     machine = Machine()
     held = machine.advertises("10.0.0.1", "192.168.0.1", "fd00::1")
     assert held == (NEAR, SIX)
@@ -139,7 +139,7 @@ fd000000000000000000000000000000 40 00000000000000000000000000000000 00 00000000
 """  # noqa: E501 - as the kernel writes it
 
 
-def test_a_site_without_a_default_route_has_its_own_networks(tmp_path: Path) -> None:
+def test_connected_networks_are_used_without_a_default_route(tmp_path: Path) -> None:
     (tmp_path / "eth0" / "device").mkdir(parents=True)
     (tmp_path / "docker0" / "bridge").mkdir(parents=True)
 

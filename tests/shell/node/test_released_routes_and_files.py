@@ -1,4 +1,4 @@
-"""One running node has every released route and reads what the released one left (docs/compatibility.md)."""
+"""A running node serves the routes and reads the files of earlier releases (docs/compatibility.md)."""
 
 import http.client
 import json
@@ -26,12 +26,12 @@ DIGESTS = {"manifest": IMAGE.root.digest, "blob": IMAGE.blobs[0].digest}
 
 
 class Running:
-    """A node with an image in its layout, and a state directory as the released node left it."""
+    """A node with an image in its layout, and a state directory written by an earlier release."""
 
     def __init__(self, state: Path) -> None:
         self.state = state
         self.registry, self.peer, self.status = free_ports(3)
-        # Were the mirror to have nothing, its own port would be asked as the registry, and nobody else.
+        # Use the mirror's own port as the registry, so that a miss contacts no other host.
         self.image = f"127.0.0.1:{self.registry}/team/app:v1"
         self._write_layout(state / "layout")
         for name, content in RELEASED["state"].items():
@@ -53,7 +53,7 @@ class Running:
         (root / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
 
     def is_ready(self) -> bool:
-        """Whether it answers, and has hashed its image: files of other programs are no blobs before."""
+        """Whether the node responds and has verified its image, which it must do before serving it."""
         try:
             return self.ask(self.status, "/readyz") == 200 and self.json("status.json")["store"]["tags"] == 1
         except ConnectionRefusedError:
@@ -91,17 +91,17 @@ def node(tmp_path_factory):
 
 
 @pytest.mark.parametrize("path", RELEASED["routes"]["registry"])
-def test_containerd_has_each_route(node, path):
+def test_released_registry_routes_exist(node, path):
     assert node.ask(node.registry, f"{path}?ns=127.0.0.1:{node.registry}") == 200
 
 
 @pytest.mark.parametrize("path", RELEASED["routes"]["status"])
-def test_people_and_programs_have_each_route(node, path):
+def test_released_status_routes_exist(node, path):
     assert node.ask(node.status, path) == 200
 
 
 @pytest.mark.parametrize("path", RELEASED["routes"]["peer"])
-async def test_other_nodes_have_each_route(node, path):
+async def test_released_peer_routes_exist(node, path):
     client = PeerClient(Credentials("b", 1, "spegel-gossip", None), clock=time.time)
     to = Peer("a", "", (Address("127.0.0.1", node.peer),))
     with closing(client):
@@ -110,7 +110,7 @@ async def test_other_nodes_have_each_route(node, path):
     assert answer.status != 404
 
 
-def test_each_metric_is_told_and_the_documents_name_no_other(node):
+def test_released_and_documented_metrics_are_exported(node):
     with node.asked(node.status, "/metrics") as response:
         told = set(re.findall(r"^# TYPE (\w+)", response.read().decode(), re.MULTILINE))
     documents = "".join(page.read_text() for page in (TESTS.parent / "docs").glob("*.md"))
@@ -118,18 +118,18 @@ def test_each_metric_is_told_and_the_documents_name_no_other(node):
     assert set(re.findall(r"\bspegel_gossip_[a-z_]+", documents)) - told == set()
 
 
-def test_the_boot_after_the_released_node_is_the_next(node):
-    """Whatever the clock says: others would not believe a lower one."""
+def test_the_boot_number_continues_from_released_state(node):
+    """The boot number rises regardless of the clock, because peers would ignore a lower one."""
     remembered = json.loads((node.state / "members.json").read_text())
     assert remembered["boot"] == RELEASED["state"]["members.json"]["boot"] + 1
 
 
-def test_what_the_released_node_knew_of_tags_is_known(node):
+def test_released_tag_state_is_loaded(node):
     [[_, _, at]] = RELEASED["state"]["tags.json"]["observed"]
     assert node.json("explain.json?image={image}")["tag"]["observed_at"] == at
 
 
-def test_the_released_lines_in_hosts_toml_are_taken_out_again(tmp_path):
+def test_released_hosts_toml_lines_are_removed(tmp_path):
     for folder, text in RELEASED["hosts"]["written"].items():
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "hosts.toml").write_text(text)
@@ -138,7 +138,7 @@ def test_the_released_lines_in_hosts_toml_are_taken_out_again(tmp_path):
     assert left == RELEASED["hosts"]["before"]
 
 
-def test_what_is_printed_as_json_has_the_keys_it_had(node, tmp_path):
+def test_json_output_keeps_its_released_keys(node, tmp_path):
     layout, hosts = str(tmp_path / "images"), tmp_path / "hosts"
     (hosts / "_default").mkdir(parents=True)
     asked = {

@@ -13,7 +13,7 @@ def ignore(_digest: Digest) -> None:
     pass
 
 
-async def test_a_layout_that_is_not_there_is_made(tmp_path: Path) -> None:
+async def test_a_missing_layout_is_created(tmp_path: Path) -> None:
     config = NodeConfig(plaintext=True, state_dir=tmp_path, store=Store.LAYOUT)
 
     store = await make_store(config, on_wrong_blob=ignore)
@@ -23,7 +23,7 @@ async def test_a_layout_that_is_not_there_is_made(tmp_path: Path) -> None:
     await make_store(config, on_wrong_blob=ignore)
 
 
-async def test_a_directory_that_is_something_else_is_a_wrong_setting(tmp_path: Path) -> None:
+async def test_a_directory_that_is_not_a_layout_is_a_config_error(tmp_path: Path) -> None:
     (tmp_path / "photographs").mkdir()
     config = NodeConfig(plaintext=True, store=Store.LAYOUT, layout_root=tmp_path)
 

@@ -9,12 +9,12 @@ from spegel_gossip.node.advertising import with_zone
     [
         NodeConfig(plaintext=True),
         NodeConfig(plaintext=True, zone="eu-1a", zone_from_node=True),
-        # Not in a pod, so that nobody can be asked.
+        # Outside a pod there is no API server to query.
         NodeConfig(plaintext=True, zone_from_node=True),
     ],
     ids=["not asked for", "given", "no answer"],
 )
-async def test_a_node_that_learns_of_no_zone_goes_on_with_what_it_was_told(
+async def test_the_config_is_unchanged_if_no_zone_is_detected(
     config: NodeConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)

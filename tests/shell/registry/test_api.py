@@ -16,7 +16,7 @@ DIGEST = Digest.of(b"nobody has this")
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_the_root_says_that_the_api_is_spoken(client: HttpClient, method: str) -> None:
+async def test_the_root_reports_the_api_version(client: HttpClient, method: str) -> None:
     reply = await client.ask("/v2/", method=method)
 
     assert reply.status == 200
@@ -25,7 +25,7 @@ async def test_the_root_says_that_the_api_is_spoken(client: HttpClient, method: 
 
 
 @pytest.mark.parametrize("target", ["/v2/", "/readyz", "/livez"])
-async def test_a_whole_url_is_answered_as_its_path_is(client: HttpClient, target: str) -> None:
+async def test_an_absolute_url_is_treated_like_its_path(client: HttpClient, target: str) -> None:
     reply = await client.ask(f"http://127.0.0.1:29500{target}")
 
     assert (reply.status, reply.body) == (200, (await client.ask(target)).body)
@@ -57,7 +57,7 @@ async def test_a_whole_url_is_answered_as_its_path_is(client: HttpClient, target
     ],
 )
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_anything_else_is_not_found(client: HttpClient, target: str, method: str) -> None:
+async def test_unknown_paths_are_not_found(client: HttpClient, target: str, method: str) -> None:
     reply = await client.ask(target, method=method)
 
     assert reply.status == 404
@@ -87,7 +87,7 @@ async def test_another_method_is_not_allowed_anywhere(client: HttpClient, method
     assert reply.json()["errors"][0]["code"] == "UNSUPPORTED"
 
 
-async def test_an_upload_hears_that_it_is_refused_though_nobody_reads_it(client: HttpClient) -> None:
+async def test_an_upload_is_refused_without_reading_its_body(client: HttpClient) -> None:
     reply = await client.ask("/v2/x/blobs/uploads/", method="POST", body=b"x" * 100_000)
 
     assert reply.status == 405
@@ -120,7 +120,7 @@ async def test_an_upload_hears_that_it_is_refused_though_nobody_reads_it(client:
         ("/v2/a/blobs/sha256:" + "a" * 10_000, "DIGEST_INVALID"),
     ],
 )
-async def test_a_name_that_cannot_be_is_a_bad_request(client: HttpClient, target: str, code: str) -> None:
+async def test_an_invalid_name_is_a_bad_request(client: HttpClient, target: str, code: str) -> None:
     reply = await client.ask(target)
 
     assert reply.status == 400
@@ -160,7 +160,7 @@ class TestAnotherDefaultRegistry:
     def config(self) -> RegistryConfig:
         return RegistryConfig(default_registry="Registry.LAN:5000")
 
-    async def test_it_is_meant_without_ns(self, client: HttpClient, router: MemoryRouter) -> None:
+    async def test_it_applies_to_requests_without_ns(self, client: HttpClient, router: MemoryRouter) -> None:
         await client.ask("/v2/a/manifests/b")
         await client.ask("/v2/a/manifests/b?ns=docker.io")
 
@@ -183,7 +183,7 @@ class TestFilters:
             (f"/v2/library/nginx/blobs/{DIGEST}?ns=ghcr.io", "--mirror-registry"),
         ],
     )
-    async def test_what_is_filtered_is_not_served_though_it_is_here(
+    async def test_filtered_local_content_is_not_served(
         self, client: HttpClient, store: MemoryStore, fetcher: MemoryFetcher, target: str, setting: str
     ) -> None:
         store.add_blob(b"nobody has this")
@@ -196,7 +196,7 @@ class TestFilters:
         assert setting in reply.json()["errors"][0]["message"]
         assert fetcher.asked == []
 
-    async def test_everything_else_is(self, client: HttpClient, store: MemoryStore) -> None:
+    async def test_unfiltered_content_is_served(self, client: HttpClient, store: MemoryStore) -> None:
         store.add_blob(b"nobody has this")
 
         assert (await client.ask(f"/v2/library/nginx/blobs/{DIGEST}?ns=docker.io")).status == 200
@@ -211,7 +211,7 @@ async def test_attempts_that_failed_are_in_the_detail(client: HttpClient, fetche
     assert reply.json()["errors"][0]["detail"] == ["node-a: no answer", "node-b: 404"]
 
 
-async def test_owners_that_cannot_be_asked_are_a_404_of_their_own_words(
+async def test_unreachable_owners_give_a_404_with_a_distinct_message(
     client: HttpClient, fetcher: MemoryFetcher
 ) -> None:
     fetcher.failure = OwnersUnreachableError
@@ -222,7 +222,9 @@ async def test_owners_that_cannot_be_asked_are_a_404_of_their_own_words(
     assert "spegel-gossip members" in reply.json()["errors"][0]["message"]
 
 
-async def test_a_bug_is_a_500_and_the_connection_goes_on(client: HttpClient, fetcher: MemoryFetcher) -> None:
+async def test_a_bug_is_a_500_and_the_connection_stays_open(
+    client: HttpClient, fetcher: MemoryFetcher
+) -> None:
     fetcher.failure = lambda digest: ZeroDivisionError("a bug in the fetcher")
 
     reply = await client.ask(f"/v2/a/blobs/{DIGEST}")
@@ -234,7 +236,7 @@ async def test_a_bug_is_a_500_and_the_connection_goes_on(client: HttpClient, fet
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
 @pytest.mark.parametrize("health", [Health(is_ready=True, reasons=("no seed reached",))])
-async def test_ready_says_so(client: HttpClient, method: str) -> None:
+async def test_ready_is_200(client: HttpClient, method: str) -> None:
     reply = await client.ask("/readyz", method=method)
 
     assert reply.status == 200

@@ -26,7 +26,7 @@ def held(request: pytest.FixtureRequest, store: MemoryStore, fetcher: MemoryFetc
     return str(request.param)
 
 
-async def test_a_blob_comes_whole(client: HttpClient, held: str) -> None:
+async def test_a_whole_blob_is_served(client: HttpClient, held: str) -> None:
     reply = await client.ask(PATH)
 
     assert reply.status == 200
@@ -108,21 +108,21 @@ async def test_a_range_of_a_head_is_ignored(client: HttpClient, held: str) -> No
     assert reply.headers["content-length"] == str(len(BLOB))
 
 
-async def test_a_download_that_began_at_another_registry_goes_on_here(client: HttpClient, held: str) -> None:
-    # What a digest names never changes, whatever the other one's entity tag was.
+async def test_a_download_from_another_registry_can_be_resumed(client: HttpClient, held: str) -> None:
+    # Content with a digest is immutable, so the other registry's ETag does not matter.
     reply = await client.ask(PATH, headers=[("Range", "bytes=5-9"), ("If-Range", '"other"')])
 
     assert (reply.status, reply.body) == (206, BLOB[5:10])
 
 
-async def test_nothing_is_encoded_however_the_client_asks(client: HttpClient, held: str) -> None:
+async def test_accept_encoding_is_ignored(client: HttpClient, held: str) -> None:
     reply = await client.ask(PATH, headers=[("Accept-Encoding", "zstd, gzip, deflate")])
 
     assert "content-encoding" not in reply.headers
     assert reply.body == BLOB
 
 
-async def test_an_empty_blob_is_a_blob(
+async def test_an_empty_blob_is_served(
     client: HttpClient, store: MemoryStore, fetcher: MemoryFetcher
 ) -> None:
     fetcher.add_blob(b"")
@@ -154,9 +154,7 @@ async def test_a_local_blob_asks_no_peer(
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_a_blob_nobody_has_is_a_404_that_says_what_happens_next(
-    client: HttpClient, method: str
-) -> None:
+async def test_a_missing_blob_is_a_404_with_advice(client: HttpClient, method: str) -> None:
     reply = await client.ask(PATH, method=method)
 
     assert reply.status == 404
@@ -168,7 +166,7 @@ async def test_a_blob_nobody_has_is_a_404_that_says_what_happens_next(
         assert int(reply.headers["content-length"]) == len(reply.body)
 
 
-async def test_a_store_that_cannot_say_leaves_the_peers_to_be_asked(
+async def test_a_failing_store_falls_back_to_peers(
     client: HttpClient, store: MemoryStore, fetcher: MemoryFetcher
 ) -> None:
     fetcher.add_blob(BLOB)
@@ -180,7 +178,7 @@ async def test_a_store_that_cannot_say_leaves_the_peers_to_be_asked(
     assert (await client.ask(PATH, method="HEAD")).status == 200
 
 
-async def test_a_store_that_cannot_say_and_no_peer_is_a_404(client: HttpClient, store: MemoryStore) -> None:
+async def test_a_failing_store_without_peers_is_a_404(client: HttpClient, store: MemoryStore) -> None:
     store.set_availability(UNAVAILABLE)
 
     assert (await client.ask(PATH)).status == 404
@@ -196,7 +194,7 @@ async def test_a_blob_without_a_descriptor_is_read_through_the_store(
     assert (await client.ask(PATH, headers=[("Range", "bytes=5-9")])).body == BLOB[5:10]
 
 
-async def test_the_next_source_goes_on_where_one_stopped(client: HttpClient, fetcher: MemoryFetcher) -> None:
+async def test_the_next_source_resumes_at_the_same_offset(client: HttpClient, fetcher: MemoryFetcher) -> None:
     sources = [ScriptedSource(gives=100_000, then=Then.CLOSE), ScriptedSource(head=10)]
     fetcher.add_blob(BLOB, sources=sources)
 
@@ -206,7 +204,7 @@ async def test_the_next_source_goes_on_where_one_stopped(client: HttpClient, fet
     assert fetcher.streams[0].asked == [0, 100_000]
 
 
-async def test_a_blob_whose_sources_all_fail_ends_short_and_not_clean(
+async def test_the_response_is_truncated_if_all_sources_fail(
     client: HttpClient, fetcher: MemoryFetcher
 ) -> None:
     fetcher.add_blob(BLOB, sources=[ScriptedSource(gives=100_000, then=Then.CLOSE)])
@@ -217,13 +215,13 @@ async def test_a_blob_whose_sources_all_fail_ends_short_and_not_clean(
     assert reply.body == BLOB[:100_000]
 
 
-async def test_every_stream_is_closed_with_what_it_delivered(
+async def test_every_stream_is_closed_with_its_delivered_byte_count(
     client: HttpClient, fetcher: MemoryFetcher
 ) -> None:
     fetcher.add_blob(BLOB)
     await client.ask(PATH)
     await client.ask(PATH, headers=[("Range", "bytes=5-9")])
-    await client.ask("/v2/")  # the connection comes to it when the requests before are over
+    await client.ask("/v2/")  # waits until the earlier requests on this connection have finished
 
     assert [stream.delivered for stream in fetcher.streams] == [len(BLOB), 5]
 

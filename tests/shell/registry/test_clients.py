@@ -28,7 +28,7 @@ def counted(name: str, **labels: str) -> float:
 
 
 class SlowFetcher(MemoryFetcher):
-    """Looks for a holder until it is told that there is nobody to find one for."""
+    """A fetcher whose search for a source runs until it is cancelled."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         super().__init__(nursery)
@@ -48,7 +48,7 @@ class TestAClientThatLeaves:
     async def fetcher(self, nursery: trio.Nursery) -> SlowFetcher:
         return SlowFetcher(nursery)
 
-    async def test_a_search_ends_when_nobody_waits_for_it(
+    async def test_the_search_for_a_source_is_cancelled(
         self, connect: Connect, fetcher: SlowFetcher, nursery: trio.Nursery
     ) -> None:
         client = await connect()
@@ -139,7 +139,7 @@ async def test_the_memory_for_manifests_is_bounded(client: HttpClient, fetcher: 
     assert fetcher.asked == [digests[0]]
 
 
-async def test_one_large_manifest_does_not_push_the_others_out(
+async def test_one_large_manifest_does_not_evict_the_others(
     client: HttpClient, fetcher: MemoryFetcher
 ) -> None:
     small, large = fetcher.add_blob(manifest(100, 0)), fetcher.add_blob(manifest(4_000_000, 1))
@@ -174,7 +174,7 @@ async def test_requests_are_counted_by_kind_method_and_outcome(
     assert counted("sent_bytes_total", kind="blob", outcome="peer") - sent_before == len(BLOB)
 
 
-async def test_a_slot_given_back_counts_as_that_and_not_as_an_answer_from_a_peer(
+async def test_a_yielded_slot_is_not_counted_as_a_peer_response(
     client: HttpClient, fetcher: MemoryFetcher
 ) -> None:
     def counts(outcome: str) -> tuple[float, float]:
@@ -191,7 +191,7 @@ async def test_a_slot_given_back_counts_as_that_and_not_as_an_answer_from_a_peer
     assert counts("peer") == peer
 
 
-async def test_the_text_of_an_error_is_no_content_sent(client: HttpClient) -> None:
+async def test_error_bodies_do_not_count_as_sent_bytes(client: HttpClient) -> None:
     before = counted("sent_bytes_total", kind="blob", outcome="miss")
 
     assert (await client.ask(PATH)).status == 404
@@ -199,7 +199,7 @@ async def test_the_text_of_an_error_is_no_content_sent(client: HttpClient) -> No
     assert counted("sent_bytes_total", kind="blob", outcome="miss") == before
 
 
-async def test_a_transfer_that_was_cut_is_not_counted_as_complete(
+async def test_a_truncated_transfer_is_not_counted_as_complete(
     client: HttpClient, fetcher: MemoryFetcher
 ) -> None:
     def endings(ending: Ending) -> float:
@@ -217,7 +217,7 @@ async def test_a_transfer_that_was_cut_is_not_counted_as_complete(
     assert endings(Ending.COMPLETE) == complete
 
 
-async def test_a_manifest_fetched_once_is_local_when_it_is_here(
+async def test_a_cached_manifest_counts_as_local_once_it_is_stored(
     client: HttpClient, store: MemoryStore, router: MemoryRouter, fetcher: MemoryFetcher
 ) -> None:
     digest = fetcher.add_blob(manifest(100, 2))

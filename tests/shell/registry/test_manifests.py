@@ -47,7 +47,7 @@ def image(layers: Sequence[bytes] = LAYERS, media_type: str | None = types.OCI_M
 
 
 def seen(router: MemoryRouter, digest: Digest, at: float) -> None:
-    """Let this node have heard from upstream that the tag names what is here."""
+    """Record that the registry resolved the tag to the local `digest` at time `at`."""
     router.observed[NGINX, digest] = at
 
 
@@ -103,7 +103,7 @@ async def test_a_manifest_by_tag_and_by_digest(
         ),
     ],
 )
-async def test_the_content_type_is_what_the_document_says_or_shows(
+async def test_the_content_type_is_declared_or_inferred(
     client: HttpClient, store: MemoryStore, manifest: bytes, media_type: str
 ) -> None:
     digest = store.add_blob(manifest)
@@ -142,7 +142,7 @@ class DamagedStore(MemoryStore):
 
 
 @pytest.mark.parametrize("store", [DamagedStore()])
-async def test_a_damaged_local_manifest_is_asked_of_a_peer(
+async def test_a_corrupt_local_manifest_is_fetched_from_a_peer(
     client: HttpClient, store: MemoryStore, fetcher: MemoryFetcher
 ) -> None:
     fetcher.add_blob(IMAGE)
@@ -165,7 +165,7 @@ async def test_a_manifest_is_fetched_once_and_served_from_memory_after_that(
     assert fetcher.asked == [Digest.of(IMAGE)]
 
 
-async def test_the_swarm_hears_which_children_are_not_here(
+async def test_missing_children_are_reported_to_the_swarm(
     client: HttpClient, store: MemoryStore, router: MemoryRouter
 ) -> None:
     digest = store.add_blob(IMAGE)
@@ -178,7 +178,7 @@ async def test_the_swarm_hears_which_children_are_not_here(
     assert router.lacking == [(Digest.of(CONFIG), Digest.of(LAYERS[1]))]
 
 
-async def test_of_a_whole_image_nothing_is_lacking(
+async def test_a_complete_image_has_no_missing_children(
     client: HttpClient, store: MemoryStore, router: MemoryRouter
 ) -> None:
     await client.ask(by_digest(hold(store, IMAGE)))
@@ -187,7 +187,7 @@ async def test_of_a_whole_image_nothing_is_lacking(
 
 
 class TestWhichObservationOfATagWins:
-    async def test_the_cluster_s_if_it_is_newer(
+    async def test_a_newer_cluster_digest_wins(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter, fetcher: MemoryFetcher
     ) -> None:
         seen(router, hold(store, IMAGE), NOW - 100)
@@ -198,7 +198,7 @@ class TestWhichObservationOfATagWins:
         assert reply.body == OTHER_IMAGE
         assert router.told == [(NGINX, NOW - 50)]
 
-    async def test_this_node_s_if_that_is_newer(
+    async def test_a_newer_local_digest_wins(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter, fetcher: MemoryFetcher
     ) -> None:
         seen(router, hold(store, IMAGE), NOW - 10)
@@ -207,7 +207,7 @@ class TestWhichObservationOfATagWins:
         assert (await client.ask(BY_TAG)).body == IMAGE
         assert router.told == [(NGINX, NOW - 10)]
 
-    async def test_the_cluster_s_time_if_both_name_the_same(
+    async def test_equal_digests_use_the_cluster_timestamp(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter
     ) -> None:
         router.add_tag(NGINX, hold(store, IMAGE), observed_at=NOW - 50)
@@ -217,7 +217,7 @@ class TestWhichObservationOfATagWins:
         assert reply.headers["spegel-gossip-source"] == "local"
         assert router.told == [(NGINX, NOW - 50)]
 
-    async def test_the_one_that_can_be_had_if_the_newest_cannot(
+    async def test_an_older_digest_is_used_if_the_newest_is_unavailable(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter
     ) -> None:
         seen(router, hold(store, IMAGE), NOW - 100)
@@ -226,7 +226,7 @@ class TestWhichObservationOfATagWins:
         assert (await client.ask(BY_TAG)).body == IMAGE
         assert router.told == [(NGINX, NOW - 100)]
 
-    async def test_this_node_s_if_no_owner_can_be_asked(
+    async def test_the_local_digest_is_used_if_the_owners_are_unreachable(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter
     ) -> None:
         hold(store, IMAGE)
@@ -234,7 +234,7 @@ class TestWhichObservationOfATagWins:
 
         assert (await client.ask(BY_TAG)).body == IMAGE
 
-    async def test_the_cluster_s_if_the_store_cannot_say(
+    async def test_the_cluster_digest_is_used_if_the_store_fails(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter, fetcher: MemoryFetcher
     ) -> None:
         store.set_availability(Availability(is_connected=False, is_readable=False, reason="gone"))
@@ -244,7 +244,7 @@ class TestWhichObservationOfATagWins:
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_a_tag_whose_manifest_nobody_gives_is_a_404_and_upstream_has_the_word(
+async def test_a_tag_with_an_unavailable_manifest_is_left_to_the_registry(
     client: HttpClient, router: MemoryRouter, method: str
 ) -> None:
     router.add_tag(NGINX, Digest.of(IMAGE), observed_at=NOW)
@@ -253,9 +253,7 @@ async def test_a_tag_whose_manifest_nobody_gives_is_a_404_and_upstream_has_the_w
     assert router.told == [(NGINX, None)]
 
 
-async def test_a_tag_nobody_knows_is_a_404_and_upstream_has_the_word(
-    client: HttpClient, router: MemoryRouter
-) -> None:
+async def test_an_unknown_tag_is_left_to_the_registry(client: HttpClient, router: MemoryRouter) -> None:
     reply = await client.ask(BY_TAG)
 
     assert reply.status == 404
@@ -263,7 +261,7 @@ async def test_a_tag_nobody_knows_is_a_404_and_upstream_has_the_word(
     assert router.told == [(NGINX, None)]
 
 
-async def test_a_manifest_by_digest_says_nothing_about_tags(
+async def test_a_request_by_digest_reports_no_tag(
     client: HttpClient, store: MemoryStore, router: MemoryRouter
 ) -> None:
     await client.ask(by_digest(hold(store, IMAGE)))
@@ -271,7 +269,7 @@ async def test_a_manifest_by_digest_says_nothing_about_tags(
     assert router.told == []
 
 
-async def test_a_tag_whose_image_is_not_whole_here_is_not_answered_from_here(
+async def test_an_incomplete_local_image_does_not_resolve_its_tag(
     client: HttpClient, store: MemoryStore
 ) -> None:
     digest = store.add_blob(IMAGE)
@@ -309,7 +307,7 @@ class TestPolicies:
 
 
 @pytest.mark.parametrize(("method", "may_lease"), [("GET", True), ("HEAD", False)])
-async def test_only_a_get_by_digest_may_make_this_node_the_one_that_fetches(
+async def test_only_a_get_by_digest_may_take_the_fetch_lease(
     client: HttpClient, fetcher: MemoryFetcher, method: str, may_lease: bool
 ) -> None:
     digest = Digest.of(b"a manifest that nobody has")
@@ -320,7 +318,7 @@ async def test_only_a_get_by_digest_may_make_this_node_the_one_that_fetches(
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_a_tag_never_makes_this_node_the_one_that_fetches(
+async def test_a_tag_request_never_takes_the_fetch_lease(
     client: HttpClient, router: MemoryRouter, fetcher: MemoryFetcher, method: str
 ) -> None:
     digest = Digest.of(b"a manifest whose holders are gone")
@@ -330,7 +328,7 @@ async def test_a_tag_never_makes_this_node_the_one_that_fetches(
     assert fetcher.leasable == []
 
 
-async def test_an_answer_given_again_is_the_same(client: HttpClient, store: MemoryStore) -> None:
+async def test_a_cached_response_equals_the_original(client: HttpClient, store: MemoryStore) -> None:
     digest = hold(store, image())
     answers = [await client.ask(by_digest(digest), method=method) for method in ("GET", "GET", "HEAD", "GET")]
 
@@ -338,7 +336,7 @@ async def test_an_answer_given_again_is_the_same(client: HttpClient, store: Memo
     assert len({tuple(sorted({**answer.headers, "date": ""}.items())) for answer in answers}) == 1
 
 
-async def test_the_parts_of_a_manifest_are_lacking_once_they_are_gone(
+async def test_removed_children_are_reported_as_missing(
     client: HttpClient, store: MemoryStore, router: MemoryRouter
 ) -> None:
     digest = hold(store, image())

@@ -1,4 +1,4 @@
-"""What a request leads to, what is served under which repository, and what an answer says of itself."""
+"""Repository scope, and the response header that explains the mirror's decision."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NOW = 1_700_000_000.0
 TAG = TagName("docker.io", "library/nginx", "1.27")
 
 
-async def test_an_allowed_request_reaches_what_it_asked_for_and_what_that_names(
+async def test_an_allowed_request_brings_its_digest_and_children_into_scope(
     client: HttpClient, store: MemoryStore, reach: Reach
 ) -> None:
     digest, asked = store.add_blob(INDEX), store.add_blob(b"another")
@@ -39,9 +39,7 @@ async def test_an_allowed_request_reaches_what_it_asked_for_and_what_that_names(
 
 
 @pytest.mark.parametrize("kind", ["blobs", "manifests"])
-async def test_what_nobody_has_is_reached_by_the_request_after_which_the_registry_sends_it(
-    client: HttpClient, reach: Reach, kind: str
-) -> None:
+async def test_a_miss_brings_its_digest_into_scope(client: HttpClient, reach: Reach, kind: str) -> None:
     digest = Digest.of(INDEX)
 
     assert (await client.ask(f"/v2/library/nginx/{kind}/{digest}?ns=docker.io")).status == 404
@@ -49,7 +47,7 @@ async def test_what_nobody_has_is_reached_by_the_request_after_which_the_registr
     assert reach.reaches("docker.io", "library/nginx", digest)
 
 
-async def test_an_answer_says_why_it_is_what_it_is(
+async def test_the_decision_header_explains_the_response(
     client: HttpClient, store: MemoryStore, router: MemoryRouter, fetcher: MemoryFetcher
 ) -> None:
     held, elsewhere = store.add_blob(INDEX), fetcher.add_blob(b"elsewhere")
@@ -69,7 +67,7 @@ class TestRepositoryScope:
         return RegistryConfig(repository_scope=True)
 
     @pytest.mark.parametrize("kind", ["blobs", "manifests"])
-    async def test_a_digest_is_served_only_where_an_image_of_the_repository_reaches_it(
+    async def test_a_digest_is_served_only_under_repositories_that_reference_it(
         self, client: HttpClient, store: MemoryStore, reach: Reach, kind: str
     ) -> None:
         digest = store.add_blob(INDEX)
@@ -81,7 +79,7 @@ class TestRepositoryScope:
             assert reply.status == 404
             assert "--repository-scope" in reply.json()["errors"][0]["message"]
 
-    async def test_a_pull_by_tag_opens_what_its_manifest_names(
+    async def test_a_pull_by_tag_brings_its_blobs_into_scope(
         self, client: HttpClient, store: MemoryStore, router: MemoryRouter
     ) -> None:
         digest, layer = store.add_blob(INDEX), store.add_blob(LAYER)

@@ -36,7 +36,7 @@ def tags_of() -> TagsOf:
 
 
 @pytest.mark.parametrize("path", ["manifests/v1", f"manifests/{DIGEST}", f"blobs/{DIGEST}"])
-async def test_what_is_not_here_is_a_404_that_speaks_of_no_cluster(client: HttpClient, path: str) -> None:
+async def test_a_404_does_not_mention_a_cluster(client: HttpClient, path: str) -> None:
     reply = await client.ask(f"/v2/team/absent/{path}")
 
     assert reply.status == 404
@@ -87,7 +87,7 @@ async def test_tags_are_listed_in_order_and_in_pages(
         ("/v2/_catalog", 404, "UNSUPPORTED"),
     ],
 )
-async def test_a_list_that_cannot_be_had_is_refused(
+async def test_an_invalid_tag_list_request_is_refused(
     client: HttpClient, target: str, status: int, code: str
 ) -> None:
     reply = await client.ask(target)

@@ -32,7 +32,7 @@ def pull(store: MemoryStore, tag: TagName, *, at: float) -> None:
     store.tag(tag, Descriptor(Digest.of(INDEX), len(INDEX), types.OCI_INDEX), updated_at=at)
 
 
-async def test_what_is_here_is_as_old_as_upstream_s_word_whenever_the_store_wrote_it_down(
+async def test_a_local_tag_is_dated_by_the_registry_response_not_by_the_store(
     store: MemoryStore, router: MemoryRouter
 ) -> None:
     tags = Tags(store=store, router=router)
@@ -44,9 +44,7 @@ async def test_what_is_here_is_as_old_as_upstream_s_word_whenever_the_store_wrot
     assert await tags.observations(name(2)) == [Observation(PULLED.digest, 0.0)]
 
 
-async def test_what_was_purged_is_not_answered_although_it_is_here(
-    store: MemoryStore, router: MemoryRouter
-) -> None:
+async def test_a_purged_local_tag_is_not_resolved(store: MemoryStore, router: MemoryRouter) -> None:
     tags = Tags(store=store, router=router)
     router.observed[name(1), PULLED.digest] = None
     pull(store, name(1), at=5000.0)
@@ -78,7 +76,7 @@ async def test_a_tag_left_to_the_registry_says_why(
             await tags.acceptable(name(1), policy, 1010.0)
 
 
-async def test_only_so_many_children_are_lacking(
+async def test_reported_missing_children_are_limited(
     client: HttpClient, router: MemoryRouter, fetcher: MemoryFetcher
 ) -> None:
     children = [Digest.of(str(number).encode()) for number in range(MAX_MISSING + 10)]
@@ -91,10 +89,10 @@ async def test_only_so_many_children_are_lacking(
 
 
 @pytest.mark.parametrize("registry", ["", "http://docker.io", "a/b"])
-def test_a_default_registry_that_is_none_names_the_flag(registry: str) -> None:
+def test_an_invalid_default_registry_names_the_flag(registry: str) -> None:
     with pytest.raises(ConfigError, match="--default-registry"):
         RegistryConfig(default_registry=registry)
 
 
-def test_the_default_registry_is_kept_by_its_normal_name() -> None:
+def test_the_default_registry_is_normalized() -> None:
     assert RegistryConfig(default_registry="Index.Docker.IO").default_registry == "docker.io"

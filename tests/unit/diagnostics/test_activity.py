@@ -16,7 +16,7 @@ IMAGE = TagChanged(NAME, Descriptor(Digest.of(b"a manifest"), 10, OCI_MANIFEST),
 
 
 @pytest.mark.parametrize(("holders", "has_more"), [(3, False), (64, True)])
-async def test_on_how_many_nodes_an_image_is_counts_as_a_least_where_an_owner_named_as_many_as_it_may(
+async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
     holders: int, has_more: bool
 ) -> None:
     names = tuple(f"node-{number}" for number in range(holders))

@@ -19,9 +19,7 @@ from spegel_gossip.oci.platforms import parse_platform
         ("vax", ["windows/amd64", "linux/amd64", "linux/arm/v6", "linux/arm/v7"]),
     ],
 )
-def test_of_an_index_the_image_is_explained_that_the_machine_would_pull(
-    machine: str, pulled: list[str]
-) -> None:
+def test_an_index_is_explained_for_the_platform_of_this_machine(machine: str, pulled: list[str]) -> None:
     names = ["windows/amd64", "linux/amd64", "linux/arm/v6", "linux/arm/v7", "linux/loong64"]
     entries = tuple(
         IndexEntry(Descriptor(Digest.of(name.encode()), 1, OCI_MANIFEST), parse_platform(name))

@@ -21,13 +21,13 @@ def test_a_refusal_names_the_setting_and_the_image() -> None:
         check("team/secret", LAYER)
 
 
-def test_a_filter_of_tags_keeps_out_tags_alone() -> None:
+def test_a_tag_filter_excludes_only_tags() -> None:
     with pytest.raises(FilteredError, match=r": ghcr\.io/team/app:dev$"):
         check("team/app", TagName("ghcr.io", "team/app", "dev"))
     check("team/app", LAYER)
 
 
-def test_within_a_scope_a_digest_is_served_where_it_was_reached() -> None:
+def test_repository_scope_allows_only_referenced_digests() -> None:
     scope = Reach()
     scope.add("ghcr.io", "team/app", [LAYER])
     check("team/app", LAYER, scope)

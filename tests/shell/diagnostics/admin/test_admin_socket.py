@@ -57,7 +57,7 @@ def is_there(path: Path) -> bool:
 
 
 async def raw(path: Path, request: bytes) -> bytes:
-    """Send a request, and return all that comes until both sides are done."""
+    """Send raw bytes, and return everything received until the connection closes."""
     stream = await trio.open_unix_socket(str(path))
     async with stream:
         await stream.send_all(request)
@@ -69,7 +69,7 @@ async def raw(path: Path, request: bytes) -> bytes:
         return answer
 
 
-async def test_a_question_is_answered_with_its_query(served: Path) -> None:
+async def test_a_get_handler_receives_the_query(served: Path) -> None:
     key = "docker.io/library/nginx:1.27 & more"
     assert await ask(served, "/members", {"key": key}) == {"members": [], "query": {"key": key}}
 
@@ -78,7 +78,7 @@ async def test_only_the_owner_may_open_the_socket(served: Path) -> None:
     assert mode_of(served) == 0o600
 
 
-async def test_what_a_dead_node_left_is_replaced(path: Path, nursery: trio.Nursery) -> None:
+async def test_a_stale_socket_is_replaced(path: Path, nursery: trio.Nursery) -> None:
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))
 
@@ -87,7 +87,7 @@ async def test_what_a_dead_node_left_is_replaced(path: Path, nursery: trio.Nurse
     assert await ask(path, "/members") == {"members": [], "query": {}}
 
 
-async def test_a_living_node_keeps_its_socket(served: Path) -> None:
+async def test_a_running_node_keeps_its_socket(served: Path) -> None:
     with pytest.raises(ConfigError, match="running node"):
         await AdminServer(served, ROUTES).run()
 
@@ -103,12 +103,12 @@ def test_a_file_in_the_place_of_the_socket_is_not_touched(path: Path) -> None:
     assert path.read_text() == "precious"
 
 
-async def test_a_missing_directory_is_a_wrong_setting(tmp_path: Path) -> None:
+async def test_a_missing_directory_is_a_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--admin-socket"):
         await AdminServer(tmp_path / "missing" / "admin.sock", ROUTES).run()
 
 
-async def test_the_socket_goes_with_the_node(path: Path) -> None:
+async def test_the_socket_is_removed_on_shutdown(path: Path) -> None:
     async with trio.open_nursery() as nursery:
         await nursery.start(AdminServer(path, ROUTES).run)
         nursery.cancel_scope.cancel()
@@ -144,13 +144,13 @@ async def test_a_head_is_answered_with_no_body(served: Path) -> None:
     assert answer.endswith(b"\r\n\r\n")
 
 
-async def test_a_request_without_end_is_refused(served: Path) -> None:
+async def test_an_endless_request_is_refused(served: Path) -> None:
     answer = await raw(served, b"GET /members HTTP/1.1\r\nHost: x\r\nX: " + b"a" * MAX_HEAD_BYTES)
 
     assert answer.split()[1] == b"431"
 
 
-async def test_who_says_nothing_is_sent_away(
+async def test_an_idle_client_is_disconnected(
     path: Path, nursery: trio.Nursery, autojump_clock: object
 ) -> None:
     await nursery.start(AdminServer(path, ROUTES).run)
@@ -158,7 +158,7 @@ async def test_who_says_nothing_is_sent_away(
     assert await raw(path, b"") == b""
 
 
-async def test_who_says_nothing_keeps_nobody_out(served: Path) -> None:
+async def test_idle_clients_do_not_block_others(served: Path) -> None:
     silent = [await trio.open_unix_socket(str(served)) for _ in range(2 * LIMITS.max_connections)]
 
     assert await ask(served, "/members") == {"members": [], "query": {}}
@@ -167,7 +167,7 @@ async def test_who_says_nothing_keeps_nobody_out(served: Path) -> None:
         await stream.aclose()
 
 
-async def test_the_client_tells_the_error_that_the_node_told(served: Path) -> None:
+async def test_the_client_raises_the_nodes_error_message(served: Path) -> None:
     with pytest.raises(AdminError, match="no owner answered"):
         await ask(served, "/unreachable")
 
@@ -195,18 +195,18 @@ async def commanded(path: Path, nursery: trio.Nursery) -> Path:
     return path
 
 
-async def test_a_command_is_carried_out_with_its_arguments(commanded: Path) -> None:
+async def test_a_command_receives_its_arguments(commanded: Path) -> None:
     answer = await trio.to_thread.run_sync(tell_node, commanded, "/forget", {"what": "a \u00fc b"})
     assert answer == {"forgotten": "a \u00fc b"}
 
 
 @pytest.mark.parametrize("body", [b"{", b"[]", b'{"what": 1}', b"[" * 50_000])
-async def test_arguments_that_are_none_are_refused(commanded: Path, body: bytes) -> None:
+async def test_invalid_arguments_are_refused(commanded: Path, body: bytes) -> None:
     head = b"POST /forget HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(body)
     assert (await raw(commanded, head + body)).startswith(b"HTTP/1.1 400 ")
 
 
-async def test_a_command_is_not_carried_out_by_asking(commanded: Path) -> None:
+async def test_a_get_does_not_run_a_command(commanded: Path) -> None:
     answer = await raw(commanded, b"GET /forget HTTP/1.1\r\nHost: a\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 405 ")
     assert b"allow: post" in answer.lower()

@@ -73,14 +73,14 @@ async def test_metrics_are_in_the_text_format(client: HttpClient) -> None:
     assert "spegel_gossip_test_events_total 3.0" in reply.body.decode()
 
 
-async def test_metrics_are_in_open_metrics_for_who_asks(client: HttpClient) -> None:
+async def test_open_metrics_is_served_on_request(client: HttpClient) -> None:
     reply = await client.ask("/metrics", headers=[("Accept", "application/openmetrics-text; version=1.0.0")])
 
     assert reply.headers["content-type"].startswith("application/openmetrics-text")
     assert reply.body.endswith(b"# EOF\n")
 
 
-async def test_a_snapshot_is_asked_with_the_query(client: HttpClient) -> None:
+async def test_a_snapshot_receives_the_query(client: HttpClient) -> None:
     reply = await client.ask("/api/members.json?zone=a&x=%C3%BC")
 
     assert reply.status == 200
@@ -104,7 +104,7 @@ async def test_a_snapshot_is_asked_with_the_query(client: HttpClient) -> None:
         ("/" + "x" * 5000, 404),
     ],
 )
-async def test_what_cannot_be_answered_says_why(client: HttpClient, target: str, status: int) -> None:
+async def test_an_error_response_gives_the_reason(client: HttpClient, target: str, status: int) -> None:
     reply = await client.ask(target)
 
     assert reply.status == status
@@ -121,14 +121,14 @@ async def test_a_bug_in_a_snapshot_is_a_500_without_its_text(client: HttpClient)
 
 @pytest.mark.parametrize("target", ["/", "/metrics", "/api/members.json", "/readyz"])
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
-async def test_nothing_can_be_changed_from_here(client: HttpClient, target: str, method: str) -> None:
+async def test_the_api_is_read_only(client: HttpClient, target: str, method: str) -> None:
     reply = await client.ask(target, method=method)
 
     assert reply.status == 405
     assert "GET" in reply.headers["allow"]
 
 
-async def test_a_body_that_nobody_wants_changes_no_answer(client: HttpClient) -> None:
+async def test_an_unexpected_request_body_is_ignored(client: HttpClient) -> None:
     assert (await client.ask("/livez", body=b"x" * 100_000)).status == 200
 
 
@@ -146,7 +146,7 @@ async def test_not_ready_says_what_to_do(client: HttpClient) -> None:
     assert reply.json()["reasons"] == ["content root unreadable: mount it"]
 
 
-async def test_the_page_takes_nothing_from_elsewhere(client: HttpClient) -> None:
+async def test_the_page_loads_no_external_resources(client: HttpClient) -> None:
     reply = await client.ask("/")
 
     assert reply.headers["content-type"] == "text/html; charset=utf-8"
@@ -171,7 +171,7 @@ async def test_every_member_state_has_a_colour_on_the_page(client: HttpClient) -
     assert set(re.findall(r"(\w+):", states[1])) == {"alive", "suspect", "dead", "left"}
 
 
-async def test_an_open_page_is_told_what_changed_and_does_not_hold_up_the_end(
+async def test_the_event_stream_sends_changes_and_does_not_delay_shutdown(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async def status(query: Mapping[str, str]) -> object:
@@ -190,7 +190,7 @@ async def test_an_open_page_is_told_what_changed_and_does_not_hold_up_the_end(
     assert events[-1] == ["event: status", 'data: {"uptime_s":3}', ""]
 
 
-async def test_no_more_pages_are_kept_up_to_date_than_may_be() -> None:
+async def test_event_streams_are_limited() -> None:
     live = Live({"members": members}, trio.Event())
     async with AsyncExitStack() as stack:
         pages = [await stack.enter_async_context(aclosing(live.events())) for _ in range(MAX_VIEWERS + 2)]
@@ -203,7 +203,7 @@ async def test_no_more_pages_are_kept_up_to_date_than_may_be() -> None:
             assert await anext(page)
 
 
-async def test_a_stuck_snapshot_is_given_up(app: QuartTrio, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_stuck_snapshot_times_out(app: QuartTrio, autojump_clock: trio.testing.MockClock) -> None:
     # Without sockets: the virtual clock would not wait for them.
     reply = await app.test_client().get("/api/stuck.json")
 

@@ -168,9 +168,7 @@ async def test_a_silent_registry_is_down_and_a_slow_one_is_not(serve, mock_clock
 
 
 @pytest.mark.parametrize(("freezes", "outcome"), [(1, Outcome.FOUND), (2, Outcome.INCONCLUSIVE)])
-async def test_a_frozen_mirror_does_not_take_its_own_silence_for_an_outage(
-    serve, mock_clock, freezes, outcome
-):
+async def test_a_stalled_mirror_does_not_report_an_outage(serve, mock_clock, freezes, outcome):
     async def freeze():
         mock_clock.jump(3.5)
         await trio.sleep_forever()

@@ -30,7 +30,7 @@ KEPT = 'server = "https://registry.example.com"\nsize = 3\nlevel = "warn"'
         "-----BEGIN EC PRIVATE KEY-----\nhunter2x\n-----END EC PRIVATE KEY-----",
     ],
 )
-def test_secrets_are_left_out_of_any_format(text: str) -> None:
+def test_secrets_are_redacted_in_any_format(text: str) -> None:
     shown = redact(f"{KEPT}\n{text}\n{KEPT}")
 
     assert "hunter2x" not in shown
@@ -38,7 +38,7 @@ def test_secrets_are_left_out_of_any_format(text: str) -> None:
     assert shown.endswith(KEPT)
 
 
-def test_a_bundle_is_for_its_owner_and_replaces_nothing(tmp_path: Path) -> None:
+def test_a_bundle_is_private_and_overwrites_no_file(tmp_path: Path) -> None:
     path = tmp_path / "report.tar.gz"
     write_bundle(path, {"log.txt": "a line", "files/etc/x.toml": 'token = "hunter2x"'})
 

@@ -33,7 +33,7 @@ def explained(*decisions: DecisionShape) -> ExplainShape:
     return {"image": "nginx", "node": "a", "parts": [part(decision) for decision in decisions]}
 
 
-def test_a_filter_that_keeps_an_image_out_is_named_once_with_its_flag() -> None:
+def test_an_excluding_filter_is_reported_once_with_its_flag() -> None:
     tag, layer = (
         from_registry(f"--registry-filter {one} excludes this image", FilteredError.remedy) for one in "xy"
     )
@@ -45,7 +45,7 @@ def test_a_filter_that_keeps_an_image_out_is_named_once_with_its_flag() -> None:
     assert finding.remedy == FilteredError.remedy
 
 
-def test_an_image_that_is_served_is_told_by_where_its_parts_come_from() -> None:
+def test_the_summary_lists_the_sources_of_the_blobs() -> None:
     local: DecisionShape = {"source": "local", "members": [], "why": "held here"}
     peer: DecisionShape = {"source": "peer", "members": ["b"], "why": "1 holder"}
 
@@ -57,7 +57,7 @@ def test_an_image_that_is_served_is_told_by_where_its_parts_come_from() -> None:
     )
 
 
-def test_who_has_all_of_it_is_named_and_who_of_them_is_not_reached() -> None:
+def test_complete_and_unreachable_holders_are_listed() -> None:
     from_b: DecisionShape = {"source": "peer", "members": ["b"], "why": "1 holder"}
     b: ExplainedHolderShape = {"name": "b", "zone": "", "kind": "complete", "state": "alive"}
     c: ExplainedHolderShape = {**b, "name": "c", "trouble": "it takes no connection", "remedy": "open TCP 1"}
@@ -72,7 +72,7 @@ def test_who_has_all_of_it_is_named_and_who_of_them_is_not_reached() -> None:
     assert "c has nginx but is unreachable over TCP" in unreached.summary
 
 
-def test_a_tag_that_nobody_knows_begins_at_the_registry() -> None:
+def test_an_unknown_tag_goes_to_the_registry() -> None:
     shape = explained()
     shape["tag"] = {
         "name": "docker.io/library/nginx:latest",
@@ -106,14 +106,14 @@ def pulled(**more: object) -> ExplainShape:
     return shape
 
 
-def test_an_image_that_came_is_told_with_who_sent_how_much() -> None:
+def test_a_finished_pull_lists_bytes_by_source() -> None:
     (finding,) = image_findings(pulled(upstream=2_000_000))
 
     assert (finding.level, finding.age) == (Level.OK, 9.0)
     assert finding.summary == "nginx is here, pulled in 4.0 s: 2.0 MB from the registry and 8.0 MB from b"
 
 
-def test_whoever_sent_slowly_is_named() -> None:
+def test_the_slow_source_is_named() -> None:
     (by_peer,) = image_findings(pulled(seconds=40.0))
     (by_registry,) = image_findings(pulled(seconds=40.0, upstream=8_000_000, peers=0, senders=[]))
     (stuck,) = image_findings(pulled(state="arriving", seconds=40.0, peers=0, senders=[]))
@@ -136,7 +136,7 @@ def test_a_pull_that_stopped_is_not_blamed_on_a_source() -> None:
     assert finding.summary.startswith("the pull has stalled")
 
 
-def test_what_the_registry_says_is_the_cause_where_it_sent_slowly() -> None:
+def test_a_registry_error_explains_a_slow_pull() -> None:
     def ask(_method):
         return RegistryReport(RegistryStatus.FAILING, "r.lab takes 5 s to respond", "check r.lab")
 
@@ -148,18 +148,18 @@ def test_what_the_registry_says_is_the_cause_where_it_sent_slowly() -> None:
     assert "r.lab" not in by_peer.remedy
 
 
-def test_a_registry_is_not_blamed_where_a_node_that_has_the_image_is_not_reached() -> None:
+def test_the_registry_is_not_blamed_if_a_holder_is_unreachable() -> None:
     c: ExplainedHolderShape = {"name": "c", "zone": "", "kind": "complete", "state": "alive"}
     slow = pulled(seconds=40.0, upstream=8_000_000, peers=0, senders=[])
     slow["parts"][0]["holders"] = [{**c, "trouble": "it takes no connection", "remedy": "open TCP 1"}]
 
-    # The node's own check gave the remedy, but did not say that this image suffers.
+    # The node's own check gave the remedy, but did not say that this image is affected.
     came, cause = image_findings(slow, {"open TCP 1"})
 
     assert (came.level, cause.remedy) == (Level.OK, "open TCP 1")
 
 
-def test_a_pull_that_waited_for_its_layers_to_be_unpacked_is_blamed_on_nobody_else() -> None:
+def test_slow_unpacking_is_not_blamed_on_a_source() -> None:
     (finding,) = image_findings(pulled(seconds=30.0, peers=900_000_000, unpacking=20.0))
     (brief,) = image_findings(pulled(unpacking=2.0))
 
@@ -168,7 +168,7 @@ def test_a_pull_that_waited_for_its_layers_to_be_unpacked_is_blamed_on_nobody_el
     assert (brief.level, "unpacked 2.0 s later" in brief.summary) == (Level.OK, True)
 
 
-def test_who_else_receives_an_image_is_named() -> None:
+def test_concurrent_receivers_are_listed() -> None:
     shape = pulled(seconds=40.0)
     shape["parts"][0]["partials"] = [
         {"name": name, "zone": "", "state": "alive", "offset": 1, "total": 2, "reads_from": "b"}
@@ -180,7 +180,7 @@ def test_who_else_receives_an_image_is_named() -> None:
     assert "path to b, which c and d may be sharing" in finding.remedy
 
 
-def test_a_pull_that_broke_off_at_once_is_no_pull_that_is_well() -> None:
+def test_a_pull_that_fails_immediately_is_not_reported_as_ok() -> None:
     (finding,) = image_findings(pulled(state="stopped", seconds=1.0, peers=0, senders=[]))
 
     assert finding.level is Level.WARN
@@ -189,7 +189,7 @@ def test_a_pull_that_broke_off_at_once_is_no_pull_that_is_well() -> None:
 @pytest.mark.parametrize(
     ("offered", "is_told"), [(["linux/arm64", "linux/s390x"], True), (["linux/386"], False)]
 )
-def test_an_image_without_one_for_this_machine_is_told(offered: list[str], is_told: bool) -> None:
+def test_a_platform_mismatch_is_reported(offered: list[str], is_told: bool) -> None:
     shape = explained(*(from_registry("nobody has it") for _ in offered))
     for entry, platform in zip(shape["parts"], offered, strict=True):
         entry["platform"] = platform
@@ -200,7 +200,7 @@ def test_an_image_without_one_for_this_machine_is_told(offered: list[str], is_to
     assert (found == [told]) is is_told
 
 
-def test_a_fault_that_was_told_of_the_node_is_not_told_again_of_the_image() -> None:
+def test_a_node_problem_is_not_repeated_for_the_image() -> None:
     shape = explained(from_registry("b has it but is unreachable over TCP", "open TCP 1"))
 
     assert list(image_findings(shape, {"open TCP 1"})) == []

@@ -27,7 +27,7 @@ BOTH = Ring.of({"me": "", "owner": ""})
 
 
 def told(advertisement: Advertisement, now: float, *, to: str = "owner") -> OutgoingAdvertise | None:
-    """Return what is due for one owner; whatever is for others is acknowledged."""
+    """Return the messages due for one owner, and acknowledge those for all other owners."""
     mine = None
     for telling in advertisement.handle_timer(now):
         if telling.owner == to:
@@ -47,7 +47,7 @@ def note_for(advertisement: Advertisement, owner: str = "owner") -> bytes | None
 
 @pytest.fixture
 def quiet() -> Advertisement:
-    """A holder of nothing whose one other owner knows so, at 10 s."""
+    """Return a holder without records that is in sync with its only peer at time 10."""
     advertisement = Advertisement("me", 7, max_datagram=1_100, rng=random.Random(1))
     advertisement.ring_changed(RingChange(Ring(), BOTH), 0.0)
     telling = told(advertisement, SPREAD_INTERVAL)
@@ -57,7 +57,7 @@ def quiet() -> Advertisement:
     return advertisement
 
 
-def test_a_new_owner_is_told_that_there_is_nothing_to_tell() -> None:
+def test_a_new_owner_gets_an_end_of_sync_marker_even_without_records() -> None:
     advertisement = Advertisement("me", 7, max_datagram=1_100, rng=random.Random(1))
     advertisement.ring_changed(RingChange(Ring(), BOTH), 0.0)
     telling = told(advertisement, SPREAD_INTERVAL)
@@ -67,7 +67,7 @@ def test_a_new_owner_is_told_that_there_is_nothing_to_tell() -> None:
     assert (telling.message.closing.epoch, telling.message.closing.summary) == (BOTH.epoch, Summary())
 
 
-def test_changes_close_together_go_together(quiet: Advertisement) -> None:
+def test_consecutive_changes_are_batched(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     put(quiet, KEYS[1], 10.001)
     assert told(quiet, 10.0) is None
@@ -79,7 +79,7 @@ def test_changes_close_together_go_together(quiet: Advertisement) -> None:
     assert sequences == sorted(set(sequences))
 
 
-def test_news_does_not_wait_for_the_end_of_a_spread() -> None:
+def test_a_change_skips_the_delay_after_a_ring_change() -> None:
     advertisement = Advertisement("me", 7, max_datagram=1_100, rng=random.Random(1))
     advertisement.ring_changed(RingChange(Ring(), BOTH), 0.0)
     put(advertisement, KEYS[0], 0.0)
@@ -88,7 +88,7 @@ def test_news_does_not_wait_for_the_end_of_a_spread() -> None:
     assert [record.key for record in telling.message.records] == [KEYS[0]]
 
 
-def test_news_does_not_wait_for_the_next_resync(quiet: Advertisement) -> None:
+def test_a_change_does_not_wait_for_the_next_resync(quiet: Advertisement) -> None:
     quiet.resync("owner", 10.0)
     telling = told(quiet, 10.0 + COALESCE_INTERVAL)
     assert telling is not None
@@ -99,7 +99,7 @@ def test_news_does_not_wait_for_the_next_resync(quiet: Advertisement) -> None:
     assert [record.key for record in telling.message.records] == [KEYS[0]]
 
 
-def test_saying_the_same_again_costs_nothing(quiet: Advertisement) -> None:
+def test_an_unchanged_record_is_not_resent(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     telling = told(quiet, 11.0)
     assert telling is not None
@@ -109,7 +109,7 @@ def test_saying_the_same_again_costs_nothing(quiet: Advertisement) -> None:
     assert quiet.next_timer_at() is None
 
 
-def test_what_is_not_acknowledged_is_told_again_later_and_later_then_over_tcp(quiet: Advertisement) -> None:
+def test_retries_back_off_and_fall_back_to_tcp(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     now, gaps, streams = 10.0, [], []
     for _ in range(6):
@@ -128,7 +128,7 @@ def test_what_is_not_acknowledged_is_told_again_later_and_later_then_over_tcp(qu
     assert streams == [False] * STREAM_AFTER_FAILURES + [True] * (6 - STREAM_AFTER_FAILURES)
 
 
-def test_an_owner_that_nothing_reaches_for_days_is_still_told(quiet: Advertisement) -> None:
+def test_an_owner_that_is_unreachable_for_days_is_still_retried(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     for _ in range(2_000):
         at = quiet.next_timer_at()
@@ -139,7 +139,7 @@ def test_an_owner_that_nothing_reaches_for_days_is_still_told(quiet: Advertiseme
     assert quiet.next_timer_at() is not None
 
 
-def test_a_change_while_a_telling_is_under_way_follows_it(quiet: Advertisement) -> None:
+def test_a_change_is_sent_after_the_message_in_flight(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     first = told(quiet, 10.1)
     assert first is not None
@@ -154,7 +154,7 @@ def test_a_change_while_a_telling_is_under_way_follows_it(quiet: Advertisement) 
     assert dict(quiet.records) == {}
 
 
-def test_a_late_or_foreign_acknowledgement_says_nothing(quiet: Advertisement) -> None:
+def test_a_late_or_unrelated_acknowledgement_is_ignored(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     telling = told(quiet, 11.0)
     assert telling is not None
@@ -164,7 +164,7 @@ def test_a_late_or_foreign_acknowledgement_says_nothing(quiet: Advertisement) ->
     assert quiet.next_timer_at() == 11.0 + ACK_TIMEOUT
 
 
-def test_much_at_once_is_for_a_request_and_more_for_several(quiet: Advertisement) -> None:
+def test_large_batches_use_tcp_and_are_split(quiet: Advertisement) -> None:
     for number in range(MAX_BATCH_RECORDS + 10):
         put(quiet, pack_key(Digest.of(f"many {number}".encode())), 10.0)
     first = told(quiet, 11.0)
@@ -177,7 +177,7 @@ def test_much_at_once_is_for_a_request_and_more_for_several(quiet: Advertisement
     assert (len(second.message.records), second.by_stream) == (10, False)
 
 
-def test_the_note_is_held_back_while_something_is_under_way(quiet: Advertisement) -> None:
+def test_the_ping_note_is_empty_while_records_are_pending(quiet: Advertisement) -> None:
     assert note_for(quiet) == encode_note(BOTH.epoch, Summary())
     put(quiet, KEYS[0], 10.0)
     assert note_for(quiet) == b""
@@ -189,7 +189,7 @@ def test_the_note_is_held_back_while_something_is_under_way(quiet: Advertisement
     assert quiet.notes() == []
 
 
-def test_a_resync_tells_everything_under_a_new_round_and_closes(quiet: Advertisement) -> None:
+def test_a_resync_resends_all_records_in_a_new_round(quiet: Advertisement) -> None:
     for key in KEYS[:3]:
         put(quiet, key, 10.0)
     telling = told(quiet, 11.0)
@@ -204,7 +204,7 @@ def test_a_resync_tells_everything_under_a_new_round_and_closes(quiet: Advertise
     assert again.message.closing.last_sequence == telling.message.records[-1].sequence
 
 
-def test_resyncs_that_do_not_help_come_less_and_less_often(quiet: Advertisement) -> None:
+def test_failed_resyncs_back_off(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     telling = told(quiet, 11.0)
     resyncs: list[float] = []
@@ -224,7 +224,7 @@ def test_resyncs_that_do_not_help_come_less_and_less_often(quiet: Advertisement)
     assert pauses[-1] > 2 * pauses[0]
 
 
-def test_who_lives_a_new_boot_is_told_everything(quiet: Advertisement) -> None:
+def test_a_restarted_owner_receives_all_records(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     telling = told(quiet, 11.0)
     assert telling is not None
@@ -236,7 +236,7 @@ def test_who_lives_a_new_boot_is_told_everything(quiet: Advertisement) -> None:
     assert again.message.closing is not None
 
 
-def test_a_raised_boot_numbers_everything_anew(quiet: Advertisement) -> None:
+def test_raising_the_boot_number_resends_all_records(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     told(quiet, 11.0)
     quiet.boot_raised(9, 12.0)
@@ -245,7 +245,7 @@ def test_a_raised_boot_numbers_everything_anew(quiet: Advertisement) -> None:
     assert (again.message.boot, len(again.message.records)) == (9, 1)
 
 
-def test_who_is_off_the_ring_is_told_nothing_more(quiet: Advertisement) -> None:
+def test_a_member_that_left_the_ring_receives_nothing(quiet: Advertisement) -> None:
     put(quiet, KEYS[0], 10.0)
     quiet.ring_changed(RingChange(BOTH, ALONE), 10.0)
     assert told(quiet, 30.0) is None
@@ -254,7 +254,7 @@ def test_who_is_off_the_ring_is_told_nothing_more(quiet: Advertisement) -> None:
     assert dict(quiet.records) == {}
 
 
-def test_tellings_after_a_join_are_spread() -> None:
+def test_advertisements_after_a_join_are_jittered() -> None:
     firsts = []
     for seed in range(20):
         advertisement = Advertisement("me", 7, max_datagram=1_100, rng=random.Random(seed))
@@ -269,7 +269,7 @@ def test_tellings_after_a_join_are_spread() -> None:
     assert max(firsts) <= SPREAD_INTERVAL
 
 
-def test_news_is_told_although_a_retry_once_found_nothing_left_to_tell() -> None:
+def test_a_change_is_sent_after_an_empty_retry() -> None:
     five = Ring.of(dict.fromkeys(("me", "owner", "b", "c", "d"), ""))
     six = five.changed_to({**five.zones, "e": ""})
     candidates = [pack_key(Digest.of(f"candidate {number}".encode())) for number in range(500)]
@@ -283,7 +283,7 @@ def test_news_is_told_although_a_retry_once_found_nothing_left_to_tell() -> None
     advertisement = Advertisement("me", 7, max_datagram=1_100, rng=random.Random(1))
 
     def told_to_owner(start: float, *, arrives: bool) -> int:
-        """Let all be told that is due within a minute; return how many records went to the owner."""
+        """Send everything due within a minute, and return the number of records sent to the owner."""
         count = 0
         while (at := advertisement.next_timer_at()) is not None and at < start + 60.0:
             for telling in advertisement.handle_timer(at):
@@ -305,8 +305,8 @@ def test_news_is_told_although_a_retry_once_found_nothing_left_to_tell() -> None
     assert told_to_owner(200.0, arrives=True) == 1
 
 
-class TestWhetherAnOwnerIsTold:
-    def test_it_is_as_soon_as_there_is_something_to_tell(self, quiet: Advertisement) -> None:
+class TestWhetherAnOwnerHasARecord:
+    def test_true_once_the_record_is_queued(self, quiet: Advertisement) -> None:
         assert not quiet.tells("owner", KEYS[0])
         put(quiet, KEYS[0], 10.0)
         assert quiet.tells("owner", KEYS[0])
@@ -314,13 +314,13 @@ class TestWhetherAnOwnerIsTold:
         assert told(quiet, 10.0 + COALESCE_INTERVAL) is not None
         assert quiet.tells("owner", KEYS[0])
 
-    def test_it_is_not_while_what_was_sent_to_it_is_lost(self, quiet: Advertisement) -> None:
+    def test_false_while_deliveries_fail(self, quiet: Advertisement) -> None:
         put(quiet, KEYS[0], 10.0)
         assert told(quiet, 10.0 + COALESCE_INTERVAL) is not None
         quiet.handle_timer(10.0 + COALESCE_INTERVAL + ACK_TIMEOUT)
         assert not quiet.tells("owner", KEYS[0])
 
-    def test_it_is_not_while_a_batch_is_under_way(self, quiet: Advertisement) -> None:
+    def test_false_while_a_tcp_batch_is_in_flight(self, quiet: Advertisement) -> None:
         for key in KEYS[1:]:
             put(quiet, key, 10.0)
         telling = told(quiet, 10.0 + COALESCE_INTERVAL)
@@ -332,7 +332,7 @@ class TestWhetherAnOwnerIsTold:
         assert quiet.tells("owner", KEYS[0])
         assert quiet.tells("owner", KEYS[1])
 
-    def test_it_is_not_of_what_is_withdrawn(self, quiet: Advertisement) -> None:
+    def test_false_for_a_withdrawn_record(self, quiet: Advertisement) -> None:
         put(quiet, KEYS[0], 10.0)
         quiet.withdraw(KEYS[0], 10.0)
         assert not quiet.tells("owner", KEYS[0])

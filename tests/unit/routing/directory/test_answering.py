@@ -29,7 +29,7 @@ UNIX_MS = 1_700_000_000_000
 
 
 def owner_with(*records: tuple[str, str, Record]) -> KeyOwner:
-    """Return the only owner there is, to which holders, by name and zone, have told these."""
+    """Return a sole owner that has received these (holder, zone, record) advertisements."""
     rng = random.Random(1)
     owner = KeyOwner(Roster("owner", 1, ""), RingHistory(), Purges(max_datagram=1_000, rng=rng), rng=rng)
     owner.ring_changed(RingChange(Ring(), Ring.of({"owner": ""})), now=0.0)
@@ -56,7 +56,7 @@ def hashes(*names: str) -> set[int]:
     return {name_hash(name) for name in names}
 
 
-def test_holders_of_kinds_that_later_releases_know_are_left_out() -> None:
+def test_records_of_unknown_kinds_are_omitted() -> None:
     answer = ask(
         owner_with(("a", "", blob()), ("b", "", blob(RecordKind.PARTIAL)), ("c", "", blob(99))), BLOB
     )
@@ -64,12 +64,12 @@ def test_holders_of_kinds_that_later_releases_know_are_left_out() -> None:
     assert answer.size == 5
 
 
-def test_the_asker_is_not_named_to_itself() -> None:
+def test_the_requester_is_omitted_from_the_holders() -> None:
     answer = ask(owner_with(("a", "", blob()), ("b", "", blob())), BLOB, asker="a")
     assert set(answer.holders) == hashes("b")
 
 
-def test_of_many_holders_those_of_the_askers_zone_come_first() -> None:
+def test_holders_in_the_requesters_zone_come_first() -> None:
     many = [(f"far-{number}", "z2", blob()) for number in range(100)]
     near = [(f"near-{number}", "", blob()) for number in range(10)]
     answer = ask(owner_with(*many, *near), BLOB)
@@ -77,7 +77,7 @@ def test_of_many_holders_those_of_the_askers_zone_come_first() -> None:
     assert set(answer.holders[:10]) == hashes(*(name for name, _, _ in near))
 
 
-def test_a_hidden_holder_is_back_after_a_while_or_when_it_speaks() -> None:
+def test_a_hidden_holder_returns_after_a_timeout_or_an_advertisement() -> None:
     owner = owner_with(("a", "", blob()))
     assert owner.shard.hide(BLOB, "a", now=0.0)
     assert not owner.shard.hide(BLOB, "a", now=1.0)  # one report is enough
@@ -88,7 +88,7 @@ def test_a_hidden_holder_is_back_after_a_while_or_when_it_speaks() -> None:
     assert not ask(owner, BLOB, now=100.1).is_nobody
 
 
-def test_the_newest_observation_names_the_tag() -> None:
+def test_a_tag_resolves_to_its_newest_digest() -> None:
     owner = owner_with(
         ("a", "", tagged(OLD, 1_000)), ("b", "", tagged(OLD, 1_000)), ("c", "", tagged(NEW, 2_000))
     )
@@ -96,12 +96,12 @@ def test_the_newest_observation_names_the_tag() -> None:
     assert (answer.digest, answer.observed_at_ms, set(answer.holders)) == (NEW, 2_000, hashes("c"))
 
 
-def test_holders_of_what_the_tag_names_count_whenever_they_saw_it() -> None:
+def test_all_holders_of_the_newest_digest_are_listed() -> None:
     owner = owner_with(("a", "", tagged(NEW, 0)), ("c", "", tagged(NEW, 2_000)))
     assert set(ask(owner, TAG).holders) == hashes("a", "c")
 
 
-def test_where_nobody_knows_when_most_holders_decide() -> None:
+def test_without_timestamps_the_most_common_digest_wins() -> None:
     owner = owner_with(("a", "", tagged(OLD, 0)), ("b", "", tagged(NEW, 0)), ("c", "", tagged(NEW, 0)))
     assert ask(owner, TAG).digest == NEW
 
@@ -113,7 +113,7 @@ def test_an_observation_from_the_future_is_refused() -> None:
     assert ask(owner_with(("b", "", tagged(NEW, lead))), TAG).digest == NEW
 
 
-def test_the_asker_learns_that_its_own_is_the_newest() -> None:
+def test_the_requesters_own_record_can_be_the_newest() -> None:
     owner = owner_with(("a", "", tagged(OLD, 1_000)), ("b", "", tagged(NEW, 2_000)))
     answer = ask(owner, TAG, asker="b")
     assert (answer.digest, answer.holders) == (NEW, ())

@@ -26,7 +26,7 @@ def test_alone_an_owner_is_never_young() -> None:
     assert not AwaitedHolders("me", RingHistory()).is_young(TOKEN, 0.0)
 
 
-def test_an_owner_is_young_until_each_member_has_closed() -> None:
+def test_an_owner_is_young_until_all_members_finish_advertising() -> None:
     awaited = owner()
     awaited.member_joined("a", 0.0)
     awaited.member_joined("b", 1.0)
@@ -36,7 +36,7 @@ def test_an_owner_is_young_until_each_member_has_closed() -> None:
     assert not awaited.is_young(TOKEN, 2.0)
 
 
-def test_the_silent_are_waited_for_no_longer_than_the_interval() -> None:
+def test_the_wait_for_a_silent_member_times_out() -> None:
     awaited = owner()
     awaited.member_joined("a", 0.0)
     awaited.member_joined("b", 5.0)
@@ -44,7 +44,7 @@ def test_the_silent_are_waited_for_no_longer_than_the_interval() -> None:
     assert not awaited.is_young(TOKEN, YOUNG_INTERVAL + 5.0)
 
 
-def test_who_joins_again_is_waited_for_again() -> None:
+def test_a_rejoining_member_is_awaited_again() -> None:
     awaited = owner()
     awaited.member_joined("a", 0.0)
     awaited.member_joined("a", 20.0)
@@ -52,7 +52,7 @@ def test_who_joins_again_is_waited_for_again() -> None:
 
 
 @pytest.mark.parametrize("had_it", [True, False])
-def test_a_key_gained_by_a_change_of_the_ring_makes_young(had_it: bool) -> None:
+def test_an_owner_is_young_for_a_newly_assigned_key(had_it: bool) -> None:
     everybody = [f"node-{number}" for number in range(9)]
     before = ring(*everybody)
     owners = before.preference_list(TOKEN)
@@ -64,7 +64,7 @@ def test_a_key_gained_by_a_change_of_the_ring_makes_young(had_it: bool) -> None:
     assert not awaited.is_young(TOKEN, YOUNG_INTERVAL)
 
 
-def test_a_closing_by_another_ring_counts_once_that_ring_is_ours() -> None:
+def test_a_sync_for_another_ring_counts_once_the_rings_match() -> None:
     awaited = owner()
     joined = ring("me", "a")
     awaited.member_joined("a", 0.0)
@@ -74,7 +74,7 @@ def test_a_closing_by_another_ring_counts_once_that_ring_is_ours() -> None:
     assert not awaited.is_young(TOKEN, 1.0)
 
 
-def test_the_gone_are_not_waited_for() -> None:
+def test_departed_members_are_not_awaited() -> None:
     awaited = owner()
     awaited.member_joined("a", 0.0)
     awaited.member_gone("a")

@@ -28,7 +28,7 @@ def begun(now: float = 0.0) -> HedgedLookup:
     return lookup
 
 
-def test_holders_from_anybody_end_it() -> None:
+def test_a_hit_from_any_owner_ends_the_lookup() -> None:
     lookup = begun()
     lookup.answered("a", FOUND)
     assert verdict(lookup) is LookupOutcome.FOUND
@@ -36,14 +36,14 @@ def test_holders_from_anybody_end_it() -> None:
     assert lookup.hedges == 0
 
 
-def test_nobody_from_an_owner_that_can_know_ends_it() -> None:
+def test_an_authoritative_miss_ends_the_lookup() -> None:
     lookup = begun()
     lookup.answered("a", NOBODY)
     assert verdict(lookup) is LookupOutcome.NOBODY
 
 
 @pytest.mark.parametrize("doubtful", [YOUNG, OTHER_VIEW])
-def test_nobody_from_one_that_may_not_know_asks_the_next_at_once(doubtful: KeyAnswer) -> None:
+def test_a_non_authoritative_miss_queries_the_next_owner_at_once(doubtful: KeyAnswer) -> None:
     lookup = begun()
     lookup.answered("a", doubtful)
     assert verdict(lookup) is None
@@ -52,7 +52,7 @@ def test_nobody_from_one_that_may_not_know_asks_the_next_at_once(doubtful: KeyAn
     assert verdict(lookup) is LookupOutcome.NOBODY
 
 
-def test_three_that_may_not_know_are_enough_together() -> None:
+def test_a_unanimous_miss_ends_the_lookup() -> None:
     lookup = begun()
     for owner in OWNERS:
         lookup.answered(owner, YOUNG)
@@ -60,14 +60,14 @@ def test_three_that_may_not_know_are_enough_together() -> None:
     assert verdict(lookup) is LookupOutcome.NOBODY
 
 
-def test_one_doubtful_owner_repeating_itself_counts_once() -> None:
+def test_duplicate_responses_count_once() -> None:
     lookup = begun()
     for _ in range(3):
         lookup.answered("a", YOUNG)
     assert verdict(lookup) is None
 
 
-def test_slow_owners_are_hedged_then_asked_again_then_given_up() -> None:
+def test_slow_owners_are_hedged_then_retried_until_the_timeout() -> None:
     lookup = begun(now=10.0)
     assert lookup.next_timer_at() == pytest.approx(10.025)
     assert lookup.owners_to_ask(10.024) == []
@@ -81,12 +81,12 @@ def test_slow_owners_are_hedged_then_asked_again_then_given_up() -> None:
     assert lookup.owners_to_repeat(10.5) == []
     assert lookup.next_timer_at() == pytest.approx(10.0 + LOOKUP_TIMEOUT)
     lookup.handle_timer(10.0 + LOOKUP_TIMEOUT)
-    # One answered that does not know; who may know is silent.
+    # The only response was a non-authoritative miss.
     assert verdict(lookup) is LookupOutcome.UNREACHABLE
     assert lookup.hedges == 2
 
 
-def test_when_all_that_are_silent_cannot_be_reached_it_ends_at_once() -> None:
+def test_the_lookup_ends_when_all_remaining_owners_are_unreachable() -> None:
     lookup = begun(now=10.0)
     lookup.owners_to_ask(10.1)
     lookup.answered("b", YOUNG)
@@ -97,13 +97,13 @@ def test_when_all_that_are_silent_cannot_be_reached_it_ends_at_once() -> None:
     assert verdict(lookup) is LookupOutcome.UNREACHABLE
 
 
-def test_silence_of_all_is_not_nobody() -> None:
+def test_a_timeout_is_not_a_miss() -> None:
     lookup = begun()
     lookup.handle_timer(LOOKUP_TIMEOUT)
     assert verdict(lookup) is LookupOutcome.UNREACHABLE
 
 
-def test_without_an_owner_nobody_can_be_asked() -> None:
+def test_a_lookup_without_owners_ends_as_unreachable() -> None:
     lookup = HedgedLookup((), 0.0)
     assert lookup.owners_to_ask(0.0) == []
     lookup.handle_timer(0.0)
@@ -116,13 +116,13 @@ def test_an_owner_that_cannot_be_reached_is_followed_by_the_next_at_once() -> No
     assert lookup.owners_to_ask(0.001) == ["b"]
 
 
-def test_a_stranger_is_not_listened_to() -> None:
+def test_a_response_from_a_non_owner_is_ignored() -> None:
     lookup = begun()
     lookup.answered("x", FOUND)
     assert verdict(lookup) is None
 
 
-def test_a_very_late_start_of_the_clock_asks_all_that_are_due() -> None:
+def test_a_late_timer_queries_all_owners_that_are_due() -> None:
     lookup = HedgedLookup(OWNERS, 0.0)
     assert lookup.owners_to_ask(5.0) == ["a", "b", "c"]
 
@@ -132,6 +132,6 @@ def test_an_owner_asks_itself_first() -> None:
     assert reading_order((), "b") == ()
 
 
-def test_askers_spread_over_the_owners() -> None:
+def test_requesters_spread_over_the_owners() -> None:
     first = [reading_order(OWNERS, f"asker-{number}")[0] for number in range(300)]
     assert all(first.count(owner) > 60 for owner in OWNERS)

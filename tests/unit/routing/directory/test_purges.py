@@ -31,7 +31,7 @@ def test_the_later_of_two_purges_counts() -> None:
     assert known.purged_at_ms(TAG, 0.0) == NOW_MS + 5
 
 
-def test_a_purge_is_kept_for_a_day_from_its_own_moment() -> None:
+def test_a_purge_expires_a_day_after_its_timestamp() -> None:
     known = purges()
     known.add(TAG, NOW_MS - 1_000_000, 0.0, NOW_MS)
     assert known.purged_at_ms(TAG, PURGE_INTERVAL - 1_001.0) == NOW_MS - 1_000_000
@@ -39,7 +39,7 @@ def test_a_purge_is_kept_for_a_day_from_its_own_moment() -> None:
     assert known.known(PURGE_INTERVAL) == {}
 
 
-def test_a_purge_of_yesterday_is_none_and_one_of_next_week_counts_from_now() -> None:
+def test_an_expired_purge_is_ignored_and_a_future_one_is_clamped() -> None:
     known = purges()
     assert not known.add(TAG, NOW_MS - int(PURGE_INTERVAL * 1000), 0.0, NOW_MS)
     assert known.add(TAG, NOW_MS + MAX_CLOCK_LEAD_MS + 1, 0.0, NOW_MS)
@@ -48,7 +48,7 @@ def test_a_purge_of_yesterday_is_none_and_one_of_next_week_counts_from_now() -> 
 
 
 @pytest.mark.parametrize("days", [-2, 0, 2])
-def test_a_member_whose_clock_is_off_purges_what_it_observed_by_its_own_clock(days: int) -> None:
+def test_a_purge_is_corrected_for_local_clock_skew(days: int) -> None:
     known = purges()
     known.clock_lead_ms = days * 86_400_000
     own_ms = NOW_MS + known.clock_lead_ms
@@ -57,7 +57,7 @@ def test_a_member_whose_clock_is_off_purges_what_it_observed_by_its_own_clock(da
     assert not known.covers(TAG, own_ms + 1, 0.0)
 
 
-def test_who_refuses_a_purge_is_not_told_again_and_counts_as_not_told() -> None:
+def test_a_refused_purge_is_not_resent_and_stays_unacknowledged() -> None:
     known = purges()
     known.add(TAG, NOW_MS, 0.0, NOW_MS)
     known.owe(["peer"], [TAG], 0.0, delay=0.0)
@@ -67,7 +67,7 @@ def test_who_refuses_a_purge_is_not_told_again_and_counts_as_not_told() -> None:
 
     assert known.owed(TAG) == 1
     assert known.next_timer_at() is None
-    # Asked once more, it is told once more; and gone, it counts no more.
+    # A new purge is sent to the member again. A member that has left no longer counts.
     known.add(TAG, NOW_MS + 5, 2.0, NOW_MS + 5)
     known.owe(["peer"], [TAG], 2.0, delay=0.0)
     (again,) = known.handle_timer(3.0, 200)
@@ -89,7 +89,7 @@ def test_the_table_is_bounded_and_the_oldest_goes_first() -> None:
     assert known.purged_at_ms(keys[0], 0.0) == 0
 
 
-def test_a_member_is_told_until_it_has_acknowledged() -> None:
+def test_a_purge_is_resent_until_acknowledged() -> None:
     known = purges()
     known.add(TAG, NOW_MS, 0.0, NOW_MS)
     known.owe(["peer"], [TAG], 0.0, delay=0.0)
@@ -110,7 +110,7 @@ def test_a_member_is_told_until_it_has_acknowledged() -> None:
     assert known.next_timer_at() is None
 
 
-def test_what_does_not_fit_into_one_message_follows_in_the_next() -> None:
+def test_many_purges_are_split_across_messages() -> None:
     known = purges()
     keys = [pack_key(TagName("docker.io", "x" * 200, f"v{number}")) for number in range(10)]
     for key in keys:
@@ -128,7 +128,7 @@ def test_what_does_not_fit_into_one_message_follows_in_the_next() -> None:
     assert told == keys
 
 
-def test_a_member_that_is_gone_is_told_nothing() -> None:
+def test_nothing_is_sent_to_a_departed_member() -> None:
     known = purges()
     known.add(TAG, NOW_MS, 0.0, NOW_MS)
     known.owe(["peer"], [TAG], 0.0, delay=0.0)

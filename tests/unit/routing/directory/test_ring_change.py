@@ -15,7 +15,7 @@ def gained(change: RingChange, keys: list[PackedKey]) -> dict[PackedKey, tuple[s
     return {key: handover.gained for key, handover in change.among(keys)}
 
 
-def test_what_changes_hands_is_found_whether_looked_at_before_or_not() -> None:
+def test_reassigned_keys_are_found_with_or_without_precomputation() -> None:
     ahead = RingChange(BEFORE, AFTER, keys=KEYS)
     slices = 1
     while ahead.compare_batch():
@@ -26,13 +26,13 @@ def test_what_changes_hands_is_found_whether_looked_at_before_or_not() -> None:
     assert gained(RingChange(BEFORE, AFTER), KEYS) == expected
 
 
-def test_what_came_while_it_was_looked_through_is_found_too() -> None:
+def test_keys_added_during_the_comparison_are_found() -> None:
     change = RingChange(BEFORE, AFTER, keys=KEYS[:10])
     change.compare_batch()
     assert gained(change, KEYS) == gained(RingChange(BEFORE, AFTER), KEYS)
 
 
-def test_the_loser_is_named_as_well() -> None:
+def test_the_former_owner_is_reported() -> None:
     for key, handover in RingChange(BEFORE, AFTER).among(KEYS):
         assert set(handover.lost) == set(BEFORE.preference_list(token_of(key))) - set(
             AFTER.preference_list(token_of(key))

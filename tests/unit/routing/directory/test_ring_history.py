@@ -11,7 +11,7 @@ def ring(*names: str) -> Ring:
     return Ring.of(dict.fromkeys(names, "z"))
 
 
-def test_the_ring_of_a_minute_ago_says_who_decided() -> None:
+def test_former_owners_come_from_the_ring_of_a_minute_ago() -> None:
     history = RingHistory()
     assert history.owners_a_minute_ago(KEY, 0.0) == ()
     history.replaced(Ring(), 0.0)
@@ -23,7 +23,7 @@ def test_the_ring_of_a_minute_ago_says_who_decided() -> None:
     assert history.owners_a_minute_ago(KEY, 130.0 + REMEMBERED_INTERVAL) == ()
 
 
-def test_who_came_less_than_a_minute_ago_knows_no_former_ring() -> None:
+def test_a_new_member_has_no_former_ring() -> None:
     history = RingHistory()
     history.replaced(Ring(), 100.0)
     history.replaced(ring("me"), 100.5)
@@ -32,14 +32,14 @@ def test_who_came_less_than_a_minute_ago_knows_no_former_ring() -> None:
         assert history.owners_a_minute_ago(KEY, 102.0 + later) == ()
 
 
-def test_of_many_changes_the_ring_before_them_is_remembered() -> None:
+def test_the_ring_before_a_burst_of_changes_is_kept() -> None:
     history = RingHistory()
     for number in range(MAX_REMEMBERED_RINGS + 2):
         history.replaced(ring(f"n{number}"), 100.0 + 5.0 * number)
     assert history.owners_a_minute_ago(KEY, 155.0) == ("n0",)
 
 
-def test_passing_rings_push_out_no_settled_one() -> None:
+def test_short_lived_rings_do_not_evict_a_settled_one() -> None:
     history = RingHistory()
     history.replaced(ring("settled"), 100.0)
     for second in range(1, 3 * MAX_REMEMBERED_RINGS):
@@ -47,7 +47,7 @@ def test_passing_rings_push_out_no_settled_one() -> None:
     assert history.owners_a_minute_ago(KEY, 159.0) == ("settled",)
 
 
-def test_a_token_is_gained_by_who_did_not_own_it_before() -> None:
+def test_only_a_new_owner_has_gained_a_token() -> None:
     history = RingHistory()
     history.replaced(ring("a"), 100.0)
     history.replaced(ring("a", "b"), 110.0)
@@ -56,7 +56,7 @@ def test_a_token_is_gained_by_who_did_not_own_it_before() -> None:
     assert not history.has_gained("a", TOKEN, 99.0)
 
 
-def test_in_a_storm_of_changes_the_latest_count() -> None:
+def test_the_latest_rings_of_a_burst_are_kept() -> None:
     history = RingHistory()
     history.replaced(ring("other"), 0.0)
     for second in range(1, MAX_REMEMBERED_RINGS):

@@ -4,7 +4,7 @@ from spegel_gossip.routing.directory.membership import Roster
 from spegel_gossip.swim.names import name_hash
 
 
-def test_a_member_is_news_once_and_a_new_life_is_news_again() -> None:
+def test_a_member_is_new_once_per_boot() -> None:
     roster = Roster("me", 7, "a")
     assert roster.put("peer", 1, "b") == (True, True)
     assert roster.put("peer", 1, "b") == (False, False)
@@ -20,7 +20,7 @@ def test_a_member_in_another_zone_changes_the_ring_only() -> None:
     assert roster.zones == {"me": "a", "peer": "c"}
 
 
-def test_who_was_gone_and_is_back_before_the_ring_changed_is_told_everything() -> None:
+def test_a_member_that_rejoins_before_the_ring_changes_needs_all_records() -> None:
     roster = Roster("me", 7, "a")
     roster.put("peer", 1, "b")
     roster.take_renewed()

@@ -54,7 +54,7 @@ def shard() -> Shard:
     return shard
 
 
-def test_a_withdrawal_outlives_any_older_word_under_way(shard: Shard) -> None:
+def test_a_withdrawal_overrides_a_delayed_older_record(shard: Shard) -> None:
     tell(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
     shard.handle_timer(TOMBSTONE_INTERVAL - 1)
     tell(shard, record(KEYS[0], 1))
@@ -65,14 +65,14 @@ def test_a_withdrawal_outlives_any_older_word_under_way(shard: Shard) -> None:
     assert shard.next_timer_at() is None
 
 
-def test_a_tombstone_that_was_overtaken_ends_nothing(shard: Shard) -> None:
+def test_an_expiring_tombstone_does_not_remove_a_newer_record(shard: Shard) -> None:
     tell(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
     tell(shard, record(KEYS[0], 3))
     shard.handle_timer(TOMBSTONE_INTERVAL)
     assert named(shard, KEYS[0]) == ["holder"]
 
 
-def test_a_new_boot_drops_what_the_old_one_said(shard: Shard) -> None:
+def test_a_new_boot_drops_the_previous_records(shard: Shard) -> None:
     tell(shard, record(KEYS[0], 9))
     shard.member_alive("holder", 2, "", 1.0)
     assert named(shard, KEYS[0]) == []
@@ -82,7 +82,7 @@ def test_a_new_boot_drops_what_the_old_one_said(shard: Shard) -> None:
     assert named(shard, KEYS[0]) == ["holder"]
 
 
-def test_what_comes_before_its_holder_is_known_is_named_once_it_is() -> None:
+def test_early_records_become_visible_when_their_holder_joins() -> None:
     shard = Shard("owner")
     shard.ring_changed(RingChange(Ring(), ALONE), 0.0)
     tell(shard, record(KEYS[0], 1))
@@ -91,7 +91,7 @@ def test_what_comes_before_its_holder_is_known_is_named_once_it_is() -> None:
     assert named(shard, KEYS[0]) == ["holder"]
 
 
-def test_a_holder_that_stays_away_is_forgotten(shard: Shard) -> None:
+def test_a_departed_holder_expires(shard: Shard) -> None:
     tell(shard, record(KEYS[0], 1))
     shard.member_gone("holder", 5.0)
     shard.handle_timer(5.0 + GONE_HOLDER_INTERVAL - 1)
@@ -115,7 +115,7 @@ def test_a_former_owner_answers_for_a_while(shard: Shard) -> None:
     assert [key for key in KEYS if not named(shard, key)] == lost
 
 
-def test_a_key_told_before_the_ring_gives_it_is_kept_until_then(shard: Shard) -> None:
+def test_records_that_precede_the_ring_change_are_kept(shard: Shard) -> None:
     shard.ring_changed(RingChange(ALONE, MANY), 0.0)
     early = next(key for key in KEYS if "owner" not in MANY.preference_list(token_of(key)))
     tell(shard, record(early, 1))
@@ -127,7 +127,7 @@ def test_a_key_told_before_the_ring_gives_it_is_kept_until_then(shard: Shard) ->
     assert shard.summary_of("holder").count == 1
 
 
-def test_a_closing_that_agrees_is_well_and_one_that_does_not_is_said(shard: Shard) -> None:
+def test_a_checksum_mismatch_is_reported(shard: Shard) -> None:
     tell(shard, record(KEYS[0], 1))
     same = Closing(ALONE.epoch, Summary.of([record(KEYS[0], 1)], 1), 1)
     assert tell(shard, closing=same) is ReceiptStatus.OK
@@ -137,17 +137,17 @@ def test_a_closing_that_agrees_is_well_and_one_that_does_not_is_said(shard: Shar
     assert tell(shard, closing=Closing(MANY.epoch, Summary(5, 5), 1)) is ReceiptStatus.OK
 
 
-def test_a_resync_drops_what_it_did_not_tell_again(shard: Shard) -> None:
+def test_a_resync_drops_records_that_were_not_resent(shard: Shard) -> None:
     tell(shard, record(KEYS[0], 1), record(KEYS[1], 2))
-    tell(shard, record(KEYS[2], 4))  # told while the round was on its way
+    tell(shard, record(KEYS[2], 4))  # advertised during the resync
     summary = Summary.of([record(KEYS[1], 2), record(KEYS[2], 4)], 1)
     status = tell(shard, record(KEYS[1], 2), round_=1, closing=Closing(ALONE.epoch, summary, 3))
     assert status is ReceiptStatus.OK
     assert [bool(named(shard, key)) for key in KEYS[:3]] == [False, True, True]
 
 
-def test_a_withdrawal_outlives_a_resync_that_does_not_tell_it_again(shard: Shard) -> None:
-    # Seeds 106 and 108 of the long histories: the copy that came late was named until the next difference.
+def test_a_tombstone_survives_a_resync(shard: Shard) -> None:
+    # If the resync dropped the tombstone, a delayed duplicate would restore the record.
     tell(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
     tell(shard, round_=1, closing=Closing(ALONE.epoch, Summary(), 2))
     tell(shard, record(KEYS[0], 1))

@@ -1,4 +1,4 @@
-"""Messages as release 0.1 writes them: a later one must still read them, byte for byte."""
+"""Golden bytes of the messages of release 0.1, which later releases must read and write unchanged."""
 
 from __future__ import annotations
 
@@ -147,16 +147,16 @@ GOLDEN: list[tuple[Message, str]] = [
 
 
 @pytest.mark.parametrize(("message", "written"), GOLDEN)
-def test_messages_are_read_and_written_as_ever(message: Message, written: str) -> None:
+def test_messages_match_the_golden_bytes(message: Message, written: str) -> None:
     assert encode(message).hex() == written
     assert decode_untrusted(bytes.fromhex(written)) == message
 
 
-def test_what_summaries_add_up_is_as_ever() -> None:
+def test_record_hashes_match_the_golden_values() -> None:
     assert record_hash(TAGGED, boot=3) == 0xE62A619777F1AF88
 
 
-def test_notes_are_read_and_written_as_ever() -> None:
+def test_ping_notes_match_the_golden_bytes() -> None:
     summary = Summary(2, 0x0123456789ABCDEF)
     raw = encode_note(0xFEDCBA9876543210, summary)
     assert raw.hex() == "76543210000000020123456789abcdef"
