@@ -117,12 +117,12 @@ class NodeChecks:
         self._config = config
         self._store = store
         self._local_health = local_health
-        self._froze_at = -STALL_WARNING_INTERVAL
-        self._froze_for = 0.0
+        self._stalled_at = -STALL_WARNING_INTERVAL
+        self._stall_seconds = 0.0
 
-    def froze(self, seconds: float) -> None:
+    def record_stall(self, seconds: float) -> None:
         """Record that this process stalled."""
-        self._froze_at, self._froze_for = trio.current_time(), seconds
+        self._stalled_at, self._stall_seconds = trio.current_time(), seconds
 
     def findings(self) -> Iterator[Finding]:
         yield self._content()
@@ -159,10 +159,10 @@ class NodeChecks:
         return machine.complaint(Check.CONTAINERD, availability.reason, level=level)
 
     def _node(self) -> Finding:
-        age = trio.current_time() - self._froze_at
+        age = trio.current_time() - self._stalled_at
         if age < STALL_WARNING_INTERVAL:
             return Check.NODE.warn(
-                f"this process stalled for {self._froze_for:.0f} s, {age:.0f} s ago; peers may consider it "
+                f"this process stalled for {self._stall_seconds:.0f} s, {age:.0f} s ago; peers may consider it "
                 "dead",
                 "check for a paused machine or container, or CPU starvation",
                 cause="the process stalled recently",

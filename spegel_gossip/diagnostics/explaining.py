@@ -29,7 +29,7 @@ from spegel_gossip.diagnostics.doctor.image import summarize
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.pull_log import STALL_TIMEOUT, Attempt, PullLog
-from spegel_gossip.diagnostics.snapshots import each
+from spegel_gossip.diagnostics.snapshots import map_concurrently
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -110,8 +110,8 @@ class Explainer:
         return shape
 
     async def _bypass(self, registry: str) -> DecisionShape | None:
-        obstacle = None if self._use is None else await self._use.obstacle(registry)
-        return None if obstacle is None else from_registry(obstacle.summary, obstacle.remedy)
+        bypass_cause = None if self._use is None else await self._use.bypass_cause(registry)
+        return None if bypass_cause is None else from_registry(bypass_cause.summary, bypass_cause.remedy)
 
     def _last_pull(
         self, root: Digest, blobs: Sequence[Digest], attempt: Attempt | None, *, is_stored: bool
@@ -242,9 +242,9 @@ class Explainer:
         if view.purged_at > 0:
             return from_registry("the tag was purged, and no node has pulled it since")
         for holder in view.holders:
-            if (trouble := self._parts.gossip.tcp_failure(holder.name)) is not None:
-                why = f"{holder.name} has a copy but is unreachable over TCP: {trouble.symptom}"
-                return from_registry(why, trouble.remedy())
+            if (tcp_failure := self._parts.gossip.tcp_failure(holder.name)) is not None:
+                why = f"{holder.name} has a copy but is unreachable over TCP: {tcp_failure.symptom}"
+                return from_registry(why, tcp_failure.remedy())
         if failure.remedy:
             return from_registry(str(failure), failure.remedy)
         names = sorted(member.name for member in self._parts.gossip.members() if member.is_live)
@@ -300,7 +300,7 @@ class Explainer:
                 "decision": await self._blob_source(part.digest, view, reference, bypass),
             }
 
-        return await each(parts, explain)
+        return await map_concurrently(parts, explain)
 
     async def _blob_source(
         self, digest: Digest, view: KeyView, reference: Reference | None, bypass: DecisionShape | None
@@ -350,10 +350,10 @@ class Explainer:
             "kind": "complete" if holder.is_complete else "partial",
             "state": self._state_of(holder.name),
         }
-        trouble = self._parts.gossip.tcp_failure(holder.name)
-        if trouble is not None:
-            shape["trouble"] = trouble.fault.value
-            shape["remedy"] = trouble.remedy()
+        tcp_failure = self._parts.gossip.tcp_failure(holder.name)
+        if tcp_failure is not None:
+            shape["trouble"] = tcp_failure.fault.value
+            shape["remedy"] = tcp_failure.remedy()
         return shape
 
     def _partials(self, view: KeyView) -> list[ExplainedArrivalShape]:

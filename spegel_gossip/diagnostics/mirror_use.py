@@ -89,7 +89,7 @@ class MirrorUse:
             finding.check is Check.LAYERS_KEPT and finding.level is Level.FAIL for finding in self.findings()
         )
 
-    async def obstacle(self, registry: str) -> Finding | None:
+    async def bypass_cause(self, registry: str) -> Finding | None:
         """Return the problem that makes the runtime bypass the mirror for a registry.
 
         Return None if no such problem is known.

@@ -254,12 +254,12 @@ class Snapshots:
     async def activity(self, _query: Mapping[str, str]) -> ActivityShape:
         """Return the transfers that this node takes part in or has granted a lease for."""
         by_target = {(transfer["digest"], transfer["target"]): transfer for transfer in self._transfers()}
-        moving = sorted(by_target.values(), key=lambda transfer: transfer["digest"])
+        transfers = sorted(by_target.values(), key=lambda transfer: transfer["digest"])
         upstream, peers = self._parts.reports.arrivals.upstream_and_peers()
         uptime = round(trio.current_time() - self._started_at, 1)
         return {
-            "moving": moving[:MAX_SHOWN],
-            "more": max(0, len(moving) - MAX_SHOWN),
+            "moving": transfers[:MAX_SHOWN],
+            "more": max(0, len(transfers) - MAX_SHOWN),
             "saved": {"seconds": uptime, "upstream": upstream, "peers": peers},
             "answers": requests_by_outcome(),
         }
@@ -314,7 +314,7 @@ class Snapshots:
                 "has_more": any(len(owner.holders) >= MAX_HOLDERS_ANSWERED for owner in view.owners),
             }
 
-        return await each(tags, describe)
+        return await map_concurrently(tags, describe)
 
     async def _size(self, root: Digest) -> int:
         """Return an image's size in bytes. For an index, sum the platforms stored on this node."""
@@ -378,7 +378,9 @@ def _transfer(
     return MovingShape(digest=digest, origin=origin, source=source, target=target, offset=offset, total=total)
 
 
-async def each(items: Sequence[_Item], work: Callable[[_Item], Awaitable[_Result]]) -> list[_Result]:
+async def map_concurrently(
+    items: Sequence[_Item], work: Callable[[_Item], Awaitable[_Result]]
+) -> list[_Result]:
     """Apply `work` to the items with bounded concurrency, and return the results in order."""
     limiter = trio.CapacityLimiter(MAX_CONCURRENT_LOOKUPS)
     results: dict[int, _Result] = {}

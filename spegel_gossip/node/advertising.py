@@ -98,7 +98,7 @@ class Advertising:
     def findings(self) -> Iterator[Finding]:
         """Yield a `doctor` warning for each failing seed source. Used once the node has joined a cluster."""
         for source, problem in self._seeds.failures.items():
-            check = Check.API_SERVER if _asks_kubernetes(source) else Check.SEEDS
+            check = Check.API_SERVER if _is_kubernetes_source(source) else Check.SEEDS
             yield check.warn(
                 f"{source} returned no seeds ({problem}); continuing with the known members",
                 _remedy(source),
@@ -136,12 +136,12 @@ class Advertising:
         )
 
 
-def _asks_kubernetes(source: str) -> bool:
+def _is_kubernetes_source(source: str) -> bool:
     return source.startswith("--kubernetes-service")
 
 
 def _remedy(source: str) -> str:
-    if _asks_kubernetes(source):
+    if _is_kubernetes_source(source):
         return "allow this node to reach the API server, or use --seed-dns instead"
     return f"correct {source}, or check this machine's DNS configuration"
 

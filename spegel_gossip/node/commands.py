@@ -48,21 +48,21 @@ class KeyringControl:
 
     async def show(self, _query: Mapping[str, str]) -> KeyringShape:
         """Return the keys in use, by their fingerprints."""
-        file, keyring = self._need_file(), self._credentials.keyring
+        file, keyring = self._require_file(), self._credentials.keyring
         if keyring is None:
             raise KeyringChangeError(f"the key file {file.path} has not been loaded")
         return self._shape(file, keyring)
 
     async def _change(self, verb: str, name: str, arguments: Mapping[str, str]) -> KeyringShape:
         """Add a key to the keyring, make a key the primary one, or remove a key, depending on `verb`."""
-        file = self._need_file()
+        file = self._require_file()
         change = {"add": file.add, "use": file.use, "remove": file.remove}[verb]
         keyring = await trio.to_thread.run_sync(change, arguments.get(name, ""))
         self._credentials.keyring = keyring
         log.info("keyring changed by an admin command", change=verb, keys=len(keyring.keys))
         return self._shape(file, keyring)
 
-    def _need_file(self) -> KeyringFile:
+    def _require_file(self) -> KeyringFile:
         if self._file is None:
             raise KeyringChangeError(
                 "this node runs in plaintext and has no keyring: start it with --cluster-key-file"
@@ -88,7 +88,7 @@ async def purge(lookup: Lookup, arguments: Mapping[str, str]) -> PurgeShape:
     return {"tag": str(view.name), "at": view.at, "members": view.members, "told": view.told}
 
 
-class Prefetching:
+class PrefetchControl:
     """Coordinates the prefetches started on this node, and pulls images for those started on other nodes."""
 
     def __init__(self, parts: Parts) -> None:
@@ -127,20 +127,20 @@ class Prefetching:
         ]
         nodes = choose(members, arguments.get("nodes", "all"), own_zone=self._parts.config.zone, rng=_rng)
         id_ = self._campaigns.begin(image, nodes, at_once=int(at_once))
-        return _campaign_shape(self._need(id_.hex()))
+        return _campaign_shape(self._require(id_.hex()))
 
     async def show(self, query: Mapping[str, str]) -> PrefetchShape:
         """Return the status of prefetch `id`. A prefetch is cancelled if it is not polled."""
-        return _campaign_shape(self._need(query.get("id", "")))
+        return _campaign_shape(self._require(query.get("id", "")))
 
     async def stop(self, arguments: Mapping[str, str]) -> PrefetchShape:
         """Cancel prefetch `id`."""
-        campaign = self._need(arguments.get("id", ""))
+        campaign = self._require(arguments.get("id", ""))
         self._campaigns.stop(campaign.request.id)
         await trio.lowlevel.checkpoint()
         return _campaign_shape(campaign)
 
-    def _need(self, text: str) -> Campaign:
+    def _require(self, text: str) -> Campaign:
         try:
             campaign = self._campaigns.get(bytes.fromhex(text))
         except ValueError as exc:

@@ -31,7 +31,7 @@ from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
 from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
-from spegel_gossip.node.commands import KeyringControl, Prefetching, purge
+from spegel_gossip.node.commands import KeyringControl, PrefetchControl, purge
 from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
 from spegel_gossip.node.listeners import allow_many_connections
 from spegel_gossip.node.spares import start_spares
@@ -96,7 +96,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     cluster = make_cluster_view(parts, reporter)
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
     keyring = KeyringControl(config.cluster_key_file, parts.credentials)
-    prefetching = Prefetching(parts)
+    prefetching = PrefetchControl(parts)
     admin = AdminServer(
         config.admin_socket_path,
         {f"/{name}": snapshot for name, snapshot in snapshots.items()}
@@ -118,7 +118,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     )
     # Start what can fail through misconfiguration before announcing this node to peers.
     await nursery.start(admin.run)
-    nursery.start_soon(run_lateness_probe, checks.froze)
+    nursery.start_soon(run_lateness_probe, checks.record_stall)
     nursery.start_soon(export_findings, parts.diagnosis.findings)
     # The resolver comes first, so that an image's origin is published no later than its tag.
     listeners: list[Emit] = [

@@ -37,10 +37,10 @@ def listen(flag: str, address: Address) -> socket.socket:
     """
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     # Make `::` dual-stack. Without IPv6 support, the bind reports the error.
-    takes_both = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
+    is_dual_stack = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
     try:
         listener = socket.create_server(
-            (address.host, address.port), family=family, backlog=_BACKLOG, dualstack_ipv6=takes_both
+            (address.host, address.port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack
         )
     except OSError as exc:
         remedy = _REMEDIES.get(exc.errno or 0, "choose another address")

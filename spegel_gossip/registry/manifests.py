@@ -176,7 +176,7 @@ class Tags:
         Raises:
             RoutingError: no node knows the tag.
         """
-        local = await self._observe_here(name)
+        local = await self._local_observation(name)
         try:
             found = await self._router.lookup_tag(name)
         except RoutingError:
@@ -196,7 +196,7 @@ class Tags:
         """
         self._router.tag_answered(name, None if observation is None else observation.observed_at)
 
-    async def _observe_here(self, name: TagName) -> Observation | None:
+    async def _local_observation(self, name: TagName) -> Observation | None:
         try:
             held = await self._store.resolve(name)
         except ContentStoreError as exc:

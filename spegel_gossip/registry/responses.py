@@ -144,7 +144,7 @@ class NotAManifestError(SpegelGossipError):
         super().__init__(f"{digest} is not a manifest")
 
 
-class NotHereError(NoHolderError):
+class NotInRegistryError(NoHolderError):
     """A standalone registry does not have the requested content."""
 
     def __str__(self) -> str:
@@ -197,7 +197,7 @@ _FIX_REQUEST = "correct the request"
 _FILL_LAYOUT = "add images to the layout with `spegel-gossip pull`"
 
 ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
-    (NotHereError, ErrorResponse(404, "", _FILL_LAYOUT)),
+    (NotInRegistryError, ErrorResponse(404, "", _FILL_LAYOUT)),
     (UnknownRepositoryError, ErrorResponse(404, "NAME_UNKNOWN", _FILL_LAYOUT)),
     (InvalidPageError, ErrorResponse(400, "PAGINATION_NUMBER_INVALID", _FIX_REQUEST, ResponseOutcome.ERROR)),
     (NoHolderError, ErrorResponse(404, "", _UPSTREAM)),

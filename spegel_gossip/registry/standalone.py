@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.registry.responses import NotHereError
+from spegel_gossip.registry.responses import NotInRegistryError
 from spegel_gossip.routing.interface import Holders, Purpose, TagHolders
 from spegel_gossip.transfer.interface import BlobStream
 
@@ -15,10 +15,10 @@ class NoPeers:
     """A `Router` and `BlobFetcher` without peers: every lookup misses."""
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:  # noqa: ARG002
-        raise NotHereError(digest)
+        raise NotInRegistryError(digest)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        raise NotHereError(name)
+        raise NotInRegistryError(name)
 
     def lacks(self, parts: Mapping[Digest, int]) -> None:
         """Do nothing: there are no peers to fetch missing blobs from."""
@@ -45,10 +45,10 @@ class NoPeers:
         start: int = 0,  # noqa: ARG002
         stop: int | None = None,  # noqa: ARG002
     ) -> BlobStream:
-        raise NotHereError(digest)
+        raise NotInRegistryError(digest)
 
     async def size(self, digest: Digest) -> int:
-        raise NotHereError(digest)
+        raise NotInRegistryError(digest)
 
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:  # noqa: ARG002
-        raise NotHereError(digest)
+        raise NotInRegistryError(digest)

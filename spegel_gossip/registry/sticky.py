@@ -79,7 +79,7 @@ class StickyPulls:
                 raise DeferredToRegistryError("a recent pull of this image from the cluster failed")
             if not (entries := _entries(manifest)):
                 blobs.update(manifest.children)
-            for entry in [entry for entry in entries if _suits(entry, platform)] or entries:
+            for entry in [entry for entry in entries if _matches_platform(entry, platform)] or entries:
                 if len(manifests) >= MAX_MANIFESTS_VISITED:
                     raise DeferredToRegistryError("the image has too many manifests")
                 manifests.append(await self._manifests.get(entry.descriptor.digest, may_lease=False))
@@ -111,7 +111,7 @@ def _entries(manifest: VerifiedManifest) -> Sequence[IndexEntry]:
     return parse_manifest_untrusted(manifest.content).manifests
 
 
-def _suits(entry: IndexEntry, platform: Platform | None) -> bool:
+def _matches_platform(entry: IndexEntry, platform: Platform | None) -> bool:
     """Return whether an index entry matches the OS and architecture. The client may choose any variant."""
     if platform is None or entry.platform is None:
         return True

@@ -49,7 +49,7 @@ _Item = TypeVar("_Item")
 
 
 @dataclass(slots=True)
-class Gaps:
+class MissingReports:
     """The members that supplied no report."""
 
     failed: dict[str, str] = field(default_factory=dict)
@@ -71,9 +71,11 @@ class Collector:
         for path in sources:
             server.route(path, partial(self._serve, path))
 
-    async def collect(self, peers: Sequence[Peer], path: str, accept: Callable[[Peer, bytes], None]) -> Gaps:
+    async def collect(
+        self, peers: Sequence[Peer], path: str, accept: Callable[[Peer, bytes], None]
+    ) -> MissingReports:
         """Pass each member's report to `accept` as it arrives; `accept` may raise `DecodeError`."""
-        gaps = Gaps()
+        gaps = MissingReports()
 
         async def collect_from(peer: Peer) -> None:
             try:
@@ -94,24 +96,24 @@ class Collector:
         await _fan_out(peers, collect_from)
         return gaps
 
-    async def find_outsiders(
+    async def find_non_members(
         self, addresses: Iterable[Address], is_member: Callable[[str], bool]
     ) -> dict[Address, str]:
         """Return the addresses at which no member responds, each with the reason."""
-        outsiders = {}
+        non_members = {}
 
         async def identify(address: Address) -> None:
             peer = Peer("", "", (address,))
             try:
                 response = await self._client.call(peer, "GET", IDENTIFY_PATH, timeout=IDENTIFY_TIMEOUT)
             except WireError as exc:
-                outsiders[address] = exc.reason.removeprefix(f"{address}: ")
+                non_members[address] = exc.reason.removeprefix(f"{address}: ")
             else:
                 if not is_member(response.sender):
-                    outsiders[address] = f"{response.sender or 'a server'} responds but is not a member"
+                    non_members[address] = f"{response.sender or 'a server'} responds but is not a member"
 
         await _fan_out(addresses, identify)
-        return outsiders
+        return non_members
 
     async def _request_until_ready(self, peer: Peer, path: str) -> tuple[int, bytes]:
         with trio.fail_after(PREPARATION_TIMEOUT):

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from spegel_gossip.diagnostics.cluster.collector import Gaps
+from spegel_gossip.diagnostics.cluster.collector import MissingReports
 from spegel_gossip.diagnostics.cluster.reports import ReportedFinding
 from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape
 from spegel_gossip.util.findings import some_of
@@ -21,7 +21,7 @@ _QUANTITY = re.compile(r"(?<![^\s(])\d+(?:\.\d+)?(?= )")
 
 
 @dataclass(frozen=True, slots=True)
-class RollCall:
+class SeedCheck:
     """The result of comparing the seed addresses with the members."""
 
     absent: Mapping[str, str] = field(default_factory=dict)
@@ -50,7 +50,13 @@ class HealthSummary:
                 self._groups[finding.check, finding.level, cause].setdefault(node, finding)
 
     def finish(
-        self, *, cluster: str, node: str, versions: Mapping[str, str], gaps: Gaps, roll_call: RollCall
+        self,
+        *,
+        cluster: str,
+        node: str,
+        versions: Mapping[str, str],
+        gaps: MissingReports,
+        seed_check: SeedCheck,
     ) -> HealthShape:
         """Return the cluster's health as seen from `node`.
 
@@ -61,9 +67,9 @@ class HealthSummary:
             self.add(name, [_responding(gaps.failed.get(name), node)])
             self.add(name, [_version(version, newest, is_supported=name not in gaps.unsupported)])
             self.add(name, [ReportedFinding("joined", "ok")])
-        for name, finding in _not_joined(roll_call, node):
+        for name, finding in _not_joined(seed_check, node):
             self.add(name, [finding])
-        total = len(versions) + len(roll_call.absent)
+        total = len(versions) + len(seed_check.absent)
         problems = [_problem(group, total) for group in self._groups.values()]
         problems.sort(
             key=lambda problem: (-_SEVERITY[problem["level"]], -len(problem["nodes"]), problem["title"])
@@ -131,12 +137,12 @@ def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFindin
     return ReportedFinding("versions", "warn", cause, f"runs {version or 'an unknown release'}", remedy)
 
 
-def _not_joined(roll_call: RollCall, own_name: str) -> Iterator[tuple[str, ReportedFinding]]:
+def _not_joined(seed_check: SeedCheck, own_name: str) -> Iterator[tuple[str, ReportedFinding]]:
     level, remedy = "fail", "check that the mirror runs on that node, then run `spegel-gossip doctor` there"
-    if not roll_call.lists_all_nodes:
+    if not seed_check.lists_all_nodes:
         level, remedy = "warn", f"{remedy}; if the node is gone, remove it from --seed"
-    for name, reason in roll_call.absent.items():
+    for name, reason in seed_check.absent.items():
         yield name, ReportedFinding("joined", level, "the mirror is not in the cluster", reason, remedy)
-    if not roll_call.is_complete:
+    if not seed_check.is_complete:
         summary, remedy = "nodes that never joined cannot be detected", "check the node's DNS or API access"
         yield own_name, ReportedFinding("joined", "warn", "seed discovery timed out", summary, remedy)

@@ -18,7 +18,7 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
-from spegel_gossip.diagnostics.cluster.health import HealthSummary, RollCall
+from spegel_gossip.diagnostics.cluster.health import HealthSummary, SeedCheck
 from spegel_gossip.diagnostics.cluster.reports import (
     PullProgress,
     StatusReport,
@@ -106,16 +106,16 @@ class ClusterView:
         self._find_seeds = find_seeds
         self._overview = SharedPoll(self._poll_overview, self._interval)
         self._catalog = SharedPoll(self._poll_images, lambda: SLOW_POLL_FACTOR * self._interval())
-        self._roll_call = SharedPoll(self._call_roll, lambda: SLOW_POLL_FACTOR * self._interval())
+        self._seed_check = SharedPoll(self._check_seeds, lambda: SLOW_POLL_FACTOR * self._interval())
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            for poll in (self._overview, self._catalog, self._roll_call):
+            for poll in (self._overview, self._catalog, self._seed_check):
                 nursery.start_soon(poll.run)
 
     async def findings(self, _query: Mapping[str, str]) -> HealthShape:
         """Make every member rerun its health checks, and return the merged results."""
-        health, _ = await self._poll_status(CHECKUP_PATH, self._call_roll)
+        health, _ = await self._poll_status(CHECKUP_PATH, self._check_seeds)
         return health
 
     async def images(self, query: Mapping[str, str]) -> CatalogShape:
@@ -143,9 +143,9 @@ class ClusterView:
         return max(MIN_POLL_INTERVAL, len(self._live()) / POLL_RATE)
 
     async def _poll_status(
-        self, path: str, call_roll: Callable[[], Awaitable[RollCall]]
+        self, path: str, check_seeds: Callable[[], Awaitable[SeedCheck]]
     ) -> tuple[HealthShape, dict[str, StatusReport]]:
-        live, summary, roll_call = self._live(), HealthSummary(), RollCall()
+        live, summary, seed_check = self._live(), HealthSummary(), SeedCheck()
         reports = {}
 
         def accept(peer: Peer, data: bytes) -> None:
@@ -154,8 +154,8 @@ class ClusterView:
             reports[peer.name] = report._replace(findings=())
 
         async def compare_seeds() -> None:
-            nonlocal roll_call
-            roll_call = await call_roll()
+            nonlocal seed_check
+            seed_check = await check_seeds()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(compare_seeds)
@@ -165,12 +165,12 @@ class ClusterView:
             node=self._config.node_name,
             versions={detail.member.name: detail.member.record.version for detail in live},
             gaps=gaps,
-            roll_call=roll_call,
+            seed_check=seed_check,
         )
         return health, reports
 
     async def _poll_overview(self) -> OverviewShape:
-        health, reports = await self._poll_status(STATUS_PATH, self._roll_call.get)
+        health, reports = await self._poll_status(STATUS_PATH, self._seed_check.get)
         pulls: defaultdict[str, dict[str, PullProgress]] = defaultdict(dict)
         for node, report in reports.items():
             for pull in report.pulls:
@@ -219,13 +219,13 @@ class ClusterView:
             "truncated": catalog.is_truncated,
         }
 
-    async def _call_roll(self) -> RollCall:
+    async def _check_seeds(self) -> SeedCheck:
         """Find the seed addresses that belong to no live member."""
         try:
             with trio.fail_after(DISCOVERY_TIMEOUT):
                 seeds = await self._find_seeds()
         except trio.TooSlowError:
-            return RollCall(is_complete=False)
+            return SeedCheck(is_complete=False)
         members = self._members()
         names = {
             address: detail.member.name for detail in members for address in detail.member.record.addresses
@@ -242,11 +242,11 @@ class ClusterView:
         unknown = [seed for seed in seeds if seed not in known and (":" in seed.host) in families]
         # A member may be listed under an address that it does not advertise, so ask each address for its
         # name.
-        outsiders = await self._collector.find_outsiders(
+        non_members = await self._collector.find_non_members(
             unknown, {member.name for member in present}.__contains__
         )
-        return RollCall(
-            absent={names.get(address, str(address)): reason for address, reason in outsiders.items()},
+        return SeedCheck(
+            absent={names.get(address, str(address)): reason for address, reason in non_members.items()},
             lists_all_nodes=bool(self._config.seed_dns or self._config.kubernetes_service),
         )
 

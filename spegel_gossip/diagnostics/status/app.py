@@ -43,7 +43,7 @@ MAX_VIEWERS: Final = 16
 Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
 
 
-class Live:
+class EventStreams:
     """Streams changes in the node's state to open status pages as server-sent events."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], stopping: trio.Event) -> None:
@@ -122,7 +122,7 @@ def create_status_app(
 
     Setting `stopping` ends the event streams.
     """
-    live = Live(snapshots, trio.Event() if stopping is None else stopping)
+    streams = EventStreams(snapshots, trio.Event() if stopping is None else stopping)
     app = QuartTrio(__name__, static_folder=None)
 
     @app.after_request
@@ -151,7 +151,7 @@ def create_status_app(
     @app.get("/api/live")
     async def stream_events() -> Response:
         response = Response(
-            live.events(request.args.getlist("event") or INTERVALS), content_type="text/event-stream"
+            streams.events(request.args.getlist("event") or INTERVALS), content_type="text/event-stream"
         )
         response.timeout = None  # Quart's default would end the stream after a minute.
         return response
@@ -163,12 +163,12 @@ def create_status_app(
             abort(
                 404, description=f"unknown snapshot {name[:64]!r}; available: {', '.join(sorted(snapshots))}"
             )
-        return await _take(snapshot, request.args.to_dict())
+        return await _snapshot_response(snapshot, request.args.to_dict())
 
     return app
 
 
-async def _take(snapshot: Snapshot, query: Mapping[str, str]) -> tuple[Response, int]:
+async def _snapshot_response(snapshot: Snapshot, query: Mapping[str, str]) -> tuple[Response, int]:
     try:
         with trio.fail_after(SNAPSHOT_TIMEOUT):
             return jsonify(await snapshot(query)), 200

@@ -170,7 +170,7 @@ class Catalog:
         if name.tag is not None and (known is None or known.digest != digest):
             self.facts.publish(key, Fact(at_ms, digest))
 
-    def account_for_unseen_pull(self, image: ImageChanged, *, has_other_tag: bool) -> None:
+    def record_unseen_pull(self, image: ImageChanged, *, has_other_tag: bool) -> None:
         """Estimate and publish the pull time of an image whose pull the mirror did not see.
 
         Such a pull ran before the mirror started, ran under an older release, or bypassed the mirror. A

@@ -315,7 +315,7 @@ class Resolver:
         pull = self._pulls.finish(image.name, image.digest, int(image.updated_at * 1000))
         if pull is None:
             has_other_tag = self._tag_counts[pinned(image.name, image.digest)] > 1
-            self.catalog.account_for_unseen_pull(image, has_other_tag=has_other_tag)
+            self.catalog.record_unseen_pull(image, has_other_tag=has_other_tag)
             return
         self.catalog.confirm(image.name, image.digest, pull.resolved_at_ms)
         if pull.is_registry_down or pull.probes_blocked_since_ms:

@@ -43,7 +43,7 @@ COALESCE_INTERVAL: Final = 0.01
 SPREAD_INTERVAL: Final = 2.0
 """Maximum random delay in seconds before sending records to a new ring owner, to avoid a burst."""
 
-CLOSE_AGAIN_INTERVAL: Final = 10.0
+REPEAT_END_INTERVAL: Final = 10.0
 """Seconds after a member joins during which every ring change resends the end-of-sync marker to it.
 
 The member accepts the marker only if its ring matches the sender's, and rings differ just after a join.
@@ -95,7 +95,7 @@ class Advertisement:
         self._max_records_bytes = max_datagram - ADVERTISE_OVERHEAD
         self._rng = rng
         self._own: dict[PackedKey, Record] = {}
-        self._accounts: dict[str, OwnerAccount] = {}
+        self._deliveries: dict[str, OwnerDelivery] = {}
         self._timers = Timers()
         self._ring = Ring()
         self._sequence = 0
@@ -118,10 +118,10 @@ class Advertisement:
         record = self._own.get(key)
         return None if record is None or record.is_withdrawn else record
 
-    def tells(self, owner: str, key: PackedKey) -> bool:
+    def delivers_promptly(self, owner: str, key: PackedKey) -> bool:
         """Return whether a ring owner has this node's record for a key, or is about to receive it."""
         is_told = self.held_record(key) is not None and owner in self._ring.preference_list(token_of(key))
-        return is_told and self._accounts[owner].tells(key)
+        return is_told and self._deliveries[owner].delivers_promptly(key)
 
     def put(
         self, key: PackedKey, now: float, *, size: int = 0, digest: PackedKey | None = None,
@@ -153,86 +153,86 @@ class Advertisement:
     def boot_raised(self, boot: int, now: float) -> None:
         """Switch to a new boot number (the ID of this process run), and resend all records under it."""
         self._boot = boot
-        for name in self._accounts:
+        for name in self._deliveries:
             self._timers.clear(name)
-        self._accounts = {}
+        self._deliveries = {}
         self.ring_changed(RingChange(Ring(), self._ring), now)
 
     def ring_changed(self, change: RingChange, now: float) -> None:
         """Queue each record for the members that now own its key, and dequeue it for the former owners."""
         self._ring, zones = change.after, change.after.zones
-        for name in [name for name in self._accounts if name not in zones]:
-            del self._accounts[name]
+        for name in [name for name in self._deliveries if name not in zones]:
+            del self._deliveries[name]
             self._timers.clear(name)
-        until = now + CLOSE_AGAIN_INTERVAL
-        new = {name: OwnerAccount(closes_again_until=until) for name in zones if name not in self._accounts}
+        until = now + REPEAT_END_INTERVAL
+        new = {name: OwnerDelivery(repeat_end_until=until) for name in zones if name not in self._deliveries}
         # Always include this member: summaries are compared through pings, and it never pings itself.
         touched = dict.fromkeys([*new, self._name])
         touched.update(
-            (name, None) for name, account in self._accounts.items() if account.closes_again_until > now
+            (name, None) for name, delivery in self._deliveries.items() if delivery.repeat_end_until > now
         )
-        self._accounts.update(new)
+        self._deliveries.update(new)
         for key, handover in change.among(self._own):
             touched.update(dict.fromkeys(handover.gained))
             # A newly added owner has no records to remove.
             lost = [name for name in handover.lost if name not in new]
             self._hand_over(key, gained=handover.gained, lost=lost)
         for name in touched:
-            self._spread(name, now)
+            self._schedule_with_jitter(name, now)
         self._drop_acknowledged_withdrawals(self._own)
-        self._stale_notes = dict.fromkeys(self._accounts)
+        self._stale_notes = dict.fromkeys(self._deliveries)
 
-    def renewed(self, owners: Collection[str], now: float) -> None:
+    def restarted(self, owners: Collection[str], now: float) -> None:
         """Schedule a resend of all records to ring owners that restarted and lost their state."""
-        owners = [name for name in owners if name in self._accounts]
+        owners = [name for name in owners if name in self._deliveries]
         for name in owners:
             self._timers.clear(name)
-            until = now + CLOSE_AGAIN_INTERVAL
-            self._accounts[name] = OwnerAccount(
-                summary=self._accounts[name].summary, closes_again_until=until
+            until = now + REPEAT_END_INTERVAL
+            self._deliveries[name] = OwnerDelivery(
+                summary=self._deliveries[name].summary, repeat_end_until=until
             )
         if owners:
-            self._owe_all(owners)
+            self._queue_all(owners)
         for name in owners:
-            self._spread(name, now)
+            self._schedule_with_jitter(name, now)
             self._stale_notes[name] = None
 
     def acknowledged(self, owner: str, id_: int, status: int, now: float) -> None:
         """Handle a ring owner's acknowledgement of message `id_`, and resync if the checksums differ."""
-        account = self._accounts.get(owner)
-        if account is None or account.in_flight is None or account.in_flight.id != id_:
+        delivery = self._deliveries.get(owner)
+        if delivery is None or delivery.in_flight is None or delivery.in_flight.id != id_:
             return
-        flight, account.in_flight, account.failures = account.in_flight, None, 0
+        sent, delivery.in_flight, delivery.failures = delivery.in_flight, None, 0
         if status == ReceiptStatus.DIFFERS:
             self.resync(owner, now)
             # If the resync was rate-limited, repeat the end-of-sync marker until it is allowed.
-            account.must_close = True
-        elif flight.has_closing and account.is_clean:
-            account.resync_interval = RESYNC_INTERVAL
-        self._drop_acknowledged_withdrawals(flight.keys)
-        self._reschedule(owner, account, now)
+            delivery.must_end_sync = True
+        elif sent.ends_sync and delivery.is_in_sync:
+            delivery.resync_interval = RESYNC_INTERVAL
+        self._drop_acknowledged_withdrawals(sent.keys)
+        self._reschedule(owner, delivery, now)
 
     def failed(self, owner: str, id_: int, now: float) -> None:
         """Handle a failed delivery by scheduling a retry."""
-        account = self._accounts.get(owner)
-        if account is None or account.in_flight is None or account.in_flight.id != id_:
+        delivery = self._deliveries.get(owner)
+        if delivery is None or delivery.in_flight is None or delivery.in_flight.id != id_:
             return
-        account.requeue(self._own)
-        pause = backoff(account.failures - 1, first=RETRY_INTERVAL, longest=MAX_RETRY_INTERVAL)
-        self._due(owner, now + pause * self._rng.uniform(0.8, 1.2))
+        delivery.requeue(self._own)
+        pause = backoff(delivery.failures - 1, first=RETRY_INTERVAL, longest=MAX_RETRY_INTERVAL)
+        self._schedule_at(owner, now + pause * self._rng.uniform(0.8, 1.2))
 
     def resync(self, owner: str, now: float) -> None:
         """Resend to a ring owner all the records that it should have, subject to a rate limit."""
-        account = self._accounts.get(owner)
-        if account is None or now < account.resync_at:
+        delivery = self._deliveries.get(owner)
+        if delivery is None or now < delivery.resync_at:
             return
-        account.resync_at = now + account.resync_interval
-        account.resync_interval = min(account.resync_interval * 2.0, MAX_RESYNC_INTERVAL)
-        account.round += 1
-        account.round_sequence = self._sequence
-        account.must_close = True
-        self._owe_all((owner,))
-        self._mark(owner, now)
+        delivery.resync_at = now + delivery.resync_interval
+        delivery.resync_interval = min(delivery.resync_interval * 2.0, MAX_RESYNC_INTERVAL)
+        delivery.round += 1
+        delivery.round_sequence = self._sequence
+        delivery.must_end_sync = True
+        self._queue_all((owner,))
+        self._schedule_soon(owner, now)
 
     def next_timer_at(self) -> float | None:
         """Return the time of the next send or acknowledgement timeout."""
@@ -242,12 +242,12 @@ class Advertisement:
         """Process timeouts and return the advertisements that are due."""
         outgoing = []
         for owner in self._timers.due(now):
-            account = self._accounts[owner]
-            if account.in_flight is not None:
-                self.failed(owner, account.in_flight.id, now)
+            delivery = self._deliveries[owner]
+            if delivery.in_flight is not None:
+                self.failed(owner, delivery.in_flight.id, now)
                 continue
-            if not account.is_clean:
-                outgoing.append(self._tell(owner, account, now))
+            if not delivery.is_in_sync:
+                outgoing.append(self._build_message(owner, delivery, now))
         return outgoing
 
     def notes(self) -> list[tuple[str, bytes]]:
@@ -260,9 +260,9 @@ class Advertisement:
         epoch = self._ring.epoch
         notes = []
         for owner in stale:
-            account = self._accounts.get(owner)
-            if account is not None and owner != self._name:
-                notes.append((owner, encode_note(epoch, account.summary) if account.is_clean else b""))
+            delivery = self._deliveries.get(owner)
+            if delivery is not None and owner != self._name:
+                notes.append((owner, encode_note(epoch, delivery.summary) if delivery.is_in_sync else b""))
         return notes
 
     def _publish(self, record: Record, now: float) -> None:
@@ -272,43 +272,43 @@ class Advertisement:
         was_held = old is not None and not old.is_withdrawn
         self.held += (not record.is_withdrawn) - was_held
         for owner in self._ring.preference_list(token_of(record.key)):
-            account = self._accounts[owner]
-            account.summary = account.summary.with_change(old=old, new=record, boot=self._boot)
-            account.pending[record.key] = None
-            self._mark(owner, now)
-        if not self._accounts:
+            delivery = self._deliveries[owner]
+            delivery.summary = delivery.summary.with_change(old=old, new=record, boot=self._boot)
+            delivery.pending[record.key] = None
+            self._schedule_soon(owner, now)
+        if not self._deliveries:
             self._drop_acknowledged_withdrawals([record.key])
 
     def _hand_over(self, key: PackedKey, *, gained: Iterable[str], lost: Iterable[str]) -> None:
         record = self._own[key]
         for name in lost:
-            if name in self._accounts:
-                self._accounts[name].forget(record, self._boot)
+            if name in self._deliveries:
+                self._deliveries[name].remove_record(record, self._boot)
         for name in gained:
             if not record.is_withdrawn:
-                self._accounts[name].learn(record, self._boot)
+                self._deliveries[name].add_record(record, self._boot)
                 self.moved += name != self._name
 
-    def _owe_all(self, owners: Collection[str]) -> None:
+    def _queue_all(self, owners: Collection[str]) -> None:
         for key in self._own:
             for name in self._ring.preference_list(token_of(key)):
                 if name in owners:
-                    self._accounts[name].pending[key] = None
+                    self._deliveries[name].pending[key] = None
 
-    def _tell(self, owner: str, account: OwnerAccount, now: float) -> OutgoingAdvertise:
+    def _build_message(self, owner: str, delivery: OwnerDelivery, now: float) -> OutgoingAdvertise:
         self._next_id += 1
-        keys = account.next_batch(self._next_id, self._own)
+        keys = delivery.next_batch(self._next_id, self._own)
         records = tuple(self._own[key] for key in keys)
         closing = None
-        if account.in_flight is not None and account.in_flight.has_closing:
-            closing = Closing(self._ring.epoch, account.summary, account.round_sequence)
+        if delivery.in_flight is not None and delivery.in_flight.ends_sync:
+            closing = Closing(self._ring.epoch, delivery.summary, delivery.round_sequence)
         is_long = sum(map(record_bytes, records)) > self._max_records_bytes
-        by_stream = is_long or account.failures >= STREAM_AFTER_FAILURES
-        if account.in_flight is not None:
-            account.in_flight.by_stream = by_stream
-        self._due(owner, now + (BATCH_TIMEOUT if by_stream else ACK_TIMEOUT))
+        by_stream = is_long or delivery.failures >= STREAM_AFTER_FAILURES
+        if delivery.in_flight is not None:
+            delivery.in_flight.by_stream = by_stream
+        self._schedule_at(owner, now + (BATCH_TIMEOUT if by_stream else ACK_TIMEOUT))
         return OutgoingAdvertise(
-            owner, Advertise(self._next_id, self._boot, account.round, records, closing), by_stream
+            owner, Advertise(self._next_id, self._boot, delivery.round, records, closing), by_stream
         )
 
     def _drop_acknowledged_withdrawals(self, keys: Iterable[PackedKey]) -> None:
@@ -316,65 +316,65 @@ class Advertisement:
             record = self._own.get(key)
             if record is None or not record.is_withdrawn:
                 continue
-            owners = [self._accounts[name] for name in self._ring.preference_list(token_of(key))]
-            if not any(account.owes(key) for account in owners):
+            owners = [self._deliveries[name] for name in self._ring.preference_list(token_of(key))]
+            if not any(delivery.is_unacknowledged(key) for delivery in owners):
                 del self._own[key]
 
-    def _spread(self, owner: str, now: float) -> None:
+    def _schedule_with_jitter(self, owner: str, now: float) -> None:
         """Schedule a ring owner's pending records and an end-of-sync marker, after a random delay."""
-        account = self._accounts[owner]
-        account.must_close = True
-        if account.in_flight is None:
+        delivery = self._deliveries[owner]
+        delivery.must_end_sync = True
+        if delivery.in_flight is None:
             pause = 0.0 if owner == self._name else self._rng.uniform(0.0, self._spread_interval)
             self._timers.set_earlier(owner, now + pause)
 
-    def _mark(self, owner: str, now: float) -> None:
+    def _schedule_soon(self, owner: str, now: float) -> None:
         """Schedule a prompt send to a ring owner, unless an acknowledgement or retry is pending.
 
         This overrides the random delay after a ring change. This node may have the only copy of a blob that
         it just pulled, and until the record arrives the owner would report that no node has the blob.
         """
-        account = self._accounts[owner]
+        delivery = self._deliveries[owner]
         # A retry that found nothing to send leaves failures above 0 but no timer.
-        is_waiting = account.in_flight is not None or (account.failures > 0 and self._timers.has(owner))
+        is_waiting = delivery.in_flight is not None or (delivery.failures > 0 and self._timers.has(owner))
         if not is_waiting:
             self._timers.set_earlier(owner, now + COALESCE_INTERVAL)
         self._stale_notes[owner] = None
 
-    def _reschedule(self, owner: str, account: OwnerAccount, now: float) -> None:
+    def _reschedule(self, owner: str, delivery: OwnerDelivery, now: float) -> None:
         self._timers.clear(owner)
         self._stale_notes[owner] = None
-        if account.pending:
-            self._due(owner, now + COALESCE_INTERVAL)
-        elif account.must_close:
-            self._due(owner, max(now + COALESCE_INTERVAL, account.resync_at))
+        if delivery.pending:
+            self._schedule_at(owner, now + COALESCE_INTERVAL)
+        elif delivery.must_end_sync:
+            self._schedule_at(owner, max(now + COALESCE_INTERVAL, delivery.resync_at))
 
-    def _due(self, owner: str, at: float) -> None:
+    def _schedule_at(self, owner: str, at: float) -> None:
         self._timers.set(owner, at)
         self._stale_notes[owner] = None
 
 
 @dataclass(slots=True)
-class Flight:
+class InFlightMessage:
     """A message that is not acknowledged yet."""
 
     id: int
     keys: dict[PackedKey, None]
-    has_closing: bool
+    ends_sync: bool
     by_stream: bool = False
     """Whether the message was sent over TCP, which can take much longer than UDP."""
 
 
 @dataclass(slots=True)
-class OwnerAccount:
+class OwnerDelivery:
     """The records that are queued for one ring owner, or sent to it but not yet acknowledged."""
 
     pending: dict[PackedKey, None] = field(default_factory=dict)
-    must_close: bool = False
+    must_end_sync: bool = False
     """Whether the end-of-sync marker (`Closing`) still has to be sent."""
-    closes_again_until: float = 0.0
+    repeat_end_until: float = 0.0
     """Until this time, each ring change resends the end-of-sync marker, which is valid for one ring only."""
-    in_flight: Flight | None = None
+    in_flight: InFlightMessage | None = None
     failures: int = 0
     round: int = 0
     round_sequence: int = 0
@@ -386,25 +386,25 @@ class OwnerAccount:
     """The checksum of all records that the ring owner should have, including undelivered ones."""
 
     @property
-    def is_clean(self) -> bool:
+    def is_in_sync(self) -> bool:
         """Whether the ring owner has acknowledged all records, and nothing remains to be sent."""
-        return not self.pending and not self.must_close and self.in_flight is None
+        return not self.pending and not self.must_end_sync and self.in_flight is None
 
-    def owes(self, key: PackedKey) -> bool:
+    def is_unacknowledged(self, key: PackedKey) -> bool:
         """Return whether a key's latest record is unacknowledged."""
         return key in self.pending or (self.in_flight is not None and key in self.in_flight.keys)
 
-    def tells(self, key: PackedKey) -> bool:
+    def delivers_promptly(self, key: PackedKey) -> bool:
         """Return whether the ring owner has a key's latest record, or should get it within a round trip."""
         is_prompt = self.failures == 0 and (self.in_flight is None or not self.in_flight.by_stream)
-        return is_prompt or not self.owes(key)
+        return is_prompt or not self.is_unacknowledged(key)
 
-    def learn(self, record: Record, boot: int) -> None:
+    def add_record(self, record: Record, boot: int) -> None:
         """Queue a record for this ring owner, which has just become responsible for the record's key."""
         self.summary = self.summary.with_change(old=None, new=record, boot=boot)
         self.pending[record.key] = None
 
-    def forget(self, record: Record, boot: int) -> None:
+    def remove_record(self, record: Record, boot: int) -> None:
         """Stop tracking a record for this ring owner, which is no longer responsible for the record's key."""
         self.summary = self.summary.with_change(old=record, new=None, boot=boot)
         self.pending.pop(record.key, None)
@@ -426,15 +426,15 @@ class OwnerAccount:
         is_last = len(keys) == len(self.pending)
         for key in keys:
             del self.pending[key]
-        self.in_flight = Flight(id_, keys, self.must_close and is_last)
-        self.must_close = self.must_close and not is_last
+        self.in_flight = InFlightMessage(id_, keys, self.must_end_sync and is_last)
+        self.must_end_sync = self.must_end_sync and not is_last
         return list(keys)
 
     def requeue(self, own: Mapping[PackedKey, Record]) -> None:
         """Requeue the keys of a message that was not delivered."""
-        flight = self.in_flight
-        if flight is not None:
+        sent = self.in_flight
+        if sent is not None:
             self.in_flight = None
             self.failures += 1
-            self.must_close = self.must_close or flight.has_closing
-            self.pending.update((key, None) for key in flight.keys if key in own)
+            self.must_end_sync = self.must_end_sync or sent.ends_sync
+            self.pending.update((key, None) for key in sent.keys if key in own)

@@ -37,13 +37,13 @@ from spegel_gossip.swim.names import name_hash
 YOUNG_INTERVAL: Final = 30.0
 """Seconds after a join or ring change at which this node assumes that all advertisements have arrived."""
 
-Found = Sequence[tuple[Holder, Record]]
-Named = Sequence[tuple[Holder, Record, PackedKey]]
+HolderRecords = Sequence[tuple[Holder, Record]]
+TagRecords = Sequence[tuple[Holder, Record, PackedKey]]
 
-DescribeSpread = Callable[[PackedKey, str, float, int], Spreading | None]
+DescribeSwarm = Callable[[PackedKey, str, float, int], Spreading | None]
 """Returns a blob's downloads in progress, for `explain`. Arguments: key, requester, now, unix_ms."""
 
-NoteHolder = Callable[[PackedKey, str, float], None]
+OnHolder = Callable[[PackedKey, str, float], None]
 """Called with (key, member name, now) when a member advertises a complete copy, possibly repeatedly."""
 
 
@@ -56,18 +56,18 @@ class KeyOwner:
         self.shard = Shard(roster.name)
         self._rng = rng
         self._awaited = AwaitedHolders(roster.name, rings)
-        self.describe_spread: DescribeSpread = lambda *_: None
+        self.describe_swarm: DescribeSwarm = lambda *_: None
         """Describes a blob's downloads in progress.
 
         The swarm engine, which tracks them, sets this callback.
         """
-        self.note_holder: NoteHolder = lambda _key, _name, _now: None
+        self.on_holder: OnHolder = lambda _key, _name, _now: None
         """Lets the swarm know that a member has a blob and no longer needs a source."""
 
     def member_alive(self, name: str, boot: int, zone: str, now: float, *, is_new_boot: bool) -> None:
         """Include a live member in lookup results. If it has just started, wait for its advertisements."""
         self.shard.member_alive(name, boot, zone, now)
-        if is_new_boot and not self.shard.has_closed(name, boot):
+        if is_new_boot and not self.shard.has_synced(name, boot):
             self._awaited.member_joined(name, now)
 
     def member_gone(self, name: str, now: float) -> None:
@@ -84,16 +84,16 @@ class KeyOwner:
         status = self.shard.advertised(sender, message, now)
         for record in message.records:
             if record.kind == RecordKind.COMPLETE and self.shard.has_record(sender, record.key):
-                self.note_holder(record.key, sender, now)
+                self.on_holder(record.key, sender, now)
         if message.closing is not None and self._roster.boot_of(sender) in {None, message.boot}:
-            self._awaited.member_closed(sender, message.closing.epoch)
+            self._awaited.member_synced(sender, message.closing.epoch)
         return status
 
     def answer(
         self,
-        asked: QuestionKey,
+        queried: QuestionKey,
         purpose: int,
-        asker: str,
+        requester: str,
         owners: Sequence[str],
         own: Record | None,
         now: float,
@@ -105,23 +105,23 @@ class KeyOwner:
         being one of them, when rings differ or the owners do not respond. It then lists itself if it holds
         the key, using its own record `own`.
         """
-        key, is_explained = asked.key, purpose == AskedFor.EXPLAIN
+        key, is_explained = queried.key, purpose == AskedFor.EXPLAIN
         purged_at_ms = self._purges.purged_at_ms(key, now)
-        found: Found = list(self.shard.live_records(key, now))
+        found: HolderRecords = list(self.shard.live_records(key, now))
         digest, observed_at_ms, spreading = None, 0, None
         namings: tuple[Naming, ...] = ()
         if is_tag(key):
-            named = _credible(found, unix_ms, purged_at_ms)
-            namings = _namings(named) if is_explained else ()
-            digest, observed_at_ms, found = _newest(named)
+            records = _valid_tag_records(found, unix_ms, purged_at_ms)
+            namings = _tag_versions(records) if is_explained else ()
+            digest, observed_at_ms, found = _newest(records)
         elif is_explained:
-            spreading = self.describe_spread(key, asker, now, unix_ms)
-        found = [(holder, record) for holder, record in found if holder.name != asker]
-        zone = self._roster.zones.get(asker, "")
+            spreading = self.describe_swarm(key, requester, now, unix_ms)
+        found = [(holder, record) for holder, record in found if holder.name != requester]
+        zone = self._roster.zones.get(requester, "")
         answer = KeyAnswer(
             is_young=self._awaited.is_young(token_of(key), now),
-            has_same_view=self._roster.name in owners and view_of(owners) == asked.view,
-            holders=self._some(found, zone),
+            has_same_view=self._roster.name in owners and view_of(owners) == queried.view,
+            holders=self._sample_holders(found, zone),
             size=max((record.size for _, record in found), default=0),
             digest=digest,
             observed_at_ms=observed_at_ms,
@@ -146,7 +146,7 @@ class KeyOwner:
         holders = self.shard.hidden_holders(key, now)
         return tuple(name_hash(holder.name) for holder in holders[:MAX_HOLDERS_ANSWERED])
 
-    def _some(self, found: Found, zone: str) -> tuple[int, ...]:
+    def _sample_holders(self, found: HolderRecords, zone: str) -> tuple[int, ...]:
         """Return the name hashes of a random sample of a key's holders, those in `zone` first."""
         # Sample at random, so that a thousand requesters do not all get the same 64 holders.
         holders = [holder for holder, record in found if record.kind == RecordKind.COMPLETE]
@@ -164,7 +164,7 @@ class _Awaited:
     """A member whose advertisements may be incomplete."""
 
     until: float
-    closed_epoch: int | None = None
+    synced_epoch: int | None = None
     """The ring epoch (version) for which the member last finished advertising, if any."""
 
 
@@ -174,50 +174,50 @@ class AwaitedHolders:
     def __init__(self, name: str, rings: RingHistory) -> None:
         self._name = name
         self._rings = rings
-        self._unclosed: dict[str, _Awaited] = {}
+        self._unsynced: dict[str, _Awaited] = {}
         self._epoch = 0
 
     def member_joined(self, name: str, now: float) -> None:
         """Start waiting for a new member's advertisements."""
-        self._unclosed.pop(name, None)
-        self._unclosed[name] = _Awaited(now + YOUNG_INTERVAL)
+        self._unsynced.pop(name, None)
+        self._unsynced[name] = _Awaited(now + YOUNG_INTERVAL)
 
-    def member_closed(self, name: str, epoch: int) -> None:
+    def member_synced(self, name: str, epoch: int) -> None:
         """Record that a member has finished advertising for the ring with this epoch (version).
 
         The wait ends only once the local ring has the same epoch. With a different ring, the member may have
         skipped keys that this node owns.
         """
-        awaited = self._unclosed.get(name)
+        awaited = self._unsynced.get(name)
         if awaited is not None:
-            awaited.closed_epoch = epoch
-            self._drop_closed()
+            awaited.synced_epoch = epoch
+            self._drop_synced()
 
     def member_gone(self, name: str) -> None:
         """Stop waiting for a member that died or left."""
-        self._unclosed.pop(name, None)
+        self._unsynced.pop(name, None)
 
     def ring_changed(self, epoch: int) -> None:
         """Stop waiting for the members that have already finished advertising for the new ring."""
         self._epoch = epoch
-        self._drop_closed()
+        self._drop_synced()
 
     def is_young(self, token: int, now: float) -> bool:
         """Return whether this node may still be missing records for the key at ring position `token`."""
-        while self._unclosed:
+        while self._unsynced:
             # Entries are in join order, so the first one expires first.
-            name, awaited = next(iter(self._unclosed.items()))
+            name, awaited = next(iter(self._unsynced.items()))
             if awaited.until > now:
                 return True
-            del self._unclosed[name]
+            del self._unsynced[name]
         return self._rings.has_gained(self._name, token, now - YOUNG_INTERVAL)
 
-    def _drop_closed(self) -> None:
-        for name in [name for name, awaited in self._unclosed.items() if awaited.closed_epoch == self._epoch]:
-            del self._unclosed[name]
+    def _drop_synced(self) -> None:
+        for name in [name for name, awaited in self._unsynced.items() if awaited.synced_epoch == self._epoch]:
+            del self._unsynced[name]
 
 
-def _credible(found: Found, unix_ms: int, purged_at_ms: int) -> Named:
+def _valid_tag_records(found: HolderRecords, unix_ms: int, purged_at_ms: int) -> TagRecords:
     """Return a tag's valid records: those that are neither dated in the future nor purged."""
     return [
         (holder, record, record.digest)
@@ -229,32 +229,36 @@ def _credible(found: Found, unix_ms: int, purged_at_ms: int) -> Named:
     ]
 
 
-def _namings(named: Named) -> tuple[Naming, ...]:
+def _tag_versions(records: TagRecords) -> tuple[Naming, ...]:
     """Return the digests that nodes advertise for a tag, newest first and at most `MAX_NAMINGS`."""
     by_digest: dict[PackedKey, list[tuple[int, str]]] = {}
-    for holder, record, digest in named:
+    for holder, record, digest in records:
         by_digest.setdefault(digest, []).append((record.observed_at_ms, holder.name))
     namings = [
         Naming(
             digest,
-            max(said)[0],
-            tuple(name_hash(name) for _, name in sorted(said, reverse=True)[:MAX_NAMING_HOLDERS]),
+            max(reports)[0],
+            tuple(name_hash(name) for _, name in sorted(reports, reverse=True)[:MAX_NAMING_HOLDERS]),
         )
-        for digest, said in by_digest.items()
+        for digest, reports in by_digest.items()
     ]
-    namings.sort(key=lambda naming: (-naming.observed_at_ms, naming.digest))
+    namings.sort(key=lambda version: (-version.observed_at_ms, version.digest))
     return tuple(namings[:MAX_NAMINGS])
 
 
-def _newest(named: Named) -> tuple[PackedKey | None, int, Found]:
+def _newest(records: TagRecords) -> tuple[PackedKey | None, int, HolderRecords]:
     """Return the digest that the registry last returned for a tag, that time, and the digest's holders.
 
     Ties, including unknown times, go to the digest with the most holders and then to the smaller digest, so
     that all owners agree.
     """
-    if not named:
+    if not records:
         return None, 0, []
-    observed_at_ms = max(record.observed_at_ms for _, record, _ in named)
-    votes = Counter(digest for _, record, digest in named if record.observed_at_ms == observed_at_ms)
+    observed_at_ms = max(record.observed_at_ms for _, record, _ in records)
+    votes = Counter(digest for _, record, digest in records if record.observed_at_ms == observed_at_ms)
     newest = min(votes, key=lambda digest: (-votes[digest], digest))
-    return newest, observed_at_ms, [(holder, record) for holder, record, digest in named if digest == newest]
+    return (
+        newest,
+        observed_at_ms,
+        [(holder, record) for holder, record, digest in records if digest == newest],
+    )

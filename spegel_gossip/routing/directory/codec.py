@@ -99,7 +99,7 @@ def packed_key(value: object) -> PackedKey:
 def encode(message: Message) -> bytes:
     match message:
         case Advertise(id_, boot, round_, records, closing):
-            last = None if closing is None else _closing_fields(closing)
+            last = None if closing is None else _end_of_sync_fields(closing)
             fields = [boot, round_, [_record_fields(record) for record in records], last]
             return pack(DirectoryKind.ADVERTISE, id_, fields)
         case Receipt(id_, status):
@@ -107,7 +107,9 @@ def encode(message: Message) -> bytes:
         case Resync(id_, boot):
             return pack(DirectoryKind.RESYNC, id_, [boot])
         case OwnerQuestion(id_, purpose, keys):
-            return pack(DirectoryKind.QUESTION, id_, [purpose, [[asked.key, asked.view] for asked in keys]])
+            return pack(
+                DirectoryKind.QUESTION, id_, [purpose, [[queried.key, queried.view] for queried in keys]]
+            )
         case OwnerAnswer(id_, epoch, answers):
             return pack(DirectoryKind.ANSWER, id_, [epoch, [_answer_fields(answer) for answer in answers]])
         case Miss(id_, key, holder):
@@ -128,7 +130,7 @@ def encode_answer_within(answer: OwnerAnswer, max_bytes: int) -> bytes:
     encoded = encode(answer)
     while len(encoded) > max_bytes and limit > 1:
         limit //= 2
-        answer = replace(answer, answers=tuple(_naming_fewer(result, limit) for result in answer.answers))
+        answer = replace(answer, answers=tuple(_truncate(result, limit) for result in answer.answers))
         encoded = encode(answer)
     while len(encoded) > max_bytes and answer.answers:
         answer = replace(answer, answers=answer.answers[:-1])
@@ -136,15 +138,17 @@ def encode_answer_within(answer: OwnerAnswer, max_bytes: int) -> bytes:
     return encoded
 
 
-def _naming_fewer(one: KeyAnswer, limit: int) -> KeyAnswer:
+def _truncate(answer: KeyAnswer, limit: int) -> KeyAnswer:
     return replace(
-        one,
-        holders=one.holders[:limit],
-        namings=tuple(replace(each, holders=each.holders[:limit]) for each in one.namings[:limit]),
-        hidden=one.hidden[:limit],
+        answer,
+        holders=answer.holders[:limit],
+        namings=tuple(
+            replace(version, holders=version.holders[:limit]) for version in answer.namings[:limit]
+        ),
+        hidden=answer.hidden[:limit],
         spreading=None
-        if one.spreading is None
-        else replace(one.spreading, arrivals=one.spreading.arrivals[:limit]),
+        if answer.spreading is None
+        else replace(answer.spreading, arrivals=answer.spreading.arrivals[:limit]),
     )
 
 
@@ -188,7 +192,7 @@ def _decode_advertise(id_: int, fields: Sequence[object]) -> Message:
         integer(boot, U64),
         integer(round_, U32),
         tuple(_record(item) for item in packed),
-        None if closing is None else _closing(closing),
+        None if closing is None else _end_of_sync(closing),
     )
 
 
@@ -200,16 +204,16 @@ def _decode_resync(id_: int, fields: Sequence[object]) -> Message:
     return Resync(id_, integer(array(fields, at_least=1)[0], U64))
 
 
-def _decode_question(id_: int, fields: Sequence[object]) -> Message:
+def _decode_lookup_request(id_: int, fields: Sequence[object]) -> Message:
     purpose, keys, *_ = array(fields, at_least=2)
-    asked = []
+    queried = []
     for item in array(keys, at_most=MAX_QUESTION_KEYS):
         key, view, *_ = array(item, at_least=2)
-        asked.append(QuestionKey(packed_key(key), integer(view, U64)))
-    return OwnerQuestion(id_, integer(purpose, U8), tuple(asked))
+        queried.append(QuestionKey(packed_key(key), integer(view, U64)))
+    return OwnerQuestion(id_, integer(purpose, U8), tuple(queried))
 
 
-def _decode_answer(id_: int, fields: Sequence[object]) -> Message:
+def _decode_lookup_response(id_: int, fields: Sequence[object]) -> Message:
     epoch, answers, *_ = array(fields, at_least=2)
     decoded = tuple(_key_answer(item) for item in array(answers, at_most=MAX_QUESTION_KEYS))
     return OwnerAnswer(id_, integer(epoch, U64), decoded)
@@ -236,8 +240,8 @@ _DECODERS: Final[dict[int, Callable[[int, Sequence[object]], Message]]] = {
     DirectoryKind.ADVERTISE: _decode_advertise,
     DirectoryKind.ACK: _decode_ack,
     DirectoryKind.RESYNC: _decode_resync,
-    DirectoryKind.QUESTION: _decode_question,
-    DirectoryKind.ANSWER: _decode_answer,
+    DirectoryKind.QUESTION: _decode_lookup_request,
+    DirectoryKind.ANSWER: _decode_lookup_response,
     DirectoryKind.MISS: _decode_miss,
     DirectoryKind.RECHECK: _decode_recheck,
     DirectoryKind.PURGE: _decode_purge,
@@ -264,11 +268,11 @@ def _record(value: object) -> Record:
     )
 
 
-def _closing_fields(closing: Closing) -> list[object]:
+def _end_of_sync_fields(closing: Closing) -> list[object]:
     return [closing.epoch, closing.summary.count, closing.summary.xor, closing.last_sequence]
 
 
-def _closing(value: object) -> Closing:
+def _end_of_sync(value: object) -> Closing:
     epoch, count, xor, last, *_ = array(value, at_least=4)
     summary = Summary(integer(count, U32), integer(xor, U64))
     return Closing(integer(epoch, U64), summary, integer(last, U64))
@@ -283,11 +287,12 @@ def _answer_fields(answer: KeyAnswer) -> list[object]:
         fields += [answer.digest, answer.observed_at_ms]
     if is_explained:
         namings = [
-            [naming.digest, naming.observed_at_ms, _pack_hashes(naming.holders)] for naming in answer.namings
+            [version.digest, version.observed_at_ms, _pack_hashes(version.holders)]
+            for version in answer.namings
         ]
         fields += [namings, _pack_hashes(answer.hidden), answer.purged_at_ms]
     if answer.spreading is not None:
-        fields.append(_spreading_fields(answer.spreading))
+        fields.append(_swarm_fields(answer.spreading))
     return fields
 
 
@@ -302,14 +307,14 @@ def _key_answer(value: object) -> KeyAnswer:
         size=integer(fields[3], U64),
         digest=digest,
         observed_at_ms=0 if digest is None else integer(fields[5], U64),
-        namings=_namings(fields[6]) if len(fields) > _EXPLAINED_FIELDS else (),
+        namings=_tag_versions(fields[6]) if len(fields) > _EXPLAINED_FIELDS else (),
         hidden=_unpack_hashes(fields[7]) if len(fields) > _EXPLAINED_FIELDS else (),
         purged_at_ms=integer(fields[8], U64) if len(fields) > _EXPLAINED_FIELDS else 0,
-        spreading=_spreading(fields[9]) if len(fields) > _EXPLAINED_FIELDS + 1 else None,
+        spreading=_swarm_state(fields[9]) if len(fields) > _EXPLAINED_FIELDS + 1 else None,
     )
 
 
-def _namings(value: object) -> tuple[Naming, ...]:
+def _tag_versions(value: object) -> tuple[Naming, ...]:
     namings = []
     for item in array(value, at_most=MAX_NAMINGS):
         digest, observed_at_ms, holders, *_ = array(item, at_least=3)
@@ -318,7 +323,7 @@ def _namings(value: object) -> tuple[Naming, ...]:
     return tuple(namings)
 
 
-def _spreading_fields(spreading: Spreading) -> list[object]:
+def _swarm_fields(spreading: Spreading) -> list[object]:
     arrivals = [
         [arrival.holder, arrival.offset, arrival.total, arrival.lease_age_ms, arrival.parent]
         for arrival in spreading.arrivals
@@ -330,7 +335,7 @@ def _spreading_fields(spreading: Spreading) -> list[object]:
     return fields
 
 
-def _spreading(value: object) -> Spreading:
+def _swarm_state(value: object) -> Spreading:
     packed, receivers, waiting, _, *advice = array(value, at_least=4)
     arrivals = []
     for item in array(packed, at_most=MAX_ARRIVALS_TOLD):

@@ -13,7 +13,7 @@ from typing import Final
 
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL, Advertisement
-from spegel_gossip.routing.directory.answering import DescribeSpread, KeyOwner, NoteHolder
+from spegel_gossip.routing.directory.answering import DescribeSwarm, KeyOwner, OnHolder
 from spegel_gossip.routing.directory.codec import decode_untrusted, encode, encode_answer_within
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.keys import PackedKey, is_tag, token_of
@@ -108,10 +108,10 @@ class Directory:
         is_new_boot, changes_ring = self._roster.put(name, boot, zone)
         self._answering.member_alive(name, boot, zone, now, is_new_boot=is_new_boot)
         if changes_ring:
-            self._want_ring_change(now)
+            self._schedule_ring_change(now)
         if is_new_boot:
             owned = [key for key in self.purges.known(now) if self.name in self.owners(key)]
-            self.purges.owe((name,), owned, now, delay=0.0)
+            self.purges.enqueue((name,), owned, now, delay=0.0)
 
     def member_gone(self, name: str, now: float) -> None:
         """Remove a member that died or left, and exclude it from lookup results."""
@@ -119,7 +119,7 @@ class Directory:
             return
         self._answering.member_gone(name, now)
         self.purges.member_gone(name)
-        self._want_ring_change(now)
+        self._schedule_ring_change(now)
 
     @property
     def members(self) -> Mapping[str, str]:
@@ -147,11 +147,11 @@ class Directory:
         self._ring = change.after
         self._answering.ring_changed(change, now)
         self._advertisement.ring_changed(change, now)
-        self._advertisement.renewed([name for name in self._roster.take_renewed() if name in before], now)
+        self._advertisement.restarted([name for name in self._roster.take_restarted() if name in before], now)
         self._ring_changed_at = now
         self._ring_change_at = None
         if self._ring.zones != self.members:
-            self._want_ring_change(now)
+            self._schedule_ring_change(now)
 
     def change_ring(self, ring: Ring, now: float) -> None:
         """Prepare and apply a ring change in one step."""
@@ -191,24 +191,28 @@ class Directory:
 
         `at_ms` is the current Unix time, corrected for this node's clock offset from the cluster.
         """
-        if self._take_purge(PurgeItem(key, at_ms), now, self.purges.by_own_clock(at_ms)):
-            self._tell_all(key, now, delay=0.0)
+        if self._apply_purge(PurgeItem(key, at_ms), now, self.purges.by_own_clock(at_ms)):
+            self._broadcast_purge(key, now, delay=0.0)
 
     def recall_purge(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> None:
         """Restore a tag purge that was saved before a restart."""
-        self._take_purge(PurgeItem(key, at_ms), now, unix_ms)
+        self._apply_purge(PurgeItem(key, at_ms), now, unix_ms)
 
     def has_advertised(self, key: PackedKey, *, to: str = "") -> bool:
         """Return whether this node advertises a key.
 
         With `to`, also require that the named ring owner has the record or is about to receive it.
         """
-        return self._advertisement.tells(to, key) if to else self._advertisement.held_record(key) is not None
+        return (
+            self._advertisement.delivers_promptly(to, key)
+            if to
+            else self._advertisement.held_record(key) is not None
+        )
 
     def counts(self) -> EngineCounts:
-        told = self._advertisement
-        refused = self._shard.refused + told.refused
-        return EngineCounts(self._shard.counts(), told.held, told.moved, refused, self._resyncs_requested)
+        sent = self._advertisement
+        refused = self._shard.refused + sent.refused
+        return EngineCounts(self._shard.counts(), sent.held, sent.moved, refused, self._resyncs_requested)
 
     # Requester.
 
@@ -228,20 +232,20 @@ class Directory:
 
     def question(self, key: PackedKey, purpose: AskedFor) -> tuple[int, bytes]:
         """Build a lookup request for a key's owner. Return it with the id that the response will carry."""
-        asked = QuestionKey(key, view_of(self.owners(key)))
+        queried = QuestionKey(key, view_of(self.owners(key)))
         self._next_id += 1
-        return self._next_id, encode(OwnerQuestion(self._next_id, purpose, (asked,)))
+        return self._next_id, encode(OwnerQuestion(self._next_id, purpose, (queried,)))
 
     def ask_self(
         self, key: PackedKey, now: float, unix_ms: int, purpose: AskedFor = AskedFor.READ
     ) -> KeyAnswer:
         """Answer a lookup from the records stored on this node, without sending a request."""
-        asked = QuestionKey(key, view_of(self.owners(key)))
-        return self._answer_key(asked, purpose, self.name, now, unix_ms)
+        queried = QuestionKey(key, view_of(self.owners(key)))
+        return self._answer_key(queried, purpose, self.name, now, unix_ms)
 
-    def attach_swarm(self, describe: DescribeSpread, note_holder: NoteHolder) -> None:
+    def attach_swarm(self, describe: DescribeSwarm, on_holder: OnHolder) -> None:
         """Register the swarm's callbacks for describing a blob's transfers and learning of new holders."""
-        self._answering.describe_spread, self._answering.note_holder = describe, note_holder
+        self._answering.describe_swarm, self._answering.on_holder = describe, on_holder
 
     def name_of(self, hashed: int) -> str | None:
         """Return the live member whose name has this hash."""
@@ -286,7 +290,7 @@ class Directory:
             case Recheck(_, key):
                 self._recheck(key)
             case Purge(id_, items):
-                are_known = [self._hear_purge(item, now, unix_ms) for item in items]
+                are_known = [self._receive_purge(item, now, unix_ms) for item in items]
                 return encode(Receipt(id_, ReceiptStatus.OK if all(are_known) else ReceiptStatus.REFUSED))
         return None
 
@@ -323,9 +327,9 @@ class Directory:
     def handle_timer(self, now: float) -> None:
         """Run every timer that is due at `now`."""
         self._shard.handle_timer(now)
-        for told in self.purges.handle_timer(now, self._next_id + 1):
-            self._next_id = told.message.id
-            self._outbox.append(Outgoing(told.to, told.message.id, encode(told.message), told.by_stream))
+        for sent in self.purges.handle_timer(now, self._next_id + 1):
+            self._next_id = sent.message.id
+            self._outbox.append(Outgoing(sent.to, sent.message.id, encode(sent.message), sent.by_stream))
         for advert in self._advertisement.handle_timer(now):
             if advert.owner == self.name:
                 status = self._answering.advertised(self.name, advert.message, now)
@@ -357,32 +361,34 @@ class Directory:
         """Return and clear the changed record checksums for SWIM pings, as (member, payload) pairs."""
         return self._advertisement.notes()
 
-    def _answer(self, question: OwnerQuestion, asker: str, now: float, unix_ms: int) -> bytes:
+    def _answer(self, question: OwnerQuestion, requester: str, now: float, unix_ms: int) -> bytes:
         answers = tuple(
-            self._answer_key(asked, question.purpose, asker, now, unix_ms) for asked in question.keys
+            self._answer_key(queried, question.purpose, requester, now, unix_ms) for queried in question.keys
         )
         return encode_answer_within(OwnerAnswer(question.id, self._ring.epoch, answers), self._max_datagram)
 
     def _answer_key(
-        self, asked: QuestionKey, purpose: int, asker: str, now: float, unix_ms: int
+        self, queried: QuestionKey, purpose: int, requester: str, now: float, unix_ms: int
     ) -> KeyAnswer:
-        own = None if asker == self.name else self._advertisement.held_record(asked.key)
-        return self._answering.answer(asked, purpose, asker, self.owners(asked.key), own, now, unix_ms)
+        own = None if requester == self.name else self._advertisement.held_record(queried.key)
+        return self._answering.answer(
+            queried, purpose, requester, self.owners(queried.key), own, now, unix_ms
+        )
 
-    def _hear_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
+    def _receive_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
         """Apply a tag purge received from a peer, and return whether the purge is in effect.
 
         If this node is a ring owner of the tag, it also forwards a new purge to all members.
         """
-        is_news = self._take_purge(item, now, unix_ms)
-        if is_news and self.name in self.owners(item.key):
-            self._tell_all(item.key, now, delay=OWNER_DELAY)
-        return is_news or self.purges.purged_at_ms(item.key, now) >= item.at_ms
+        is_new = self._apply_purge(item, now, unix_ms)
+        if is_new and self.name in self.owners(item.key):
+            self._broadcast_purge(item.key, now, delay=OWNER_DELAY)
+        return is_new or self.purges.purged_at_ms(item.key, now) >= item.at_ms
 
-    def _tell_all(self, key: PackedKey, now: float, *, delay: float) -> None:
-        self.purges.owe([name for name in self.members if name != self.name], (key,), now, delay=delay)
+    def _broadcast_purge(self, key: PackedKey, now: float, *, delay: float) -> None:
+        self.purges.enqueue([name for name in self.members if name != self.name], (key,), now, delay=delay)
 
-    def _take_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
+    def _apply_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
         if not is_tag(item.key) or not self.purges.add(item.key, item.at_ms, now, unix_ms):
             return False
         record = self._advertisement.records.get(item.key)
@@ -407,6 +413,6 @@ class Directory:
     def _send(self, to: str, message: Miss | Recheck | Resync) -> None:
         self._outbox.append(Outgoing(to, message.id, encode(message), by_stream=False))
 
-    def _want_ring_change(self, now: float) -> None:
+    def _schedule_ring_change(self, now: float) -> None:
         if self._ring_change_at is None:
             self._ring_change_at = max(now, self._ring_changed_at + RING_CHANGE_INTERVAL)

@@ -40,7 +40,7 @@ def view_of(owners: Sequence[str]) -> int:
     return int.from_bytes(hasher.digest(), "big")
 
 
-def reading_order(owners: Sequence[str], asker: str) -> tuple[str, ...]:
+def reading_order(owners: Sequence[str], requester: str) -> tuple[str, ...]:
     """Return the order in which to query a key's ring owners.
 
     The requester comes first if it is an owner, which saves a packet. Otherwise its name hash picks the
@@ -48,7 +48,7 @@ def reading_order(owners: Sequence[str], asker: str) -> tuple[str, ...]:
     """
     if not owners:
         return ()
-    first = owners.index(asker) if asker in owners else name_hash(asker) % len(owners)
+    first = owners.index(requester) if requester in owners else name_hash(requester) % len(owners)
     return (*owners[first:], *owners[:first])
 
 
@@ -59,7 +59,7 @@ class HedgedLookup:
         """`order` lists the key's live ring owners, in the order in which to query them."""
         self._order = tuple(order)
         self._started_at = now
-        self._asked: dict[str, None] = {}
+        self._queried: dict[str, None] = {}
         self._answered: dict[str, None] = {}
         self._failed: dict[str, None] = {}
         self._repeated = False
@@ -70,18 +70,18 @@ class HedgedLookup:
     @property
     def hedges(self) -> int:
         """The number of ring owners that were queried in addition to the first."""
-        return max(0, len(self._asked) - 1)
+        return max(0, len(self._queried) - 1)
 
     def owners_to_ask(self, now: float) -> list[str]:
         """Return the ring owners whose first request is now due, and mark them as queried."""
         owners = []
         due = 1 + sum(self._is_after(delay, now) for delay in HEDGE_AFTER)
         for owner in self._order:
-            if owner in self._asked:
+            if owner in self._queried:
                 continue
-            if self.outcome is not None or (len(self._asked) >= due and not self._wants_next):
+            if self.outcome is not None or (len(self._queried) >= due and not self._wants_next):
                 break
-            self._asked[owner] = None
+            self._queried[owner] = None
             self._wants_next = False
             owners.append(owner)
         return owners
@@ -91,12 +91,12 @@ class HedgedLookup:
         if self._repeated or not self._is_after(REPEAT_AFTER, now) or self.outcome is not None:
             return []
         self._repeated = True
-        return [owner for owner in self._asked if owner not in self._answered]
+        return [owner for owner in self._queried if owner not in self._answered]
 
     def next_timer_at(self) -> float:
         """Return the time of the next hedge, retry or timeout."""
-        asked = len(self._asked)
-        after = [delay for count, delay in enumerate(HEDGE_AFTER, 1) if asked <= count < len(self._order)]
+        queried = len(self._queried)
+        after = [delay for count, delay in enumerate(HEDGE_AFTER, 1) if queried <= count < len(self._order)]
         if not self._repeated:
             after.append(REPEAT_AFTER)
         after.append(LOOKUP_TIMEOUT)
@@ -110,7 +110,7 @@ class HedgedLookup:
 
     def failed(self, owner: str) -> None:
         """Record that a ring owner is unreachable, so that the next owner is queried immediately."""
-        if owner in self._asked and owner not in self._answered:
+        if owner in self._queried and owner not in self._answered:
             self._wants_next = True
             self._failed[owner] = None
             if all(name in self._answered or name in self._failed for name in self._order):

@@ -41,7 +41,7 @@ class Roster:
         self._zones: dict[str, str] = {name: zone}
         self._boots: dict[str, int] = {name: boot}
         self._names: dict[int, str] = {name_hash(name): name}
-        self._renewed: dict[str, None] = {}
+        self._restarted: dict[str, None] = {}
 
     @property
     def zones(self) -> Mapping[str, str]:
@@ -70,7 +70,7 @@ class Roster:
         """
         is_new_boot = self._boots.get(name) != boot
         if is_new_boot:
-            self._renewed[name] = None
+            self._restarted[name] = None
         changes_ring = is_new_boot or self._zones[name] != zone
         self._zones[name], self._boots[name] = zone, boot
         self._names[name_hash(name)] = name
@@ -84,10 +84,10 @@ class Roster:
         self._names.pop(name_hash(name), None)
         return True
 
-    def take_renewed(self) -> dict[str, None]:
+    def take_restarted(self) -> dict[str, None]:
         """Return and clear the members that joined or restarted, and so need this node's records again."""
-        renewed, self._renewed = self._renewed, {}
-        return renewed
+        restarted, self._restarted = self._restarted, {}
+        return restarted
 
 
 class RingChange:
@@ -103,20 +103,20 @@ class RingChange:
 
     def compare_batch(self) -> bool:
         """Compare the next batch of keys, and return whether any remain."""
-        burst = self._waiting[-COMPARE_BATCH:]
+        batch = self._waiting[-COMPARE_BATCH:]
         del self._waiting[-COMPARE_BATCH:]
-        self._look_at(burst)
+        self._compare(batch)
         return bool(self._waiting)
 
     def among(self, keys: Collection[PackedKey]) -> Iterator[tuple[PackedKey, Handover]]:
         """Yield those of `keys` whose owners change."""
-        self._look_at([key for key in keys if key not in self._seen])
+        self._compare([key for key in keys if key not in self._seen])
         for key in list(keys):
             handover = self._found.get(key)
             if handover is not None:
                 yield key, handover
 
-    def _look_at(self, keys: Iterable[PackedKey]) -> None:
+    def _compare(self, keys: Iterable[PackedKey]) -> None:
         by_token: dict[int, list[PackedKey]] = {}
         for key in keys:
             self._seen[key] = None

@@ -122,7 +122,7 @@ class Purges:
             del self._known[key]
         return {key: at_ms for key, (at_ms, _) in self._known.items()}
 
-    def owe(self, members: Iterable[str], keys: Iterable[PackedKey], now: float, *, delay: float) -> None:
+    def enqueue(self, members: Iterable[str], keys: Iterable[PackedKey], now: float, *, delay: float) -> None:
         """Queue purges for members, to be sent after `delay` plus jitter."""
         names, owed = list(members), dict.fromkeys(keys)
         for name in names if owed else ():

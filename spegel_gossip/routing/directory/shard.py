@@ -52,7 +52,7 @@ GONE_HOLDER_INTERVAL: Final = 600.0
 
 
 @dataclass(slots=True)
-class KeptRecord:
+class StoredRecord:
     """A stored record, with the state needed to resync it and to hide it from lookups."""
 
     record: Record
@@ -69,8 +69,8 @@ class Holder:
     boot: int
     zone: str = ""
     is_live: bool = False
-    has_closed: bool = False
-    entries: dict[PackedKey, KeptRecord] = field(default_factory=dict)
+    has_synced: bool = False
+    entries: dict[PackedKey, StoredRecord] = field(default_factory=dict)
     summary: Summary = field(default_factory=Summary)
     """The checksum of the member's records for keys that this node owns.
 
@@ -84,7 +84,7 @@ class Shard:
     def __init__(self, name: str) -> None:
         self._name = name
         self._holders: dict[str, Holder] = {}
-        self._by_key: dict[PackedKey, dict[str, KeptRecord]] = {}
+        self._by_key: dict[PackedKey, dict[str, StoredRecord]] = {}
         # Both are ordered by expiry, because new entries always expire last.
         self._foreign: dict[PackedKey, float] = {}
         self._gone: dict[str, float] = {}
@@ -128,7 +128,7 @@ class Shard:
                 del self._foreign[key]
             for name, entry in self._by_key[key].items():
                 old, new = (entry.record, None) if is_foreign else (None, entry.record)
-                self._count(self._holders[name], old=old, new=new)
+                self._update_summary(self._holders[name], old=old, new=new)
 
     def advertised(self, name: str, message: Advertise, now: float) -> ReceiptStatus:
         """Store the records that a member advertises. Reordered and duplicate messages are harmless."""
@@ -140,7 +140,7 @@ class Shard:
             self._put(holder, record, message.round, now)
         if message.closing is None:
             return ReceiptStatus.OK
-        return self._close(holder, message.closing, message.round)
+        return self._end_sync(holder, message.closing, message.round)
 
     def has_record(self, name: str, key: PackedKey) -> bool:
         """Return whether the named member currently advertises a key."""
@@ -152,10 +152,10 @@ class Shard:
         holder = self._holders.get(name)
         return Summary() if holder is None or boot not in {None, holder.boot} else holder.summary
 
-    def has_closed(self, name: str, boot: int) -> bool:
+    def has_synced(self, name: str, boot: int) -> bool:
         """Return whether a member has finished its initial advertisements in the process run `boot`."""
         holder = self._holders.get(name)
-        return holder is not None and holder.boot == boot and holder.has_closed
+        return holder is not None and holder.boot == boot and holder.has_synced
 
     def hide(self, key: PackedKey, name: str, now: float) -> bool:
         """Hide a member's record from lookups for `HIDDEN_INTERVAL`. Return whether it was visible before."""
@@ -226,7 +226,7 @@ class Shard:
             self._gone[name] = now + GONE_HOLDER_INTERVAL
         elif boot > holder.boot:
             self._drop_all(holder, list(holder.entries))
-            holder.boot, holder.has_closed = boot, False
+            holder.boot, holder.has_synced = boot, False
         return holder
 
     def _put(self, holder: Holder, record: Record, round_: int, now: float) -> None:
@@ -236,7 +236,7 @@ class Shard:
             if record.sequence <= entry.record.sequence:
                 return
             if self.owns(record.key):
-                self._count(holder, old=entry.record, new=record)
+                self._update_summary(holder, old=entry.record, new=record)
             self._kinds[entry.record.kind] -= 1
             entry.record, entry.hidden_until = record, 0.0
         else:
@@ -246,19 +246,19 @@ class Shard:
             if record.key not in self._by_key and not self._owns(record.key):
                 # The sender may have a newer ring than we do.
                 self._foreign[record.key] = now + FORMER_OWNER_INTERVAL
-            entry = KeptRecord(record, round_)
+            entry = StoredRecord(record, round_)
             self._by_key.setdefault(record.key, {})[holder.name] = entry
             holder.entries[record.key] = entry
             self._records += 1
             if record.key not in self._foreign:
-                self._count(holder, old=None, new=record)
+                self._update_summary(holder, old=None, new=record)
         self._kinds[record.kind] += 1
         if record.is_withdrawn:
             ends_at = now + TOMBSTONE_INTERVAL
             heapq.heappush(self._tombstones, (ends_at, holder.name, record.key, record.sequence))
 
-    def _close(self, holder: Holder, closing: Closing, round_: int) -> ReceiptStatus:
-        holder.has_closed = True
+    def _end_sync(self, holder: Holder, closing: Closing, round_: int) -> ReceiptStatus:
+        holder.has_synced = True
         if round_ > 0:
             self._drop_stale(holder, closing, round_)
         if closing.epoch == self._ring.epoch and closing.summary != holder.summary:
@@ -284,7 +284,7 @@ class Shard:
     def _drop(self, holder: Holder, key: PackedKey) -> None:
         entry = holder.entries.pop(key)
         if key not in self._foreign:
-            self._count(holder, old=entry.record, new=None)
+            self._update_summary(holder, old=entry.record, new=None)
         entries = self._by_key[key]
         del entries[holder.name]
         if not entries:
@@ -293,7 +293,7 @@ class Shard:
         self._records -= 1
         self._kinds[entry.record.kind] -= 1
 
-    def _count(self, holder: Holder, *, old: Record | None, new: Record | None) -> None:
+    def _update_summary(self, holder: Holder, *, old: Record | None, new: Record | None) -> None:
         holder.summary = holder.summary.with_change(old=old, new=new, boot=holder.boot)
 
     def _owns(self, key: PackedKey) -> bool:

@@ -71,8 +71,8 @@ async def test_a_pull_shows_a_bypass_when_the_configuration_is_not_visible(node,
 
     (finding,) = await node.problems()
     assert (finding.level, remedy in finding.remedy) == ("fail", True)
-    assert await node.use.obstacle("r.lab") is not None
-    assert await node.use.obstacle("other.lab") is None
+    assert await node.use.bypass_cause("r.lab") is not None
+    assert await node.use.bypass_cause("other.lab") is None
 
 
 async def test_a_request_overrules_the_prediction_that_no_mirror_is_configured(node):

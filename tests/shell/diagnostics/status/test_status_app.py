@@ -11,7 +11,12 @@ from prometheus_client import CollectorRegistry, Counter
 from quart_trio import QuartTrio
 
 from fakes.http_client import HttpClient
-from spegel_gossip.diagnostics.status.app import MAX_VIEWERS, SNAPSHOT_TIMEOUT, Live, create_status_app
+from spegel_gossip.diagnostics.status.app import (
+    MAX_VIEWERS,
+    SNAPSHOT_TIMEOUT,
+    EventStreams,
+    create_status_app,
+)
 from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.listeners import listen
@@ -179,9 +184,9 @@ async def test_the_event_stream_sends_changes_and_does_not_delay_shutdown(
 
     began_at = trio.current_time()
     stopping = trio.Event()
-    live = Live({"status": status, "members": members, "other": members}, stopping)
+    streams = EventStreams({"status": status, "members": members, "other": members}, stopping)
     events = []
-    async for event in live.events():
+    async for event in streams.events():
         events.append(event.decode().splitlines())
         if len(events) == 5:
             stopping.set()
@@ -191,15 +196,15 @@ async def test_the_event_stream_sends_changes_and_does_not_delay_shutdown(
 
 
 async def test_event_streams_are_limited() -> None:
-    live = Live({"members": members}, trio.Event())
+    streams = EventStreams({"members": members}, trio.Event())
     async with AsyncExitStack() as stack:
-        pages = [await stack.enter_async_context(aclosing(live.events())) for _ in range(MAX_VIEWERS + 2)]
+        pages = [await stack.enter_async_context(aclosing(streams.events())) for _ in range(MAX_VIEWERS + 2)]
 
         seen = [await anext(page, b"") for page in pages]
 
         assert [bool(event) for event in seen] == [True] * MAX_VIEWERS + [False] * 2
         await pages[0].aclose()
-        async with aclosing(live.events()) as page:
+        async with aclosing(streams.events()) as page:
             assert await anext(page)
 
 

@@ -154,9 +154,9 @@ def test_the_registry_is_not_blamed_if_a_holder_is_unreachable() -> None:
     slow["parts"][0]["holders"] = [{**c, "trouble": "it takes no connection", "remedy": "open TCP 1"}]
 
     # The node's own check gave the remedy, but did not say that this image is affected.
-    came, cause = image_findings(slow, {"open TCP 1"})
+    last_pull, cause = image_findings(slow, {"open TCP 1"})
 
-    assert (came.level, cause.remedy) == (Level.OK, "open TCP 1")
+    assert (last_pull.level, cause.remedy) == (Level.OK, "open TCP 1")
 
 
 def test_slow_unpacking_is_not_blamed_on_a_source() -> None:

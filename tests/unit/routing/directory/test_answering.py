@@ -39,9 +39,9 @@ def owner_with(*records: tuple[str, str, Record]) -> KeyOwner:
     return owner
 
 
-def ask(owner: KeyOwner, key: PackedKey, *, asker: str = "owner", now: float = 0.0) -> KeyAnswer:
-    asked = QuestionKey(key, view_of(("owner",)))
-    return owner.answer(asked, AskedFor.READ, asker, ("owner",), None, now, UNIX_MS)
+def ask(owner: KeyOwner, key: PackedKey, *, requester: str = "owner", now: float = 0.0) -> KeyAnswer:
+    queried = QuestionKey(key, view_of(("owner",)))
+    return owner.answer(queried, AskedFor.READ, requester, ("owner",), None, now, UNIX_MS)
 
 
 def blob(kind: int = RecordKind.COMPLETE, size: int = 5) -> Record:
@@ -65,7 +65,7 @@ def test_records_of_unknown_kinds_are_omitted() -> None:
 
 
 def test_the_requester_is_omitted_from_the_holders() -> None:
-    answer = ask(owner_with(("a", "", blob()), ("b", "", blob())), BLOB, asker="a")
+    answer = ask(owner_with(("a", "", blob()), ("b", "", blob())), BLOB, requester="a")
     assert set(answer.holders) == hashes("b")
 
 
@@ -115,5 +115,5 @@ def test_an_observation_from_the_future_is_refused() -> None:
 
 def test_the_requesters_own_record_can_be_the_newest() -> None:
     owner = owner_with(("a", "", tagged(OLD, 1_000)), ("b", "", tagged(NEW, 2_000)))
-    answer = ask(owner, TAG, asker="b")
+    answer = ask(owner, TAG, requester="b")
     assert (answer.digest, answer.holders) == (NEW, ())

@@ -30,9 +30,9 @@ def test_an_owner_is_young_until_all_members_finish_advertising() -> None:
     awaited = owner()
     awaited.member_joined("a", 0.0)
     awaited.member_joined("b", 1.0)
-    awaited.member_closed("a", ALONE.epoch)
+    awaited.member_synced("a", ALONE.epoch)
     assert awaited.is_young(TOKEN, 2.0)
-    awaited.member_closed("b", ALONE.epoch)
+    awaited.member_synced("b", ALONE.epoch)
     assert not awaited.is_young(TOKEN, 2.0)
 
 
@@ -68,7 +68,7 @@ def test_a_sync_for_another_ring_counts_once_the_rings_match() -> None:
     awaited = owner()
     joined = ring("me", "a")
     awaited.member_joined("a", 0.0)
-    awaited.member_closed("a", joined.epoch)
+    awaited.member_synced("a", joined.epoch)
     assert awaited.is_young(TOKEN, 1.0)
     awaited.ring_changed(joined.epoch)
     assert not awaited.is_young(TOKEN, 1.0)

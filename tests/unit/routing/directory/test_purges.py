@@ -60,7 +60,7 @@ def test_a_purge_is_corrected_for_local_clock_skew(days: int) -> None:
 def test_a_refused_purge_is_not_resent_and_stays_unacknowledged() -> None:
     known = purges()
     known.add(TAG, NOW_MS, 0.0, NOW_MS)
-    known.owe(["peer"], [TAG], 0.0, delay=0.0)
+    known.enqueue(["peer"], [TAG], 0.0, delay=0.0)
     (told,) = known.handle_timer(1.0, 100)
 
     assert known.acknowledged("peer", told.message.id, ReceiptStatus.REFUSED, 1.0)
@@ -69,11 +69,11 @@ def test_a_refused_purge_is_not_resent_and_stays_unacknowledged() -> None:
     assert known.next_timer_at() is None
     # A new purge is sent to the member again. A member that has left no longer counts.
     known.add(TAG, NOW_MS + 5, 2.0, NOW_MS + 5)
-    known.owe(["peer"], [TAG], 2.0, delay=0.0)
+    known.enqueue(["peer"], [TAG], 2.0, delay=0.0)
     (again,) = known.handle_timer(3.0, 200)
     assert known.acknowledged("peer", again.message.id, ReceiptStatus.OK, 3.0)
     assert known.owed(TAG) == 0
-    known.owe(["peer"], [TAG], 4.0, delay=0.0)
+    known.enqueue(["peer"], [TAG], 4.0, delay=0.0)
     known.handle_timer(5.0, 300)
     assert known.acknowledged("peer", 300, ReceiptStatus.REFUSED, 5.0)
     known.member_gone("peer")
@@ -92,7 +92,7 @@ def test_the_table_is_bounded_and_the_oldest_goes_first() -> None:
 def test_a_purge_is_resent_until_acknowledged() -> None:
     known = purges()
     known.add(TAG, NOW_MS, 0.0, NOW_MS)
-    known.owe(["peer"], [TAG], 0.0, delay=0.0)
+    known.enqueue(["peer"], [TAG], 0.0, delay=0.0)
     now = 0.0
     sent: list[OutgoingPurge] = []
     for _ in range(4):
@@ -115,7 +115,7 @@ def test_many_purges_are_split_across_messages() -> None:
     keys = [pack_key(TagName("docker.io", "x" * 200, f"v{number}")) for number in range(10)]
     for key in keys:
         known.add(key, NOW_MS, 0.0, NOW_MS)
-    known.owe(["peer"], keys, 0.0, delay=0.0)
+    known.enqueue(["peer"], keys, 0.0, delay=0.0)
     told = []
     for number in range(10):
         at = known.next_timer_at()
@@ -131,6 +131,6 @@ def test_many_purges_are_split_across_messages() -> None:
 def test_nothing_is_sent_to_a_departed_member() -> None:
     known = purges()
     known.add(TAG, NOW_MS, 0.0, NOW_MS)
-    known.owe(["peer"], [TAG], 0.0, delay=0.0)
+    known.enqueue(["peer"], [TAG], 0.0, delay=0.0)
     known.member_gone("peer")
     assert known.next_timer_at() is None

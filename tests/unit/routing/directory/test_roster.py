@@ -9,8 +9,8 @@ def test_a_member_is_new_once_per_boot() -> None:
     assert roster.put("peer", 1, "b") == (True, True)
     assert roster.put("peer", 1, "b") == (False, False)
     assert roster.put("peer", 2, "b") == (True, True)
-    assert roster.take_renewed() == {"peer": None}
-    assert roster.take_renewed() == {}
+    assert roster.take_restarted() == {"peer": None}
+    assert roster.take_restarted() == {}
 
 
 def test_a_member_in_another_zone_changes_the_ring_only() -> None:
@@ -23,12 +23,12 @@ def test_a_member_in_another_zone_changes_the_ring_only() -> None:
 def test_a_member_that_rejoins_before_the_ring_changes_needs_all_records() -> None:
     roster = Roster("me", 7, "a")
     roster.put("peer", 1, "b")
-    roster.take_renewed()
+    roster.take_restarted()
     assert roster.remove("peer")
-    assert roster.take_renewed() == {}
+    assert roster.take_restarted() == {}
     assert roster.name_of(name_hash("peer")) is None
     roster.put("peer", 1, "b")
-    assert roster.take_renewed() == {"peer": None}
+    assert roster.take_restarted() == {"peer": None}
 
 
 def test_this_node_is_never_removed() -> None:

@@ -31,7 +31,7 @@ def record(key: PackedKey, sequence: int, kind: int = RecordKind.COMPLETE) -> Re
     return Record(key, kind, sequence)
 
 
-def tell(
+def advertise(
     shard: Shard,
     *records: Record,
     boot: int = 1,
@@ -55,9 +55,9 @@ def shard() -> Shard:
 
 
 def test_a_withdrawal_overrides_a_delayed_older_record(shard: Shard) -> None:
-    tell(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
+    advertise(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
     shard.handle_timer(TOMBSTONE_INTERVAL - 1)
-    tell(shard, record(KEYS[0], 1))
+    advertise(shard, record(KEYS[0], 1))
     assert named(shard, KEYS[0]) == []
     assert shard.next_timer_at() == TOMBSTONE_INTERVAL
     shard.handle_timer(TOMBSTONE_INTERVAL)
@@ -66,33 +66,33 @@ def test_a_withdrawal_overrides_a_delayed_older_record(shard: Shard) -> None:
 
 
 def test_an_expiring_tombstone_does_not_remove_a_newer_record(shard: Shard) -> None:
-    tell(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
-    tell(shard, record(KEYS[0], 3))
+    advertise(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
+    advertise(shard, record(KEYS[0], 3))
     shard.handle_timer(TOMBSTONE_INTERVAL)
     assert named(shard, KEYS[0]) == ["holder"]
 
 
 def test_a_new_boot_drops_the_previous_records(shard: Shard) -> None:
-    tell(shard, record(KEYS[0], 9))
+    advertise(shard, record(KEYS[0], 9))
     shard.member_alive("holder", 2, "", 1.0)
     assert named(shard, KEYS[0]) == []
-    tell(shard, record(KEYS[0], 10), boot=1)
+    advertise(shard, record(KEYS[0], 10), boot=1)
     assert named(shard, KEYS[0]) == []
-    tell(shard, record(KEYS[0], 1), boot=2)
+    advertise(shard, record(KEYS[0], 1), boot=2)
     assert named(shard, KEYS[0]) == ["holder"]
 
 
 def test_early_records_become_visible_when_their_holder_joins() -> None:
     shard = Shard("owner")
     shard.ring_changed(RingChange(Ring(), ALONE), 0.0)
-    tell(shard, record(KEYS[0], 1))
+    advertise(shard, record(KEYS[0], 1))
     assert named(shard, KEYS[0]) == []
     shard.member_alive("holder", 1, "", 1.0)
     assert named(shard, KEYS[0]) == ["holder"]
 
 
 def test_a_departed_holder_expires(shard: Shard) -> None:
-    tell(shard, record(KEYS[0], 1))
+    advertise(shard, record(KEYS[0], 1))
     shard.member_gone("holder", 5.0)
     shard.handle_timer(5.0 + GONE_HOLDER_INTERVAL - 1)
     assert shard.counts()["complete"] == 1
@@ -104,7 +104,7 @@ def test_a_departed_holder_expires(shard: Shard) -> None:
 
 def test_a_former_owner_answers_for_a_while(shard: Shard) -> None:
     for sequence, key in enumerate(KEYS):
-        tell(shard, record(key, sequence))
+        advertise(shard, record(key, sequence))
     shard.ring_changed(RingChange(ALONE, MANY), 10.0)
     lost = [key for key in KEYS if "owner" not in MANY.preference_list(token_of(key))]
     assert 0 < len(lost) < len(KEYS)
@@ -118,7 +118,7 @@ def test_a_former_owner_answers_for_a_while(shard: Shard) -> None:
 def test_records_that_precede_the_ring_change_are_kept(shard: Shard) -> None:
     shard.ring_changed(RingChange(ALONE, MANY), 0.0)
     early = next(key for key in KEYS if "owner" not in MANY.preference_list(token_of(key)))
-    tell(shard, record(early, 1))
+    advertise(shard, record(early, 1))
     assert not shard.owns(early)
     assert shard.summary_of("holder") == Summary()
     shard.ring_changed(RingChange(MANY, ALONE), 1.0)
@@ -128,36 +128,36 @@ def test_records_that_precede_the_ring_change_are_kept(shard: Shard) -> None:
 
 
 def test_a_checksum_mismatch_is_reported(shard: Shard) -> None:
-    tell(shard, record(KEYS[0], 1))
+    advertise(shard, record(KEYS[0], 1))
     same = Closing(ALONE.epoch, Summary.of([record(KEYS[0], 1)], 1), 1)
-    assert tell(shard, closing=same) is ReceiptStatus.OK
-    assert shard.has_closed("holder", 1)
-    assert tell(shard, closing=Closing(ALONE.epoch, Summary(5, 5), 1)) is ReceiptStatus.DIFFERS
+    assert advertise(shard, closing=same) is ReceiptStatus.OK
+    assert shard.has_synced("holder", 1)
+    assert advertise(shard, closing=Closing(ALONE.epoch, Summary(5, 5), 1)) is ReceiptStatus.DIFFERS
     # Under another ring there is nothing to compare.
-    assert tell(shard, closing=Closing(MANY.epoch, Summary(5, 5), 1)) is ReceiptStatus.OK
+    assert advertise(shard, closing=Closing(MANY.epoch, Summary(5, 5), 1)) is ReceiptStatus.OK
 
 
 def test_a_resync_drops_records_that_were_not_resent(shard: Shard) -> None:
-    tell(shard, record(KEYS[0], 1), record(KEYS[1], 2))
-    tell(shard, record(KEYS[2], 4))  # advertised during the resync
+    advertise(shard, record(KEYS[0], 1), record(KEYS[1], 2))
+    advertise(shard, record(KEYS[2], 4))  # advertised during the resync
     summary = Summary.of([record(KEYS[1], 2), record(KEYS[2], 4)], 1)
-    status = tell(shard, record(KEYS[1], 2), round_=1, closing=Closing(ALONE.epoch, summary, 3))
+    status = advertise(shard, record(KEYS[1], 2), round_=1, closing=Closing(ALONE.epoch, summary, 3))
     assert status is ReceiptStatus.OK
     assert [bool(named(shard, key)) for key in KEYS[:3]] == [False, True, True]
 
 
 def test_a_tombstone_survives_a_resync(shard: Shard) -> None:
     # If the resync dropped the tombstone, a delayed duplicate would restore the record.
-    tell(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
-    tell(shard, round_=1, closing=Closing(ALONE.epoch, Summary(), 2))
-    tell(shard, record(KEYS[0], 1))
+    advertise(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
+    advertise(shard, round_=1, closing=Closing(ALONE.epoch, Summary(), 2))
+    advertise(shard, record(KEYS[0], 1))
     assert named(shard, KEYS[0]) == []
 
 
 def test_tables_are_bounded(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shard_module, "MAX_RECORDS_PER_HOLDER", 3)
     monkeypatch.setattr(shard_module, "MAX_HOLDERS", 2)
-    tell(shard, *(record(key, 1) for key in KEYS))
+    advertise(shard, *(record(key, 1) for key in KEYS))
     assert (shard.counts()["complete"], shard.refused) == (3, len(KEYS) - 3)
     for name in ("x", "y", "z"):
         shard.advertised(name, Advertise(0, 1, 0, (record(KEYS[0], 1),)), 0.0)
@@ -165,6 +165,6 @@ def test_tables_are_bounded(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_kinds_of_a_later_release_are_kept_and_counted_apart(shard: Shard) -> None:
-    tell(shard, record(KEYS[0], 1, kind=77))
+    advertise(shard, record(KEYS[0], 1, kind=77))
     assert shard.counts() == {"withdrawn": 0, "complete": 0, "partial": 0, "unknown": 1}
     assert shard.summary_of("holder").count == 1
