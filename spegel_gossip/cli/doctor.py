@@ -15,7 +15,7 @@ from spegel_gossip.cli.inspect import key_argument
 from spegel_gossip.cli.output import print_finding, print_json, say
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import SETTINGS, admin_socket_path
-from spegel_gossip.diagnostics.admin.client import AdminError, NodeAwayError, ask_node
+from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import ExplainShape, FindingShape, FindingsShape, finding_shape
 from spegel_gossip.diagnostics.cluster.shapes import HealthShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
@@ -76,7 +76,7 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
 
 
 def _check_cluster(socket: Path, *, as_json: bool) -> None:
-    health: HealthShape = ask_node(socket, "/cluster/findings")
+    health: HealthShape = admin_get(socket, "/cluster/findings")
     if as_json:
         print_json(health)
     else:
@@ -87,13 +87,13 @@ def _check_cluster(socket: Path, *, as_json: bool) -> None:
 
 def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> FindingsShape:
     try:
-        answer: FindingsShape = ask_node(socket, "/findings", timeout=FINDINGS_TIMEOUT)
+        answer: FindingsShape = admin_get(socket, "/findings", timeout=FINDINGS_TIMEOUT)
         if image is not None:
             # Findings about other images are irrelevant here.
             answer["findings"] = [one for one in answer["findings"] if one["check"] != Check.IMAGE]
             told = {one["remedy"] for one in answer["findings"]}
             answer["findings"] += [finding_shape(one) for one in _of_image(image, socket, told)]
-    except NodeAwayError as exc:
+    except NodeNotRunningError as exc:
         return {"node": "", "findings": [finding_shape(one) for one in in_order(_from_outside(exc, flags))]}
     except AdminError as exc:
         return {"node": "", "findings": [finding_shape(_complaint(Check.NODE, exc))]}
@@ -105,8 +105,8 @@ def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Findin
     from spegel_gossip.diagnostics.doctor.image import MB, RegistryReport, image_findings, missing_bytes
     from spegel_gossip.diagnostics.doctor.machine import full_disk
 
-    explained: ExplainShape = ask_node(socket, "/explain", {"image": without_transport(image)})
-    settings = ask_node(socket, "/settings")
+    explained: ExplainShape = admin_get(socket, "/explain", {"image": without_transport(image)})
+    settings = admin_get(socket, "/settings")
 
     def check(method: str) -> RegistryReport:
         from spegel_gossip.diagnostics.doctor.upstream import check_registry
@@ -131,7 +131,7 @@ def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Findin
         yield full
 
 
-def _from_outside(why: NodeAwayError, flags: Mapping[str, Any]) -> list[Finding]:
+def _from_outside(why: NodeNotRunningError, flags: Mapping[str, Any]) -> list[Finding]:
     from spegel_gossip.diagnostics.doctor.machine import examine
 
     findings = [
@@ -147,9 +147,9 @@ def _from_outside(why: NodeAwayError, flags: Mapping[str, Any]) -> list[Finding]
 
 
 def _complaint(check: Check, error: SpegelGossipError) -> Finding:
-    from spegel_gossip.diagnostics.doctor.machine import complaint
+    from spegel_gossip.diagnostics.doctor.machine import finding_from_error
 
-    return complaint(check, str(error))
+    return finding_from_error(check, str(error))
 
 
 def _print(findings: Sequence[FindingShape]) -> None:
@@ -171,7 +171,7 @@ def _write_bundle(path: Path, socket: Path, answer: FindingsShape, flags: Mappin
     files = {"version.txt": __version__, "findings.json": json.dumps(answer, indent=2)}
     for route in _ROUTES:
         try:
-            value = ask_node(socket, f"/{route}")
+            value = admin_get(socket, f"/{route}")
         except AdminError as exc:
             files[f"{route}.txt"] = str(exc)
             continue
@@ -193,7 +193,7 @@ def _write_bundle(path: Path, socket: Path, answer: FindingsShape, flags: Mappin
 def _settings(socket: Path, flags: Mapping[str, Any]) -> dict[str, str]:
     """Return the running node's settings, or those that the flags would give it."""
     try:
-        settings: dict[str, str] = ask_node(socket, "/settings")
+        settings: dict[str, str] = admin_get(socket, "/settings")
     except AdminError:
         return {name: str(value) for name, value in load_settings(flags).items()}
     return settings

@@ -20,7 +20,7 @@ from spegel_gossip.cli.output import (
 )
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
-from spegel_gossip.diagnostics.admin.client import AdminError, ask_node, tell_node
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import (
     HoldersShape,
     LeasesShape,
@@ -54,13 +54,13 @@ def inspecting(command: _Command) -> _Command:
 def ask(flags: Mapping[str, object], route: str, query: Mapping[str, str] | None = None) -> Any:  # noqa: ANN401 - JSON
     """Send a GET request to the admin socket that the flags select."""
     values = load_settings(flags)
-    return ask_node(admin_socket_path(values["admin_socket"], values["state_dir"]), route, query)
+    return admin_get(admin_socket_path(values["admin_socket"], values["state_dir"]), route, query)
 
 
 def tell(flags: Mapping[str, object], route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
     """Send a POST request to the admin socket that the flags select."""
     values = load_settings(flags)
-    return tell_node(admin_socket_path(values["admin_socket"], values["state_dir"]), route, arguments)
+    return admin_post(admin_socket_path(values["admin_socket"], values["state_dir"]), route, arguments)
 
 
 def key_argument(text: str) -> str:

@@ -11,7 +11,7 @@ from spegel_gossip.cli.inspect import ask
 from spegel_gossip.cli.output import human_bytes, human_seconds, printable
 from spegel_gossip.cli.settings import setting_options
 from spegel_gossip.diagnostics.admin.client import AdminError
-from spegel_gossip.diagnostics.admin.shapes import ActivityShape, MovingShape, StatusShape
+from spegel_gossip.diagnostics.admin.shapes import ActivityShape, StatusShape, TransferShape
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -96,7 +96,7 @@ class Frame:
             *lines, Text(), moving, *([Text(f"{activity['more']} more")] if activity["more"] else [])
         )
 
-    def _row(self, one: MovingShape, now: float) -> tuple[str, ...]:
+    def _row(self, one: TransferShape, now: float) -> tuple[str, ...]:
         offset, total = one["offset"], one["total"]
         digest, source = one["digest"].rpartition(":")[2][:_SHOWN_HEX], one["source"] or one["origin"]
         if offset is None:

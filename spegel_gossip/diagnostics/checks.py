@@ -43,7 +43,7 @@ class Readiness:
     needs_seed: Callable[[], bool]
     """Returns whether the configured seeds include a node other than this one."""
 
-    has_company: Callable[[], bool]
+    has_peers: Callable[[], bool]
     """Returns whether this node has reached a seed or knows another member."""
 
     remembered: Sequence[str]
@@ -84,13 +84,13 @@ class Readiness:
 
     def findings(self) -> Iterator[Finding]:
         summary = (
-            "joined the cluster" if self.has_company() else "this node is alone: no other seed is configured"
+            "joined the cluster" if self.has_peers() else "this node is alone: no other seed is configured"
         )
         yield self._isolation() or Check.SEEDS.ok(summary)
 
     def _isolation(self) -> Finding | None:
         """Return a warning or failure if this node expects peers and has found none."""
-        if self.has_company():
+        if self.has_peers():
             return None
         if self.needs_seed():
             failures = self.seed_failures()
@@ -156,14 +156,14 @@ class NodeChecks:
             name = f"{kind} {availability.version}".strip()
             return Check.CONTAINERD.ok(f"{name} responds, and its content is readable")
         level = Level.WARN if availability.is_connected and availability.is_readable else Level.FAIL
-        return machine.complaint(Check.CONTAINERD, availability.reason, level=level)
+        return machine.finding_from_error(Check.CONTAINERD, availability.reason, level=level)
 
     def _node(self) -> Finding:
         age = trio.current_time() - self._stalled_at
         if age < STALL_WARNING_INTERVAL:
             return Check.NODE.warn(
-                f"this process stalled for {self._stall_seconds:.0f} s, {age:.0f} s ago; peers may consider it "
-                "dead",
+                f"this process stalled for {self._stall_seconds:.0f} s, {age:.0f} s ago; "
+                "peers may consider it dead",
                 "check for a paused machine or container, or CPU starvation",
                 cause="the process stalled recently",
             )

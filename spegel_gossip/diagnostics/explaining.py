@@ -23,6 +23,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedPartShape,
     ExplainedTagShape,
     ExplainShape,
+    NamingShape,
     PullShape,
 )
 from spegel_gossip.diagnostics.doctor.image import summarize
@@ -42,7 +43,7 @@ from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import ExcludedError, check_name
 from spegel_gossip.routing.interface import NoHolderError, RoutingError, parse_key
-from spegel_gossip.routing.lookup.views import HolderView, KeyView, preview
+from spegel_gossip.routing.lookup.views import HolderView, KeyView, digest_of, preview
 from spegel_gossip.stores.content import local_manifest
 from spegel_gossip.util.findings import Check, some_of
 
@@ -189,10 +190,7 @@ class Explainer:
             "digest": "" if known is None else str(known.digest),
             "observed_at": 0.0 if known is None else known.observed_at,
             "purged_at": view.purged_at,
-            "namings": [
-                {"digest": naming.digest, "observed_at": naming.observed_at, "holders": list(naming.holders)}
-                for naming in view.namings
-            ],
+            "namings": _tag_versions(view),
             "owners": self._owners(view),
             "holders": [self._holder(holder) for holder in view.holders],
             "decision": decision,
@@ -383,6 +381,18 @@ def _name_of(text: str, key: Digest | TagName) -> Reference | None:
     if isinstance(key, TagName):
         return Reference(key.registry, key.repository, key.tag, None)
     return pinned(Reference.parse(text), key) if "@" in text else None
+
+
+def _tag_versions(view: KeyView) -> list[NamingShape]:
+    return [
+        {
+            "digest": str(digest),
+            "observed_at": version.observed_at_ms / 1000,
+            "holders": sorted(filter(None, map(view.name_of, version.holders))),
+        }
+        for version in view.versions
+        if (digest := digest_of(version.digest)) is not None
+    ]
 
 
 def _leases(view: KeyView) -> list[ExplainedLeaseShape]:

@@ -24,10 +24,10 @@ from spegel_gossip.diagnostics.admin.shapes import (
     LeasesShape,
     MemberShape,
     MembersShape,
-    MovingShape,
     RingShape,
     StatusShape,
     StoreShape,
+    TransferShape,
     finding_shape,
 )
 from spegel_gossip.diagnostics.inspected import InspectedParts
@@ -276,7 +276,7 @@ class Snapshots:
                 self._images_until = trio.current_time() + IMAGES_INTERVAL
             return self._images
 
-    def _transfers(self) -> Iterator[MovingShape]:
+    def _transfers(self) -> Iterator[TransferShape]:
         parts = self._parts
         own, fetches = parts.config.node_name, parts.lookup.fetches
         # Leases come first, so that the more precise local entries below replace them.
@@ -374,8 +374,10 @@ def _tenths(seconds: float | None) -> float | None:
 
 def _transfer(
     digest: str, origin: str, source: str, target: str, offset: int | None, total: int
-) -> MovingShape:
-    return MovingShape(digest=digest, origin=origin, source=source, target=target, offset=offset, total=total)
+) -> TransferShape:
+    return TransferShape(
+        digest=digest, origin=origin, source=source, target=target, offset=offset, total=total
+    )
 
 
 async def map_concurrently(

@@ -202,8 +202,8 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     readiness = Readiness(
         store=store,
         needs_seed=partial(_needs_seed, config, gossip, advertising),
-        has_company=lambda: gossip.has_reached_seed,
-        remembered=[] if _names_all(config) else [str(address) for address in memory.addresses],
+        has_peers=lambda: gossip.has_reached_seed,
+        remembered=[] if _discovers_all_nodes(config) else [str(address) for address in memory.addresses],
         seed_failures=lambda: [*advertising.seed_failures(), *gossip.seed_failures()],
         concerns=_concerns(config, record),
     )
@@ -267,7 +267,7 @@ def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> lis
     return sources
 
 
-def _names_all(config: NodeConfig) -> bool:
+def _discovers_all_nodes(config: NodeConfig) -> bool:
     """Return whether DNS or Kubernetes discovery is configured, either of which lists every node."""
     return bool(config.seed_dns or config.kubernetes_service)
 
@@ -276,7 +276,7 @@ def _needs_seed(config: NodeConfig, gossip: Gossip, advertising: Advertising) ->
     """Return whether the seeds include another node. A cluster's first node may be its own seed."""
     if gossip.is_only_seed and not advertising.seed_failures():
         return False
-    return _names_all(config) or bool(config.seeds)
+    return _discovers_all_nodes(config) or bool(config.seeds)
 
 
 async def _has(store: ContentStore, digest: Digest) -> bool:

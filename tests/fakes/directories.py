@@ -19,19 +19,19 @@ from spegel_gossip.routing.directory.hedged_lookup import (
     LOOKUP_TIMEOUT,
     HedgedLookup,
     LookupOutcome,
-    reading_order,
+    query_order,
     view_of,
 )
 from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.directory.messages import (
     Advertise,
-    AskedFor,
     KeyAnswer,
+    LookupKey,
+    LookupPurpose,
+    LookupRequest,
+    LookupResponse,
     Message,
     Outgoing,
-    OwnerAnswer,
-    OwnerQuestion,
-    QuestionKey,
 )
 from spegel_gossip.swim.names import name_hash
 
@@ -83,7 +83,7 @@ class SimDirectories:
         """Called after each advertisement is processed."""
 
         self.packets = 0
-        self.records_told = 0
+        self.records_sent = 0
         self._max_delay = max_delay
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
@@ -211,27 +211,27 @@ class SimDirectories:
     def ask(self, owner: str, key: PackedKey) -> KeyAnswer:
         """Return an owner's response to a lookup from a non-member with the same ring."""
         engine = self.members[owner].engine
-        asked = QuestionKey(key, view_of(engine.owners(key)))
-        body = encode(OwnerQuestion(0, AskedFor.READ, (asked,)))
+        asked = LookupKey(key, view_of(engine.owners(key)))
+        body = encode(LookupRequest(0, LookupPurpose.READ, (asked,)))
         reply = engine.receive(body, "a stranger", self.now, UNIX_MS)
         answer = decode_untrusted(reply or b"")
-        assert isinstance(answer, OwnerAnswer)  # the engine answers every lookup
+        assert isinstance(answer, LookupResponse)  # the engine answers every lookup
         return answer.answers[0]
 
     def look_up(self, asker: str, key: PackedKey) -> LookupOutcome:
         """Return the outcome of a lookup with zero latency. Dead members do not respond."""
         engine = self.members[asker].engine
-        order = reading_order(engine.live_owners(key), asker)
+        order = query_order(engine.live_owners(key), asker)
         lookup = HedgedLookup(order, self.now)
         while owners := lookup.owners_to_ask(self.now):
             for owner in owners:
                 if owner not in self.members:
                     lookup.failed(owner)
                     continue
-                _, body = engine.question(key, AskedFor.READ)
+                _, body = engine.lookup_request(key, LookupPurpose.READ)
                 reply = self.members[owner].engine.receive(body, asker, self.now, UNIX_MS)
                 answer = decode_untrusted(reply or b"")
-                assert isinstance(answer, OwnerAnswer)  # as above
+                assert isinstance(answer, LookupResponse)  # as above
                 lookup.answered(owner, answer.answers[0])
         lookup.handle_timer(self.now + LOOKUP_TIMEOUT)
         return lookup.outcome[1]
@@ -239,7 +239,7 @@ class SimDirectories:
     def names_found(self, asker: str, key: PackedKey) -> set[str]:
         """Return the holders, including dead ones, that the first owner queried by a member reports."""
         engine = self.members[asker].engine
-        for owner in reading_order(engine.live_owners(key), asker):
+        for owner in query_order(engine.live_owners(key), asker):
             if owner in self.members:
                 return self.holders_named(owner, key)
         return set()
@@ -370,7 +370,7 @@ class SimDirectories:
         self.packets += 1
         told = decode_untrusted(message.body)
         if isinstance(told, Advertise):
-            self.records_told += len(told.records)
+            self.records_sent += len(told.records)
         is_lost = self.cut(source, target) or (not message.by_stream and self.rng.random() < self.loss)
         if not is_lost:
             self.after(self._delay(source, target), lambda: self._arrive(sender, target, message, told))

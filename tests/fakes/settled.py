@@ -1,7 +1,7 @@
-"""A large cluster of directories at rest, without the packets that bring it there.
+"""Builds a large, converged cluster of directories without simulating its network traffic.
 
-A thousand members owe each other a million closings. Through the simulated network that takes
-minutes; handed over directly it takes half of one.
+A thousand members exchange a million end-of-sync markers. That takes minutes through the simulated network,
+and half a minute with direct calls.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from spegel_gossip.routing.directory.keys import PackedKey
 def start_settled(
     cluster: SimDirectories, zones: Mapping[str, str], held: Mapping[str, Iterable[PackedKey]]
 ) -> None:
-    """Start members that know each other, see the same ring, and have told each other all they hold."""
+    """Start members that know each other, see the same ring, and have advertised all their keys."""
     made = [cluster.make(name, zone) for name, zone in zones.items()]
     ring = Ring.of(zones)
     for member in made:
@@ -29,13 +29,13 @@ def start_settled(
             member.engine.put(key, cluster.now, size=1)
     cluster.now += SPREAD_INTERVAL + COALESCE_INTERVAL
     for member in made:
-        _tell(cluster, member)
+        _deliver(cluster, member)
     for member in made:
         cluster.begin(member)
 
 
-def _tell(cluster: SimDirectories, member: SimMember) -> None:
-    """Hand over all that a member has to tell, and the acknowledgements."""
+def _deliver(cluster: SimDirectories, member: SimMember) -> None:
+    """Deliver a member's pending messages and their acknowledgements."""
     engine = member.engine
     while (at := engine.next_timer_at()) is not None and at <= cluster.now:
         engine.handle_timer(cluster.now)

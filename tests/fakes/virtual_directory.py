@@ -43,7 +43,7 @@ class VirtualDirectory:
         fetch = self._swarm.nodes[self.name].fetches.get(self._swarm.blob_of[key])
         return fetch is not None and fetch.is_done
 
-    def ask_self(self, key: PackedKey, now: float, unix_ms: int) -> KeyAnswer:
+    def lookup_locally(self, key: PackedKey, now: float, unix_ms: int) -> KeyAnswer:
         swarm = self._swarm
         number = swarm.blob_of[key]
         told = [one for one in swarm.holders[number] if (self.name, one, number) not in swarm.untold]

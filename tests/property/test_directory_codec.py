@@ -21,33 +21,33 @@ from spegel_gossip.routing.directory.codec import (
 )
 from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import (
-    MAX_ARRIVALS_TOLD,
+    MAX_DOWNLOADS_LISTED,
     MAX_HOLDERS_ANSWERED,
-    MAX_NAMING_HOLDERS,
-    MAX_NAMINGS,
-    MAX_QUESTION_KEYS,
+    MAX_LOOKUP_KEYS,
+    MAX_TAG_VERSIONS,
     MAX_U64,
+    MAX_VERSION_HOLDERS,
     MAX_WHY,
     Advertise,
     Advice,
-    Arrival,
-    Closing,
+    DownloadProgress,
+    EndOfSync,
     KeyAnswer,
+    LookupKey,
+    LookupRequest,
+    LookupResponse,
     Message,
     Miss,
-    Naming,
     Note,
-    OwnerAnswer,
-    OwnerQuestion,
     Purge,
     PurgeItem,
-    QuestionKey,
     Receipt,
     Recheck,
     Record,
     Resync,
-    Spreading,
     Summary,
+    SwarmState,
+    TagVersion,
     encode_note,
 )
 
@@ -72,11 +72,11 @@ records = st.one_of(
 )
 summaries = st.builds(Summary, u32, u64)
 hashes = st.lists(u64, max_size=MAX_HOLDERS_ANSWERED).map(tuple)
-namings = st.builds(Naming, digest_keys, u64, st.lists(u64, max_size=MAX_NAMING_HOLDERS).map(tuple))
-arrivals = st.builds(Arrival, u64, u64, u64, st.none() | u64, u64)
+versions = st.builds(TagVersion, digest_keys, u64, st.lists(u64, max_size=MAX_VERSION_HOLDERS).map(tuple))
+arrivals = st.builds(DownloadProgress, u64, u64, u64, st.none() | u64, u64)
 advice = st.builds(Advice, hashes, st.booleans(), st.text(max_size=MAX_WHY))
-spreadings = st.builds(
-    Spreading, st.lists(arrivals, max_size=MAX_ARRIVALS_TOLD).map(tuple), u64, u64, st.none() | advice
+swarm_states = st.builds(
+    SwarmState, st.lists(arrivals, max_size=MAX_DOWNLOADS_LISTED).map(tuple), u64, u64, st.none() | advice
 )
 key_answers = st.one_of(
     st.builds(KeyAnswer, st.booleans(), st.booleans(), hashes, u64),
@@ -87,13 +87,13 @@ key_answers = st.one_of(
         st.booleans(),
         hashes,
         u64,
-        namings=st.lists(namings, max_size=MAX_NAMINGS).map(tuple),
+        versions=st.lists(versions, max_size=MAX_TAG_VERSIONS).map(tuple),
         hidden=hashes,
         purged_at_ms=u64,
-        spreading=st.none() | spreadings,
+        swarm=st.none() | swarm_states,
     ),
 )
-answers = st.builds(OwnerAnswer, u64, u64, st.lists(key_answers, max_size=MAX_QUESTION_KEYS).map(tuple))
+answers = st.builds(LookupResponse, u64, u64, st.lists(key_answers, max_size=MAX_LOOKUP_KEYS).map(tuple))
 messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(
         Advertise,
@@ -101,11 +101,11 @@ messages: st.SearchStrategy[Message] = st.one_of(
         u64,
         u32,
         st.lists(records, max_size=5).map(tuple),
-        st.none() | st.builds(Closing, u64, summaries, u64),
+        st.none() | st.builds(EndOfSync, u64, summaries, u64),
     ),
     st.builds(Receipt, u64, kinds),
     st.builds(Resync, u64, u64),
-    st.builds(OwnerQuestion, u64, kinds, st.lists(st.builds(QuestionKey, keys, u64), max_size=5).map(tuple)),
+    st.builds(LookupRequest, u64, kinds, st.lists(st.builds(LookupKey, keys, u64), max_size=5).map(tuple)),
     answers,
     st.builds(Miss, u64, keys, u64),
     st.builds(Recheck, u64, keys),
@@ -174,27 +174,27 @@ def test_a_kind_of_a_later_release_is_skipped() -> None:
     assert decode_untrusted(msgpack.packb([200, 1, {"a": [1, 2]}])) is None
 
 
-@given(st.lists(records, max_size=40), u64, u64, u32, st.builds(Closing, u64, summaries, u64))
+@given(st.lists(records, max_size=40), u64, u64, u32, st.builds(EndOfSync, u64, summaries, u64))
 def test_an_advertisement_is_never_longer_than_its_estimate(
-    some: list[Record], id_: int, boot: int, round_: int, closing: Closing
+    some: list[Record], id_: int, boot: int, round_: int, end_of_sync: EndOfSync
 ) -> None:
-    encoded = encode(Advertise(id_, boot, round_, tuple(some), closing))
+    encoded = encode(Advertise(id_, boot, round_, tuple(some), end_of_sync))
     assert len(encoded) <= ADVERTISE_OVERHEAD + sum(map(record_bytes, some))
 
 
 @given(answers, st.integers(1_000, 1_200))
-def test_a_response_is_truncated_to_fit(answer: OwnerAnswer, max_bytes: int) -> None:
+def test_a_response_is_truncated_to_fit(answer: LookupResponse, max_bytes: int) -> None:
     encoded = encode_answer_within(answer, max_bytes)
     decoded = decode_untrusted(encoded)
-    assert isinstance(decoded, OwnerAnswer)
+    assert isinstance(decoded, LookupResponse)
     assert len(encoded) <= max_bytes
-    if not any(one.digest or one.namings for one in answer.answers):
+    if not any(one.digest or one.versions for one in answer.answers):
         assert len(decoded.answers) == len(answer.answers)
     for cut, whole in zip(decoded.answers, answer.answers, strict=False):
         assert whole.holders[: len(cut.holders)] == cut.holders
         assert cut.digest == whole.digest
         # Truncation must not turn a hit into a miss.
-        assert cut.is_nobody == whole.is_nobody
+        assert cut.is_miss == whole.is_miss
 
 
 @given(st.one_of(digests, tags))

@@ -15,17 +15,17 @@ from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.directory.messages import (
     Advertise,
-    AskedFor,
-    Closing,
+    EndOfSync,
     KeyAnswer,
+    LookupKey,
+    LookupPurpose,
+    LookupRequest,
+    LookupResponse,
     Message,
     Miss,
     Outgoing,
-    OwnerAnswer,
-    OwnerQuestion,
     Purge,
     PurgeItem,
-    QuestionKey,
     Receipt,
     Recheck,
     Record,
@@ -83,7 +83,7 @@ class Fuzzer:
             assert len(note) in {0, 16}
             self.trace.append((name, note))
         engine.answers_received()
-        engine.purges.news()
+        engine.purges.take_added()
         assert all(count >= 0 for count in engine.counts().records.values())
 
     def name(self) -> str:
@@ -161,16 +161,16 @@ class Fuzzer:
             Record(self.key(), rng.choice((0, 1, 1, 2, 9)), rng.randrange(30), 7, rng.choice([None, KEYS[1]]))
             for _ in range(rng.randrange(4))
         )
-        closing = Closing(
+        end_of_sync = EndOfSync(
             rng.choice((0, self.engine.ring.epoch)), Summary(rng.randrange(3), 0), rng.randrange(40)
         )
-        purpose = rng.choice(list(AskedFor))
-        asked = tuple(QuestionKey(self.key(), number) for _ in range(rng.randrange(24)))
+        purpose = rng.choice(list(LookupPurpose))
+        asked = tuple(LookupKey(self.key(), number) for _ in range(rng.randrange(24)))
         messages: list[Message] = [
-            Advertise(number, rng.randrange(1, 5), rng.randrange(3), records, closing),
+            Advertise(number, rng.randrange(1, 5), rng.randrange(3), records, end_of_sync),
             Resync(number, rng.choice((5, 4))),
-            OwnerQuestion(number, purpose, asked),
-            OwnerAnswer(number, 0, (KeyAnswer(is_young=True, has_same_view=True),)),
+            LookupRequest(number, purpose, asked),
+            LookupResponse(number, 0, (KeyAnswer(is_young=True, has_same_view=True),)),
             Miss(number, self.key(), name_hash(rng.choice([*NAMES, "me"]))),
             Recheck(number, self.key()),
             Purge(number, (PurgeItem(self.key(), UNIX_MS + rng.randrange(-(10**8), 10**6)),)),

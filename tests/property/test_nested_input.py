@@ -33,8 +33,12 @@ DEPTH = 1000
 """Python's recursion limit; msgpack takes 1,024, of which the message has a few."""
 KEY = PackedKey(bytes(33))
 CLAIM = Claim(make_record("c"), 5, MemberState.DEAD, "b", 60.0)
-SPREADING = messages.Spreading((messages.Arrival(1, 2, 3, 4, 5),), 1, 2, messages.Advice((1,), False, "why"))
-ANSWER = messages.KeyAnswer(True, True, (1,), 3, KEY, 4, (messages.Naming(KEY, 5, (6,)),), (7,), 8, SPREADING)
+SPREADING = messages.SwarmState(
+    (messages.DownloadProgress(1, 2, 3, 4, 5),), 1, 2, messages.Advice((1,), False, "why")
+)
+ANSWER = messages.KeyAnswer(
+    True, True, (1,), 3, KEY, 4, (messages.TagVersion(KEY, 5, (6,)),), (7,), 8, SPREADING
+)
 
 
 def datagram(data: bytes) -> object:
@@ -54,12 +58,12 @@ MESSAGES: list[tuple[Decode, bytes]] = [
         (directory.decode_untrusted, directory.encode(one))
         for one in (
             messages.Advertise(
-                1, 2, 3, (Record(KEY, 1, 2, 3, KEY, 4),), messages.Closing(1, Summary(2, 3), 4)
+                1, 2, 3, (Record(KEY, 1, 2, 3, KEY, 4),), messages.EndOfSync(1, Summary(2, 3), 4)
             ),
             messages.Receipt(1, 0),
             messages.Resync(1, 2),
-            messages.OwnerQuestion(1, 0, (messages.QuestionKey(KEY, 2),)),
-            messages.OwnerAnswer(1, 2, (ANSWER,)),
+            messages.LookupRequest(1, 0, (messages.LookupKey(KEY, 2),)),
+            messages.LookupResponse(1, 2, (ANSWER,)),
             messages.Miss(1, KEY, 2),
             messages.Recheck(1, KEY),
             messages.Purge(1, (messages.PurgeItem(KEY, 2),)),

@@ -87,7 +87,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
             disturb(cluster, rng, [key(number) for number in range(10)], started)
             cluster.run_for(0.5)
         notes = {name: dict(member.notes) for name, member in cluster.members.items()}
-        return [cluster.packets, cluster.records_told, notes]
+        return [cluster.packets, cluster.records_sent, notes]
 
     assert run() == run()
 
@@ -106,13 +106,13 @@ def grown(size: int, *, seed: int, keys: int = 0) -> SimDirectories:
 @pytest.mark.parametrize("seed", range(3))
 def test_a_join_moves_only_what_the_joiner_owns_now(seed: int) -> None:
     cluster = grown(24, seed=seed, keys=20)
-    told, packets = cluster.records_told, cluster.packets
+    told, packets = cluster.records_sent, cluster.packets
     cluster.start("joiner")
     cluster.run_for(SETTLED)
     held = 24 * 20
     # Each key has three owners, so the new member owns about 3/25 of the keys.
     owned = sum("joiner" in cluster.members["node-0"].engine.owners(key(number)) for number in range(held))
-    assert cluster.records_told - told == owned
+    assert cluster.records_sent - told == owned
     assert owned < 1.5 * held * 3 / 25
     # One batch from each member to the joiner, one closing from it to each, all acknowledged.
     assert cluster.packets - packets <= 4 * 24
@@ -133,11 +133,11 @@ def test_a_death_moves_only_what_the_dead_owned(seed: int) -> None:
         for number in range(23)
         for own in range(20)
     )
-    told = cluster.records_told
+    told = cluster.records_sent
     cluster.stop("node-23")
     cluster.run_for(SETTLED)
     # One new owner for each key; where that is the holder itself, no packet carries it.
-    assert cluster.records_told - told == owned - own_shares
+    assert cluster.records_sent - told == owned - own_shares
     assert_owners_agree(cluster, alive)
 
 
@@ -196,7 +196,7 @@ def test_an_established_key_never_gets_a_false_miss(seed: int) -> None:
         for number, one in enumerate(held):
             # Query from another member, because owners omit the requester from the holders.
             asker = stable[(number + rng.randrange(1, 5)) % 5]
-            wrong += cluster.look_up(asker, one) is LookupOutcome.NOBODY
+            wrong += cluster.look_up(asker, one) is LookupOutcome.NOT_FOUND
     # A false miss is possible if all three owners have just joined, which these seeds avoid.
     assert wrong == 0
 

@@ -258,7 +258,7 @@ class Model:
     def check_join(self, name: str) -> None:
         """Check that a join moves only reassigned records: on average H * R / (n + 1) of H records."""
         before = self.cluster.members[self.live()[0]].engine.ring
-        told = self.cluster.records_told
+        told = self.cluster.records_sent
         held = [token_of(key) for other in self.live() for key in self.stores[other]]
         self.stores[name] = {}
         self.start(name)
@@ -270,7 +270,7 @@ class Model:
             gained = [owner for owner in after.preference_list(token) if owner not in old]
             assert gained in ([], [name])
             owed += len(gained)
-        assert self.cluster.records_told - told == owed
+        assert self.cluster.records_sent - told == owed
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -141,7 +141,7 @@ def test_a_purge_works_whichever_clock_is_skewed(off_ms: int, purger: str) -> No
 
     cluster.purge(purger)
 
-    assert cluster.engines[purger].purges.owed(TAG) == 0
+    assert cluster.engines[purger].purges.unacknowledged(TAG) == 0
     assert cluster.holding() == []
     for name, engine in cluster.engines.items():
         engine.put(TAG, cluster.now, digest=NEW, observed_at_ms=cluster.unix_ms(name))
@@ -156,7 +156,7 @@ def test_a_purge_from_the_future_by_an_unknown_clock_counts_from_now() -> None:
 
     cluster.purge("a")
 
-    assert cluster.engines["a"].purges.owed(TAG) == 0
+    assert cluster.engines["a"].purges.unacknowledged(TAG) == 0
     assert cluster.holding() == []
 
 
@@ -165,7 +165,7 @@ def test_an_expired_purge_counts_as_unacknowledged() -> None:
 
     cluster.purge("a")
 
-    assert cluster.engines["a"].purges.owed(TAG) == 2
+    assert cluster.engines["a"].purges.unacknowledged(TAG) == 2
     assert [engine.purges.purged_at_ms(TAG, cluster.now) > 0 for engine in cluster.engines.values()] == [
         True, False, False,
     ]  # fmt: skip

@@ -4,7 +4,13 @@ import pytest
 
 from spegel_gossip.replication.prefetch.messages import PullState
 from spegel_gossip.routing.directory.codec import decode_untrusted
-from spegel_gossip.routing.directory.messages import Arrival, AskedFor, ReceiptStatus, RecordKind, Spreading
+from spegel_gossip.routing.directory.messages import (
+    DownloadProgress,
+    LookupPurpose,
+    ReceiptStatus,
+    RecordKind,
+    SwarmState,
+)
 from spegel_gossip.stores.pulling import PullProblem
 from spegel_gossip.transfer import holder
 
@@ -21,13 +27,15 @@ def test_a_0_1_0_answer_that_lists_partial_holders_is_decoded():
 def test_a_0_1_0_answer_with_its_retired_swarm_field_is_decoded():
     data = bytes.fromhex("94050703919a02c400c40000c00090c40000949295010509460095020409c001020304")
     [answer] = decode_untrusted(data).answers
-    assert answer.spreading == Spreading((Arrival(1, 5, 9, 70), Arrival(2, 4, 9, None, 1)), 2, 3)
+    assert answer.swarm == SwarmState(
+        (DownloadProgress(1, 5, 9, 70), DownloadProgress(2, 4, 9, None, 1)), 2, 3
+    )
 
 
 @pytest.mark.parametrize(
     ("enum", "released"),
     [
-        (AskedFor, {"READ": 0, "FETCH": 1, "EXPLAIN": 2}),
+        (LookupPurpose, {"READ": 0, "FETCH": 1, "EXPLAIN": 2}),
         (ReceiptStatus, {"OK": 0, "DIFFERS": 1, "REFUSED": 2}),
         (RecordKind, {"WITHDRAWN": 0, "COMPLETE": 1, "PARTIAL": 2}),
         (PullState, {"WAITING": 1, "PULLING": 2, "DONE": 3, "FAILED": 4}),

@@ -31,7 +31,7 @@ from spegel_gossip.client.endpoint import endpoints_of
 from spegel_gossip.client.progress import Progress
 from spegel_gossip.client.pull import Puller
 from spegel_gossip.client.session import Session
-from spegel_gossip.diagnostics.admin.client import AdminError, ask_node
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.net.wire.keyring import new_key
 from spegel_gossip.oci.reference import Reference
@@ -97,7 +97,7 @@ class DemoNode:
 
     async def ask(self, route: str, **query: str) -> Any:  # noqa: ANN401 - JSON
         """Query the node's admin socket. Return None if the node is not running."""
-        ask = partial(ask_node, self.folder / "admin.sock", route, query, timeout=ASK_TIMEOUT)
+        ask = partial(admin_get, self.folder / "admin.sock", route, query, timeout=ASK_TIMEOUT)
         try:
             return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
         except AdminError:

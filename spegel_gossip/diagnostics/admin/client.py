@@ -26,7 +26,7 @@ class AdminError(SpegelGossipError):
     """A request to the running node failed."""
 
 
-class NodeAwayError(AdminError):
+class NodeNotRunningError(AdminError):
     """The node is not running, or uses another admin socket."""
 
 
@@ -62,7 +62,7 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(os.fspath(self._path))
 
 
-def ask_node(
+def admin_get(
     path: Path, route: str, query: Mapping[str, str] | None = None, *, timeout: float = TIMEOUT
 ) -> Any:  # noqa: ANN401 - JSON
     """Send a GET request to the node at `path`, and return the decoded JSON.
@@ -73,7 +73,7 @@ def ask_node(
     return _exchange(path, "GET", f"{route}?{urlencode(query)}" if query else route, None, timeout)
 
 
-def tell_node(path: Path, route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
+def admin_post(path: Path, route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
     """Send a POST request to the node at `path`, and return the decoded JSON.
 
     Raises:
@@ -89,9 +89,9 @@ def _exchange(path: Path, method: str, target: str, content: bytes | None, timeo
         response = connection.getresponse()
         body = response.read(MAX_RESPONSE_BYTES + 1)
     except FileNotFoundError as exc:
-        raise NodeAwayError(f"{path} does not exist: {_REMEDY}") from exc
+        raise NodeNotRunningError(f"{path} does not exist: {_REMEDY}") from exc
     except ConnectionRefusedError as exc:
-        raise NodeAwayError(f"no process is listening at {path}: {_REMEDY}") from exc
+        raise NodeNotRunningError(f"no process is listening at {path}: {_REMEDY}") from exc
     except PermissionError as exc:
         raise AdminError(f"permission denied for {path}: run as root, or as the node's user") from exc
     except TimeoutError as exc:

@@ -301,7 +301,7 @@ class PrefetchShape(TypedDict):
     nodes: list[PrefetchNodeShape]
 
 
-class MovingShape(TypedDict):
+class TransferShape(TypedDict):
     """An active blob transfer."""
 
     digest: str
@@ -337,7 +337,7 @@ class SavedShape(TypedDict):
 class ActivityShape(TypedDict):
     """The response to `GET /activity`: this node's active transfers and traffic totals."""
 
-    moving: list[MovingShape]
+    moving: list[TransferShape]
     more: int
     """Number of transfers omitted from the list."""
 

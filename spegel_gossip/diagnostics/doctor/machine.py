@@ -134,7 +134,7 @@ def containerd(
 
     error = socket_trouble(config.address)
     if error is not None:
-        yield complaint(Check.CONTAINERD, error)
+        yield finding_from_error(Check.CONTAINERD, error)
         return
     service = ContainerdService(config)
     try:
@@ -155,12 +155,12 @@ def containerd(
             configuration = read_configuration(service, config.address, hosts_dirs)
             yield from check_configuration(configuration, hosts_dirs, keeps_layers=keeps_layers)
     except ContentStoreUnavailableError as exc:
-        yield complaint(Check.CONTAINERD, str(exc))
+        yield finding_from_error(Check.CONTAINERD, str(exc))
     finally:
         service.close()
 
 
-def complaint(check: Check, reason: str, *, level: Level = Level.FAIL) -> Finding:
+def finding_from_error(check: Check, reason: str, *, level: Level = Level.FAIL) -> Finding:
     """Convert an error message of the form `problem: remedy` to a health check result."""
     summary, _, remedy = reason.rpartition(": ")
     return Finding(
@@ -180,12 +180,12 @@ def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
     try:
         config = NodeConfig(**values)
     except ConfigError as exc:
-        yield complaint(Check.SETTINGS, str(exc))
+        yield finding_from_error(Check.SETTINGS, str(exc))
         return
     try:
         check_surroundings(config, makes_state_dir=False)
     except ConfigError as exc:
-        yield complaint(Check.SETTINGS, str(exc))
+        yield finding_from_error(Check.SETTINGS, str(exc))
     yield ports(
         [
             ("--registry-listen", config.registry_listen),

@@ -23,7 +23,7 @@ from spegel_gossip.routing.directory.keys import PackedKey, token_of
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import (
     Advertise,
-    Closing,
+    EndOfSync,
     ReceiptStatus,
     Record,
     RecordKind,
@@ -299,16 +299,16 @@ class Advertisement:
         self._next_id += 1
         keys = delivery.next_batch(self._next_id, self._own)
         records = tuple(self._own[key] for key in keys)
-        closing = None
+        end_of_sync = None
         if delivery.in_flight is not None and delivery.in_flight.ends_sync:
-            closing = Closing(self._ring.epoch, delivery.summary, delivery.round_sequence)
+            end_of_sync = EndOfSync(self._ring.epoch, delivery.summary, delivery.round_sequence)
         is_long = sum(map(record_bytes, records)) > self._max_records_bytes
         by_stream = is_long or delivery.failures >= STREAM_AFTER_FAILURES
         if delivery.in_flight is not None:
             delivery.in_flight.by_stream = by_stream
         self._schedule_at(owner, now + (BATCH_TIMEOUT if by_stream else ACK_TIMEOUT))
         return OutgoingAdvertise(
-            owner, Advertise(self._next_id, self._boot, delivery.round, records, closing), by_stream
+            owner, Advertise(self._next_id, self._boot, delivery.round, records, end_of_sync), by_stream
         )
 
     def _drop_acknowledged_withdrawals(self, keys: Iterable[PackedKey]) -> None:
@@ -371,7 +371,7 @@ class OwnerDelivery:
 
     pending: dict[PackedKey, None] = field(default_factory=dict)
     must_end_sync: bool = False
-    """Whether the end-of-sync marker (`Closing`) still has to be sent."""
+    """Whether the end-of-sync marker (`EndOfSync`) still has to be sent."""
     repeat_end_until: float = 0.0
     """Until this time, each ring change resends the end-of-sync marker, which is valid for one ring only."""
     in_flight: InFlightMessage | None = None

@@ -18,17 +18,17 @@ from spegel_gossip.routing.directory.keys import PackedKey, is_tag, token_of
 from spegel_gossip.routing.directory.membership import RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
     MAX_HOLDERS_ANSWERED,
-    MAX_NAMING_HOLDERS,
-    MAX_NAMINGS,
+    MAX_TAG_VERSIONS,
+    MAX_VERSION_HOLDERS,
     Advertise,
-    AskedFor,
     KeyAnswer,
-    Naming,
-    QuestionKey,
+    LookupKey,
+    LookupPurpose,
     ReceiptStatus,
     Record,
     RecordKind,
-    Spreading,
+    SwarmState,
+    TagVersion,
 )
 from spegel_gossip.routing.directory.purges import MAX_CLOCK_LEAD_MS, Purges
 from spegel_gossip.routing.directory.shard import Holder, Shard
@@ -40,7 +40,7 @@ YOUNG_INTERVAL: Final = 30.0
 HolderRecords = Sequence[tuple[Holder, Record]]
 TagRecords = Sequence[tuple[Holder, Record, PackedKey]]
 
-DescribeSwarm = Callable[[PackedKey, str, float, int], Spreading | None]
+DescribeSwarm = Callable[[PackedKey, str, float, int], SwarmState | None]
 """Returns a blob's downloads in progress, for `explain`. Arguments: key, requester, now, unix_ms."""
 
 OnHolder = Callable[[PackedKey, str, float], None]
@@ -85,13 +85,13 @@ class KeyOwner:
         for record in message.records:
             if record.kind == RecordKind.COMPLETE and self.shard.has_record(sender, record.key):
                 self.on_holder(record.key, sender, now)
-        if message.closing is not None and self._roster.boot_of(sender) in {None, message.boot}:
-            self._awaited.member_synced(sender, message.closing.epoch)
+        if message.end_of_sync is not None and self._roster.boot_of(sender) in {None, message.boot}:
+            self._awaited.member_synced(sender, message.end_of_sync.epoch)
         return status
 
     def answer(
         self,
-        queried: QuestionKey,
+        queried: LookupKey,
         purpose: int,
         requester: str,
         owners: Sequence[str],
@@ -105,17 +105,17 @@ class KeyOwner:
         being one of them, when rings differ or the owners do not respond. It then lists itself if it holds
         the key, using its own record `own`.
         """
-        key, is_explained = queried.key, purpose == AskedFor.EXPLAIN
+        key, is_explained = queried.key, purpose == LookupPurpose.EXPLAIN
         purged_at_ms = self._purges.purged_at_ms(key, now)
         found: HolderRecords = list(self.shard.live_records(key, now))
-        digest, observed_at_ms, spreading = None, 0, None
-        namings: tuple[Naming, ...] = ()
+        digest, observed_at_ms, swarm = None, 0, None
+        versions: tuple[TagVersion, ...] = ()
         if is_tag(key):
             records = _valid_tag_records(found, unix_ms, purged_at_ms)
-            namings = _tag_versions(records) if is_explained else ()
+            versions = _tag_versions(records) if is_explained else ()
             digest, observed_at_ms, found = _newest(records)
         elif is_explained:
-            spreading = self.describe_swarm(key, requester, now, unix_ms)
+            swarm = self.describe_swarm(key, requester, now, unix_ms)
         found = [(holder, record) for holder, record in found if holder.name != requester]
         zone = self._roster.zones.get(requester, "")
         answer = KeyAnswer(
@@ -125,10 +125,10 @@ class KeyOwner:
             size=max((record.size for _, record in found), default=0),
             digest=digest,
             observed_at_ms=observed_at_ms,
-            namings=namings,
+            versions=versions,
             hidden=self._hidden(key, now) if is_explained else (),
             purged_at_ms=purged_at_ms if is_explained else 0,
-            spreading=spreading,
+            swarm=swarm,
         )
         if own is None or self._roster.name in owners:
             return answer
@@ -229,21 +229,21 @@ def _valid_tag_records(found: HolderRecords, unix_ms: int, purged_at_ms: int) ->
     ]
 
 
-def _tag_versions(records: TagRecords) -> tuple[Naming, ...]:
-    """Return the digests that nodes advertise for a tag, newest first and at most `MAX_NAMINGS`."""
+def _tag_versions(records: TagRecords) -> tuple[TagVersion, ...]:
+    """Return the digests that nodes advertise for a tag, newest first and at most `MAX_TAG_VERSIONS`."""
     by_digest: dict[PackedKey, list[tuple[int, str]]] = {}
     for holder, record, digest in records:
         by_digest.setdefault(digest, []).append((record.observed_at_ms, holder.name))
-    namings = [
-        Naming(
+    versions = [
+        TagVersion(
             digest,
             max(reports)[0],
-            tuple(name_hash(name) for _, name in sorted(reports, reverse=True)[:MAX_NAMING_HOLDERS]),
+            tuple(name_hash(name) for _, name in sorted(reports, reverse=True)[:MAX_VERSION_HOLDERS]),
         )
         for digest, reports in by_digest.items()
     ]
-    namings.sort(key=lambda version: (-version.observed_at_ms, version.digest))
-    return tuple(namings[:MAX_NAMINGS])
+    versions.sort(key=lambda version: (-version.observed_at_ms, version.digest))
+    return tuple(versions[:MAX_TAG_VERSIONS])
 
 
 def _newest(records: TagRecords) -> tuple[PackedKey | None, int, HolderRecords]:

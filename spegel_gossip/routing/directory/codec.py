@@ -18,33 +18,33 @@ import msgpack
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.routing.directory.keys import MAX_PACKED_KEY, MIN_PACKED_KEY, PackedKey
 from spegel_gossip.routing.directory.messages import (
-    MAX_ARRIVALS_TOLD,
+    MAX_DOWNLOADS_LISTED,
     MAX_HOLDERS_ANSWERED,
-    MAX_NAMING_HOLDERS,
-    MAX_NAMINGS,
-    MAX_PURGES_TOLD,
-    MAX_QUESTION_KEYS,
+    MAX_LOOKUP_KEYS,
+    MAX_PURGES_PER_MESSAGE,
+    MAX_TAG_VERSIONS,
+    MAX_VERSION_HOLDERS,
     MAX_WHY,
     Advertise,
     Advice,
-    Arrival,
-    Closing,
     DirectoryKind,
+    DownloadProgress,
+    EndOfSync,
     KeyAnswer,
+    LookupKey,
+    LookupRequest,
+    LookupResponse,
     Message,
     Miss,
-    Naming,
-    OwnerAnswer,
-    OwnerQuestion,
     Purge,
     PurgeItem,
-    QuestionKey,
     Receipt,
     Recheck,
     Record,
     Resync,
-    Spreading,
     Summary,
+    SwarmState,
+    TagVersion,
 )
 from spegel_gossip.swim.fields import U8, U32, U64, integer
 
@@ -98,19 +98,19 @@ def packed_key(value: object) -> PackedKey:
 
 def encode(message: Message) -> bytes:
     match message:
-        case Advertise(id_, boot, round_, records, closing):
-            last = None if closing is None else _end_of_sync_fields(closing)
+        case Advertise(id_, boot, round_, records, end_of_sync):
+            last = None if end_of_sync is None else _end_of_sync_fields(end_of_sync)
             fields = [boot, round_, [_record_fields(record) for record in records], last]
             return pack(DirectoryKind.ADVERTISE, id_, fields)
         case Receipt(id_, status):
             return pack(DirectoryKind.ACK, id_, [status])
         case Resync(id_, boot):
             return pack(DirectoryKind.RESYNC, id_, [boot])
-        case OwnerQuestion(id_, purpose, keys):
+        case LookupRequest(id_, purpose, keys):
             return pack(
                 DirectoryKind.QUESTION, id_, [purpose, [[queried.key, queried.view] for queried in keys]]
             )
-        case OwnerAnswer(id_, epoch, answers):
+        case LookupResponse(id_, epoch, answers):
             return pack(DirectoryKind.ANSWER, id_, [epoch, [_answer_fields(answer) for answer in answers]])
         case Miss(id_, key, holder):
             return pack(DirectoryKind.MISS, id_, [key, holder])
@@ -120,7 +120,7 @@ def encode(message: Message) -> bytes:
             return pack(DirectoryKind.PURGE, id_, [[[item.key, item.at_ms] for item in items]])
 
 
-def encode_answer_within(answer: OwnerAnswer, max_bytes: int) -> bytes:
+def encode_answer_within(answer: LookupResponse, max_bytes: int) -> bytes:
     """Encode a lookup response in at most `max_bytes`, truncating its lists of nodes if necessary.
 
     The best holders come first and are kept. If that is not enough, trailing keys are dropped, because a
@@ -142,13 +142,11 @@ def _truncate(answer: KeyAnswer, limit: int) -> KeyAnswer:
     return replace(
         answer,
         holders=answer.holders[:limit],
-        namings=tuple(
-            replace(version, holders=version.holders[:limit]) for version in answer.namings[:limit]
+        versions=tuple(
+            replace(version, holders=version.holders[:limit]) for version in answer.versions[:limit]
         ),
         hidden=answer.hidden[:limit],
-        spreading=None
-        if answer.spreading is None
-        else replace(answer.spreading, arrivals=answer.spreading.arrivals[:limit]),
+        swarm=None if answer.swarm is None else replace(answer.swarm, arrivals=answer.swarm.arrivals[:limit]),
     )
 
 
@@ -185,14 +183,14 @@ def decode_untrusted(data: bytes) -> Message | None:
 
 
 def _decode_advertise(id_: int, fields: Sequence[object]) -> Message:
-    boot, round_, records, closing, *_ = array(fields, at_least=4)
+    boot, round_, records, end_of_sync, *_ = array(fields, at_least=4)
     packed = array(records, at_most=MAX_BATCH_RECORDS)
     return Advertise(
         id_,
         integer(boot, U64),
         integer(round_, U32),
         tuple(_record(item) for item in packed),
-        None if closing is None else _end_of_sync(closing),
+        None if end_of_sync is None else _end_of_sync(end_of_sync),
     )
 
 
@@ -207,16 +205,16 @@ def _decode_resync(id_: int, fields: Sequence[object]) -> Message:
 def _decode_lookup_request(id_: int, fields: Sequence[object]) -> Message:
     purpose, keys, *_ = array(fields, at_least=2)
     queried = []
-    for item in array(keys, at_most=MAX_QUESTION_KEYS):
+    for item in array(keys, at_most=MAX_LOOKUP_KEYS):
         key, view, *_ = array(item, at_least=2)
-        queried.append(QuestionKey(packed_key(key), integer(view, U64)))
-    return OwnerQuestion(id_, integer(purpose, U8), tuple(queried))
+        queried.append(LookupKey(packed_key(key), integer(view, U64)))
+    return LookupRequest(id_, integer(purpose, U8), tuple(queried))
 
 
 def _decode_lookup_response(id_: int, fields: Sequence[object]) -> Message:
     epoch, answers, *_ = array(fields, at_least=2)
-    decoded = tuple(_key_answer(item) for item in array(answers, at_most=MAX_QUESTION_KEYS))
-    return OwnerAnswer(id_, integer(epoch, U64), decoded)
+    decoded = tuple(_key_answer(item) for item in array(answers, at_most=MAX_LOOKUP_KEYS))
+    return LookupResponse(id_, integer(epoch, U64), decoded)
 
 
 def _decode_miss(id_: int, fields: Sequence[object]) -> Message:
@@ -230,7 +228,7 @@ def _decode_recheck(id_: int, fields: Sequence[object]) -> Message:
 
 def _decode_purge(id_: int, fields: Sequence[object]) -> Message:
     items = []
-    for item in array(array(fields, at_least=1)[0], at_most=MAX_PURGES_TOLD):
+    for item in array(array(fields, at_least=1)[0], at_most=MAX_PURGES_PER_MESSAGE):
         key, at_ms, *_ = array(item, at_least=2)
         items.append(PurgeItem(packed_key(key), integer(at_ms, U64)))
     return Purge(id_, tuple(items))
@@ -268,31 +266,31 @@ def _record(value: object) -> Record:
     )
 
 
-def _end_of_sync_fields(closing: Closing) -> list[object]:
-    return [closing.epoch, closing.summary.count, closing.summary.xor, closing.last_sequence]
+def _end_of_sync_fields(end_of_sync: EndOfSync) -> list[object]:
+    return [end_of_sync.epoch, end_of_sync.summary.count, end_of_sync.summary.xor, end_of_sync.last_sequence]
 
 
-def _end_of_sync(value: object) -> Closing:
+def _end_of_sync(value: object) -> EndOfSync:
     epoch, count, xor, last, *_ = array(value, at_least=4)
     summary = Summary(integer(count, U32), integer(xor, U64))
-    return Closing(integer(epoch, U64), summary, integer(last, U64))
+    return EndOfSync(integer(epoch, U64), summary, integer(last, U64))
 
 
 def _answer_fields(answer: KeyAnswer) -> list[object]:
     flags = (_FLAG_YOUNG if answer.is_young else 0) | (_FLAG_SAME_VIEW if answer.has_same_view else 0)
     # The third field, partial holders, is unused in every release.
     fields: list[object] = [flags, _pack_hashes(answer.holders), b"", answer.size]
-    is_explained = bool(answer.namings or answer.hidden or answer.purged_at_ms or answer.spreading)
+    is_explained = bool(answer.versions or answer.hidden or answer.purged_at_ms or answer.swarm)
     if answer.digest is not None or is_explained:
         fields += [answer.digest, answer.observed_at_ms]
     if is_explained:
-        namings = [
+        versions = [
             [version.digest, version.observed_at_ms, _pack_hashes(version.holders)]
-            for version in answer.namings
+            for version in answer.versions
         ]
-        fields += [namings, _pack_hashes(answer.hidden), answer.purged_at_ms]
-    if answer.spreading is not None:
-        fields.append(_swarm_fields(answer.spreading))
+        fields += [versions, _pack_hashes(answer.hidden), answer.purged_at_ms]
+    if answer.swarm is not None:
+        fields.append(_swarm_fields(answer.swarm))
     return fields
 
 
@@ -307,41 +305,41 @@ def _key_answer(value: object) -> KeyAnswer:
         size=integer(fields[3], U64),
         digest=digest,
         observed_at_ms=0 if digest is None else integer(fields[5], U64),
-        namings=_tag_versions(fields[6]) if len(fields) > _EXPLAINED_FIELDS else (),
+        versions=_tag_versions(fields[6]) if len(fields) > _EXPLAINED_FIELDS else (),
         hidden=_unpack_hashes(fields[7]) if len(fields) > _EXPLAINED_FIELDS else (),
         purged_at_ms=integer(fields[8], U64) if len(fields) > _EXPLAINED_FIELDS else 0,
-        spreading=_swarm_state(fields[9]) if len(fields) > _EXPLAINED_FIELDS + 1 else None,
+        swarm=_swarm_state(fields[9]) if len(fields) > _EXPLAINED_FIELDS + 1 else None,
     )
 
 
-def _tag_versions(value: object) -> tuple[Naming, ...]:
-    namings = []
-    for item in array(value, at_most=MAX_NAMINGS):
+def _tag_versions(value: object) -> tuple[TagVersion, ...]:
+    versions = []
+    for item in array(value, at_most=MAX_TAG_VERSIONS):
         digest, observed_at_ms, holders, *_ = array(item, at_least=3)
-        hashes = _unpack_hashes(holders)[:MAX_NAMING_HOLDERS]
-        namings.append(Naming(packed_key(digest), integer(observed_at_ms, U64), hashes))
-    return tuple(namings)
+        hashes = _unpack_hashes(holders)[:MAX_VERSION_HOLDERS]
+        versions.append(TagVersion(packed_key(digest), integer(observed_at_ms, U64), hashes))
+    return tuple(versions)
 
 
-def _swarm_fields(spreading: Spreading) -> list[object]:
+def _swarm_fields(swarm: SwarmState) -> list[object]:
     arrivals = [
         [arrival.holder, arrival.offset, arrival.total, arrival.lease_age_ms, arrival.parent]
-        for arrival in spreading.arrivals
+        for arrival in swarm.arrivals
     ]
     # The zero fills a retired field that older releases still expect.
-    fields: list[object] = [arrivals, spreading.receivers, spreading.waiting, 0]
-    if (advice := spreading.advice) is not None:
+    fields: list[object] = [arrivals, swarm.receivers, swarm.waiting, 0]
+    if (advice := swarm.advice) is not None:
         fields += [_pack_hashes(advice.sources), int(advice.must_wait), advice.why]
     return fields
 
 
-def _swarm_state(value: object) -> Spreading:
+def _swarm_state(value: object) -> SwarmState:
     packed, receivers, waiting, _, *advice = array(value, at_least=4)
     arrivals = []
-    for item in array(packed, at_most=MAX_ARRIVALS_TOLD):
+    for item in array(packed, at_most=MAX_DOWNLOADS_LISTED):
         holder, offset, total, age_ms, parent, *_ = array(item, at_least=5)
         arrivals.append(
-            Arrival(
+            DownloadProgress(
                 integer(holder, U64),
                 integer(offset, U64),
                 integer(total, U64),
@@ -349,7 +347,7 @@ def _swarm_state(value: object) -> Spreading:
                 integer(parent, U64),
             )
         )
-    return Spreading(
+    return SwarmState(
         tuple(arrivals),
         integer(receivers, U64),
         integer(waiting, U64),

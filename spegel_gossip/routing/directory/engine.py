@@ -20,20 +20,20 @@ from spegel_gossip.routing.directory.keys import PackedKey, is_tag, token_of
 from spegel_gossip.routing.directory.membership import RING_CHANGE_INTERVAL, RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
     Advertise,
-    Answered,
-    AskedFor,
     EngineCounts,
     KeyAnswer,
+    LookupKey,
+    LookupPurpose,
+    LookupRequest,
+    LookupResponse,
     Miss,
     Note,
     Outgoing,
-    OwnerAnswer,
-    OwnerQuestion,
     Purge,
     PurgeItem,
-    QuestionKey,
     Receipt,
     ReceiptStatus,
+    ReceivedResponse,
     Recheck,
     Resync,
 )
@@ -79,7 +79,7 @@ class Directory:
         self._ring_changed_at = -RING_CHANGE_INTERVAL
         self._outbox: list[Outgoing] = []
         self._rechecks: list[PackedKey] = []
-        self._answered: list[Answered] = []
+        self._answered: list[ReceivedResponse] = []
         self._next_id = rng.getrandbits(32)
         self._resyncs_requested = 0
 
@@ -191,10 +191,10 @@ class Directory:
 
         `at_ms` is the current Unix time, corrected for this node's clock offset from the cluster.
         """
-        if self._apply_purge(PurgeItem(key, at_ms), now, self.purges.by_own_clock(at_ms)):
+        if self._apply_purge(PurgeItem(key, at_ms), now, self.purges.to_local_time(at_ms)):
             self._broadcast_purge(key, now, delay=0.0)
 
-    def recall_purge(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> None:
+    def restore_purge(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> None:
         """Restore a tag purge that was saved before a restart."""
         self._apply_purge(PurgeItem(key, at_ms), now, unix_ms)
 
@@ -230,17 +230,17 @@ class Directory:
             (name for name in self._rings.owners_a_minute_ago(key, now) if name in self.members), None
         )
 
-    def question(self, key: PackedKey, purpose: AskedFor) -> tuple[int, bytes]:
+    def lookup_request(self, key: PackedKey, purpose: LookupPurpose) -> tuple[int, bytes]:
         """Build a lookup request for a key's owner. Return it with the id that the response will carry."""
-        queried = QuestionKey(key, view_of(self.owners(key)))
+        queried = LookupKey(key, view_of(self.owners(key)))
         self._next_id += 1
-        return self._next_id, encode(OwnerQuestion(self._next_id, purpose, (queried,)))
+        return self._next_id, encode(LookupRequest(self._next_id, purpose, (queried,)))
 
-    def ask_self(
-        self, key: PackedKey, now: float, unix_ms: int, purpose: AskedFor = AskedFor.READ
+    def lookup_locally(
+        self, key: PackedKey, now: float, unix_ms: int, purpose: LookupPurpose = LookupPurpose.READ
     ) -> KeyAnswer:
         """Answer a lookup from the records stored on this node, without sending a request."""
-        queried = QuestionKey(key, view_of(self.owners(key)))
+        queried = LookupKey(key, view_of(self.owners(key)))
         return self._answer_key(queried, purpose, self.name, now, unix_ms)
 
     def attach_swarm(self, describe: DescribeSwarm, on_holder: OnHolder) -> None:
@@ -281,10 +281,10 @@ class Directory:
             case Resync(_, boot):
                 if boot == self._roster.own_boot:
                     self._advertisement.resync(sender, now)
-            case OwnerQuestion():
+            case LookupRequest():
                 return self._answer(message, sender, now, unix_ms)
-            case OwnerAnswer(id_, _, answers):
-                self._answered.append(Answered(sender, id_, answers))
+            case LookupResponse(id_, _, answers):
+                self._answered.append(ReceivedResponse(sender, id_, answers))
             case Miss():
                 self._miss(message, now)
             case Recheck(_, key):
@@ -344,7 +344,7 @@ class Directory:
         outbox, self._outbox = self._outbox, []
         return outbox
 
-    def answers_received(self) -> list[Answered]:
+    def answers_received(self) -> list[ReceivedResponse]:
         """Return and clear the responses received for this node's lookups."""
         answered, self._answered = self._answered, []
         return answered
@@ -361,14 +361,16 @@ class Directory:
         """Return and clear the changed record checksums for SWIM pings, as (member, payload) pairs."""
         return self._advertisement.notes()
 
-    def _answer(self, question: OwnerQuestion, requester: str, now: float, unix_ms: int) -> bytes:
+    def _answer(self, question: LookupRequest, requester: str, now: float, unix_ms: int) -> bytes:
         answers = tuple(
             self._answer_key(queried, question.purpose, requester, now, unix_ms) for queried in question.keys
         )
-        return encode_answer_within(OwnerAnswer(question.id, self._ring.epoch, answers), self._max_datagram)
+        return encode_answer_within(
+            LookupResponse(question.id, self._ring.epoch, answers), self._max_datagram
+        )
 
     def _answer_key(
-        self, queried: QuestionKey, purpose: int, requester: str, now: float, unix_ms: int
+        self, queried: LookupKey, purpose: int, requester: str, now: float, unix_ms: int
     ) -> KeyAnswer:
         own = None if requester == self.name else self._advertisement.held_record(queried.key)
         return self._answering.answer(
@@ -392,7 +394,7 @@ class Directory:
         if not is_tag(item.key) or not self.purges.add(item.key, item.at_ms, now, unix_ms):
             return False
         record = self._advertisement.records.get(item.key)
-        if record is not None and record.observed_at_ms <= self.purges.by_own_clock(item.at_ms):
+        if record is not None and record.observed_at_ms <= self.purges.to_local_time(item.at_ms):
             self._advertisement.withdraw(item.key, now)
         return True
 

@@ -28,7 +28,7 @@ class LookupOutcome(Enum):
     """How a lookup ended."""
 
     FOUND = "found"
-    NOBODY = "nobody"
+    NOT_FOUND = "nobody"
     UNREACHABLE = "unreachable"
 
 
@@ -40,7 +40,7 @@ def view_of(owners: Sequence[str]) -> int:
     return int.from_bytes(hasher.digest(), "big")
 
 
-def reading_order(owners: Sequence[str], requester: str) -> tuple[str, ...]:
+def query_order(owners: Sequence[str], requester: str) -> tuple[str, ...]:
     """Return the order in which to query a key's ring owners.
 
     The requester comes first if it is an owner, which saves a packet. Otherwise its name hash picks the
@@ -124,10 +124,10 @@ class HedgedLookup:
         if owner not in self._order or self.outcome is not None:
             return
         self._answered[owner] = None
-        if not answer.is_nobody:
+        if not answer.is_miss:
             self.outcome = (answer, LookupOutcome.FOUND)
         elif answer.is_authoritative or len(self._answered) == len(self._order):
-            self.outcome = (answer, LookupOutcome.NOBODY)
+            self.outcome = (answer, LookupOutcome.NOT_FOUND)
         else:
             self._wants_next = True
 

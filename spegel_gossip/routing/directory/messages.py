@@ -126,22 +126,22 @@ def encode_note(epoch: int, summary: Summary) -> bytes:
 MAX_HOLDERS_ANSWERED: Final = 64
 """Maximum number of nodes listed per key in a lookup response. No requester tries that many."""
 
-MAX_NAMINGS: Final = 8
+MAX_TAG_VERSIONS: Final = 8
 """Maximum number of digests listed per tag in a response for the `explain` command."""
 
-MAX_NAMING_HOLDERS: Final = 4
+MAX_VERSION_HOLDERS: Final = 4
 """Maximum number of nodes listed for each digest of a tag in a response for the `explain` command."""
 
-MAX_ARRIVALS_TOLD: Final = 12
+MAX_DOWNLOADS_LISTED: Final = 12
 """Maximum number of downloading nodes listed per blob in a response for the `explain` command."""
 
 MAX_WHY: Final = 200
 """Maximum length in characters of the explanation in `Advice.why`."""
 
-MAX_PURGES_TOLD: Final = 512
+MAX_PURGES_PER_MESSAGE: Final = 512
 """Maximum number of tags in one `Purge` message."""
 
-MAX_QUESTION_KEYS: Final = 24
+MAX_LOOKUP_KEYS: Final = 24
 """Maximum number of keys per lookup request, so that a response with a few nodes each fits a datagram."""
 
 
@@ -158,7 +158,7 @@ class DirectoryKind(IntEnum):
     PURGE = 8
 
 
-class AskedFor(IntEnum):
+class LookupPurpose(IntEnum):
     """The purpose of a lookup. Values are append-only."""
 
     READ = 0
@@ -169,7 +169,7 @@ class AskedFor(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Closing:
+class EndOfSync:
     """The end-of-sync marker, with a checksum of all records that the recipient should have received."""
 
     epoch: int
@@ -189,7 +189,7 @@ class Advertise:
     round: int
     """The number of full resyncs that the sender has begun with this recipient."""
     records: tuple[Record, ...]
-    closing: Closing | None = None
+    end_of_sync: EndOfSync | None = None
 
 
 class ReceiptStatus(IntEnum):
@@ -219,7 +219,7 @@ class Resync:
 
 
 @dataclass(frozen=True, slots=True)
-class QuestionKey:
+class LookupKey:
     """One key in a lookup request."""
 
     key: PackedKey
@@ -228,17 +228,17 @@ class QuestionKey:
 
 
 @dataclass(frozen=True, slots=True)
-class OwnerQuestion:
+class LookupRequest:
     """Asks a ring owner which nodes hold the given keys."""
 
     id: int
     purpose: int
-    """A member of `AskedFor`, or an unknown value from a newer release."""
-    keys: tuple[QuestionKey, ...]
+    """A member of `LookupPurpose`, or an unknown value from a newer release."""
+    keys: tuple[LookupKey, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Naming:
+class TagVersion:
     """One of the digests that nodes advertise for a tag."""
 
     digest: PackedKey
@@ -249,7 +249,7 @@ class Naming:
 
 
 @dataclass(frozen=True, slots=True)
-class Arrival:
+class DownloadProgress:
     """The progress of one node's download of a blob."""
 
     holder: int
@@ -275,10 +275,10 @@ class Advice:
 
 
 @dataclass(frozen=True, slots=True)
-class Spreading:
+class SwarmState:
     """The downloads of a blob that are in progress in the cluster, as known to the blob's ring owner."""
 
-    arrivals: tuple[Arrival, ...] = ()
+    arrivals: tuple[DownloadProgress, ...] = ()
     """The downloads in progress: first those from the registry, then those with the most bytes."""
     receivers: int = 0
     """Total number of downloading nodes, including those omitted from `arrivals`."""
@@ -302,17 +302,17 @@ class KeyAnswer:
     digest: PackedKey | None = None
     """For a tag, the digest that the registry returned most recently."""
     observed_at_ms: int = 0
-    namings: tuple[Naming, ...] = ()
+    versions: tuple[TagVersion, ...] = ()
     """All digests that nodes advertise for the tag, newest first. Set only for `explain`."""
     hidden: tuple[int, ...] = ()
     """Name hashes of nodes omitted from `holders` because they returned a 404. Set only for `explain`."""
     purged_at_ms: int = 0
     """When the tag was purged, in Unix milliseconds, or 0. Set only for `explain`."""
-    spreading: Spreading | None = None
+    swarm: SwarmState | None = None
     """The blob's current or recent downloads. Set only for `explain`."""
 
     @property
-    def is_nobody(self) -> bool:
+    def is_miss(self) -> bool:
         """Whether the responder knows of no node with a complete copy."""
         return not self.holders and self.digest is None
 
@@ -323,7 +323,7 @@ class KeyAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class OwnerAnswer:
+class LookupResponse:
     """The response to a lookup: one result per requested key, in order. Trailing results may be omitted."""
 
     id: int
@@ -364,7 +364,7 @@ class Purge:
     items: tuple[PurgeItem, ...]
 
 
-Message = Advertise | Receipt | Resync | OwnerQuestion | OwnerAnswer | Miss | Recheck | Purge
+Message = Advertise | Receipt | Resync | LookupRequest | LookupResponse | Miss | Recheck | Purge
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,7 +379,7 @@ class Outgoing:
 
 
 @dataclass(frozen=True, slots=True)
-class Answered:
+class ReceivedResponse:
     """A response to one of this node's lookups, with the name of the responder."""
 
     owner: str

@@ -72,7 +72,7 @@ class Purges:
         self._known: dict[PackedKey, tuple[int, float]] = {}
         self._deliveries: dict[str, _Delivery] = {}
         self._timers = Timers()
-        self._news: list[PurgeItem] = []
+        self._added: list[PurgeItem] = []
         self.clock_lead_ms = 0
         """How far the local clock is ahead of the other members' clocks, as measured by the driver.
 
@@ -94,27 +94,27 @@ class Purges:
         self._known[key] = (at_ms, until)
         if len(self._known) > MAX_PURGES:
             del self._known[min(self._known, key=lambda tag: self._known[tag][1])]
-        self._news.append(PurgeItem(key, at_ms))
+        self._added.append(PurgeItem(key, at_ms))
         return True
 
-    def news(self) -> list[PurgeItem]:
+    def take_added(self) -> list[PurgeItem]:
         """Return and clear the newly added purges, including those started on this node."""
-        news, self._news = self._news, []
-        return news
+        added, self._added = self._added, []
+        return added
 
     def purged_at_ms(self, key: PackedKey, now: float) -> int:
         """Return when a tag was purged, or 0 if no purge is active."""
         at_ms, until = self._known.get(key, (0, now))
         return at_ms if until > now else 0
 
-    def by_own_clock(self, at_ms: int) -> int:
+    def to_local_time(self, at_ms: int) -> int:
         """Convert a timestamp from the cluster's clock to this node's clock."""
         return at_ms + self.clock_lead_ms
 
     def covers(self, key: PackedKey, observed_at_ms: int, now: float) -> bool:
         """Return whether a purge invalidates a tag record dated `observed_at_ms` by the local clock."""
         at_ms = self.purged_at_ms(key, now)
-        return at_ms > 0 and observed_at_ms <= self.by_own_clock(at_ms)
+        return at_ms > 0 and observed_at_ms <= self.to_local_time(at_ms)
 
     def known(self, now: float) -> dict[PackedKey, int]:
         """Return the active purges and their times."""
@@ -124,16 +124,16 @@ class Purges:
 
     def enqueue(self, members: Iterable[str], keys: Iterable[PackedKey], now: float, *, delay: float) -> None:
         """Queue purges for members, to be sent after `delay` plus jitter."""
-        names, owed = list(members), dict.fromkeys(keys)
-        for name in names if owed else ():
+        names, queued = list(members), dict.fromkeys(keys)
+        for name in names if queued else ():
             delivery = self._deliveries.setdefault(name, _Delivery())
-            delivery.pending.update(owed)
-            for key in owed:
+            delivery.pending.update(queued)
+            for key in queued:
                 delivery.refused.pop(key, None)
             pause = self._rng.uniform(0.0, SPREAD_PER_MEMBER * len(names))
             self._timers.set_earlier(name, now + delay + pause)
 
-    def owed(self, key: PackedKey) -> int:
+    def unacknowledged(self, key: PackedKey) -> int:
         """Return how many members have not acknowledged a purge, or refused it."""
         return sum(
             key in delivery.pending

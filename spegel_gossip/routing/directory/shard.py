@@ -19,7 +19,7 @@ from spegel_gossip.routing.directory.keys import PackedKey, token_of
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import (
     Advertise,
-    Closing,
+    EndOfSync,
     ReceiptStatus,
     Record,
     RecordKind,
@@ -138,9 +138,9 @@ class Shard:
             return ReceiptStatus.OK
         for record in message.records:
             self._put(holder, record, message.round, now)
-        if message.closing is None:
+        if message.end_of_sync is None:
             return ReceiptStatus.OK
-        return self._end_sync(holder, message.closing, message.round)
+        return self._end_sync(holder, message.end_of_sync, message.round)
 
     def has_record(self, name: str, key: PackedKey) -> bool:
         """Return whether the named member currently advertises a key."""
@@ -257,22 +257,22 @@ class Shard:
             ends_at = now + TOMBSTONE_INTERVAL
             heapq.heappush(self._tombstones, (ends_at, holder.name, record.key, record.sequence))
 
-    def _end_sync(self, holder: Holder, closing: Closing, round_: int) -> ReceiptStatus:
+    def _end_sync(self, holder: Holder, end_of_sync: EndOfSync, round_: int) -> ReceiptStatus:
         holder.has_synced = True
         if round_ > 0:
-            self._drop_stale(holder, closing, round_)
-        if closing.epoch == self._ring.epoch and closing.summary != holder.summary:
+            self._drop_stale(holder, end_of_sync, round_)
+        if end_of_sync.epoch == self._ring.epoch and end_of_sync.summary != holder.summary:
             return ReceiptStatus.DIFFERS
         return ReceiptStatus.OK
 
-    def _drop_stale(self, holder: Holder, closing: Closing, round_: int) -> None:
+    def _drop_stale(self, holder: Holder, end_of_sync: EndOfSync, round_: int) -> None:
         # Keep tombstones: they are never resent, and must still override a delayed older record.
         stale = [
             key
             for key, entry in holder.entries.items()
             if entry.round < round_
             and not entry.record.is_withdrawn
-            and entry.record.sequence <= closing.last_sequence
+            and entry.record.sequence <= end_of_sync.last_sequence
             and key not in self._foreign
         ]
         self._drop_all(holder, stale)

@@ -266,7 +266,7 @@ class FetchDriver:
             self.asker.answered(answer)
         for name, note in self._directory.notes_to_set():
             self._set_note(name, note)
-        for item in self._directory.purges.news():
+        for item in self._directory.purges.take_added():
             self._on_purged(item)
         self._rechecks.extend(self._directory.keys_to_recheck())
         self._flush_swarm()  # a new record can resolve pending requests

@@ -15,9 +15,9 @@ from typing import Final
 import trio
 
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.hedged_lookup import HedgedLookup, LookupOutcome, reading_order
+from spegel_gossip.routing.directory.hedged_lookup import HedgedLookup, LookupOutcome, query_order
 from spegel_gossip.routing.directory.keys import Key, PackedKey, is_tag, pack_key
-from spegel_gossip.routing.directory.messages import Answered, AskedFor, KeyAnswer, Outgoing
+from spegel_gossip.routing.directory.messages import KeyAnswer, LookupPurpose, Outgoing, ReceivedResponse
 from spegel_gossip.routing.interface import NoHolderError, OwnersUnreachableError, Purpose
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.pending import PendingRequests
@@ -84,7 +84,7 @@ class HolderFinder:
         if cached is not None:
             metrics.LOOKUPS.labels(kind, "cached").inc()
             return cached
-        order = reading_order(self._directory.live_owners(packed), self._directory.name)
+        order = query_order(self._directory.live_owners(packed), self._directory.name)
         answer, verdict = await self._asker.inquire(packed, order)
         if purpose is Purpose.READ and verdict is LookupOutcome.FOUND:
             self.know(packed, answer)
@@ -97,14 +97,14 @@ class HolderFinder:
         match verdict:
             case LookupOutcome.FOUND:
                 return answer
-            case LookupOutcome.NOBODY:
+            case LookupOutcome.NOT_FOUND:
                 raise NoHolderError(key)
             case LookupOutcome.UNREACHABLE:
                 raise OwnersUnreachableError(key)
 
     async def query(self, key: PackedKey) -> KeyAnswer:
         """Return the owners' uncached response for a key; an empty one if no member knows it."""
-        order = reading_order(self._directory.live_owners(key), self._directory.name)
+        order = query_order(self._directory.live_owners(key), self._directory.name)
         answer, outcome = await self._asker.inquire(key, order)
         if outcome is LookupOutcome.UNREACHABLE:
             return await self._asker.ask_any(key, self._strangers(key)) or answer
@@ -162,7 +162,7 @@ class DirectoryClient:
         self._asked: dict[int, _Sent] = {}
 
     async def inquire(
-        self, key: PackedKey, order: Sequence[str], purpose: AskedFor = AskedFor.READ
+        self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
     ) -> tuple[KeyAnswer, LookupOutcome]:
         """Run a hedged lookup. No packet is sent if this node has an authoritative result."""
         lookup = HedgedLookup(order, trio.current_time())
@@ -198,7 +198,7 @@ class DirectoryClient:
 
         def receive(member: str, answer: KeyAnswer | None) -> None:
             silent.discard(member)
-            if answer is not None and not answer.is_nobody:
+            if answer is not None and not answer.is_miss:
                 found.append(answer)
 
         def step(now: float) -> float | None:
@@ -206,16 +206,16 @@ class DirectoryClient:
 
         with ExitStack() as sent:
             for member in members:
-                self._ask(_Sent(member, receive), key, AskedFor.READ, sent)
+                self._ask(_Sent(member, receive), key, LookupPurpose.READ, sent)
             await self._pending.wait(receive, step)
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
     async def ask_one(self, key: PackedKey, owner: str) -> KeyAnswer | None:
         """Query one owner about a key. Return its full response, or None on timeout."""
-        answer, verdict = await self.inquire(key, (owner,), AskedFor.EXPLAIN)
+        answer, verdict = await self.inquire(key, (owner,), LookupPurpose.EXPLAIN)
         return None if verdict is LookupOutcome.UNREACHABLE else answer
 
-    def answered(self, answer: Answered) -> None:
+    def answered(self, answer: ReceivedResponse) -> None:
         """Route a response to its lookup. Late, unexpected and malformed responses are dropped."""
         asked = self._asked.get(answer.id)
         if asked is None or asked.owner != answer.owner or len(answer.answers) != 1:
@@ -232,12 +232,12 @@ class DirectoryClient:
             asked.receive(asked.owner, None)
             self._pending.advance(asked.receive)
 
-    def _ask(self, message: _Sent, key: PackedKey, purpose: AskedFor, sent: ExitStack) -> None:
+    def _ask(self, message: _Sent, key: PackedKey, purpose: LookupPurpose, sent: ExitStack) -> None:
         now = trio.current_time()
         if message.owner == self._directory.name:
-            message.receive(message.owner, self._directory.ask_self(key, now, unix_ms(), purpose))
+            message.receive(message.owner, self._directory.lookup_locally(key, now, unix_ms(), purpose))
         elif len(self._asked) < MAX_OPEN_QUESTIONS:
-            id_, body = self._directory.question(key, purpose)
+            id_, body = self._directory.lookup_request(key, purpose)
             self._asked[id_] = message
             sent.callback(self._asked.pop, id_)
             self._transport.send(Outgoing(message.owner, id_, body, message.by_stream), now)

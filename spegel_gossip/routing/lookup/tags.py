@@ -109,10 +109,10 @@ class Tagging:
         self._wake_driver()
         with trio.move_on_after(PURGE_PATIENCE):
             # Polling is good enough for an interactive command.
-            while self._directory.purges.owed(key):  # noqa: ASYNC110
+            while self._directory.purges.unacknowledged(key):  # noqa: ASYNC110
                 await trio.sleep(PURGE_POLL)
         members = len(self._directory.members)
-        return PurgeView(name, at_ms / 1000, members, members - self._directory.purges.owed(key))
+        return PurgeView(name, at_ms / 1000, members, members - self._directory.purges.unacknowledged(key))
 
     def clock_differs(self, member: str, seconds: float) -> None:
         """Record how far a member's clock is ahead of ours, and update the estimate of cluster time."""
@@ -123,7 +123,7 @@ class Tagging:
         """Discard the observations that a purge invalidates."""
         name = unpack_key_untrusted(item.key)
         if isinstance(name, TagName):
-            self._tags.purge(name, self._directory.purges.by_own_clock(item.at_ms) / 1000)
+            self._tags.purge(name, self._directory.purges.to_local_time(item.at_ms) / 1000)
             self._memory.changed()
             metrics.PURGES.inc()
             log.info("tag purged", tag=str(name), until_ms=item.at_ms)
@@ -131,7 +131,7 @@ class Tagging:
     async def run(self) -> None:
         """Save the state whenever it changes, and once more on cancellation."""
         for name, at_ms in self._memory.purged.items():
-            self._directory.recall_purge(pack_key(name), at_ms, trio.current_time(), unix_ms())
+            self._directory.restore_purge(pack_key(name), at_ms, trio.current_time(), unix_ms())
         try:
             await self._memory.run(self._in_force)
         finally:

@@ -12,7 +12,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.keys import Key, PackedKey, pack_key, unpack_key_untrusted
-from spegel_gossip.routing.directory.messages import Arrival, KeyAnswer, Spreading
+from spegel_gossip.routing.directory.messages import DownloadProgress, KeyAnswer, SwarmState, TagVersion
 from spegel_gossip.routing.interface import Purpose, Router
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 
@@ -30,17 +30,6 @@ class OwnerView:
     holders: tuple[str, ...]
     hidden: tuple[str, ...] = ()
     """Holders that it temporarily withholds after a reported miss."""
-
-
-@dataclass(frozen=True, slots=True)
-class NamingView:
-    """A digest to which some holders resolve a tag."""
-
-    digest: str
-    observed_at: float
-    """When the registry last confirmed it, in Unix seconds; 0 if unknown."""
-    holders: tuple[str, ...]
-    """A sample of those holders."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,14 +63,14 @@ class KeyView:
     """For a tag: its digest; empty if unknown."""
     observed_at: float = 0.0
     """For a tag: when the registry last confirmed it, in Unix seconds; 0 if unknown."""
-    namings: tuple[NamingView, ...] = ()
+    versions: tuple[TagVersion, ...] = ()
     """For a tag: all reported digests, newest first. More than one is a conflict."""
     purged_at: float = 0.0
     """For a tag: when it was purged, in Unix seconds; 0 if never."""
-    arrivals: tuple[Arrival, ...] = ()
+    arrivals: tuple[DownloadProgress, ...] = ()
     """For a blob: downloads in progress. The lease holder is first, then the most advanced."""
     name_of: Callable[[int], str | None] = lambda _hash: None
-    """Resolves the name hashes in `arrivals`."""
+    """Resolves the name hashes in `versions` and `arrivals`."""
     waiting: int = 0
     """For a blob: members waiting for a source."""
     advice: AdviceView | None = None
@@ -123,8 +112,8 @@ async def survey(
     if directory.has_advertised(packed):
         # Owners omit the requester from the holders.
         complete[directory.name] = None
-    spreadings = [answer.spreading for answer in heard if answer.spreading is not None]
-    arrivals = _arrivals(spreadings, directory, complete)
+    swarm_states = [answer.swarm for answer in heard if answer.swarm is not None]
+    arrivals = _arrivals(swarm_states, directory, complete)
     partial = _names((one.holder for one in arrivals if one.offset), directory)
     return KeyView(
         key=key,
@@ -136,11 +125,11 @@ async def survey(
         size=max((answer.size for answer in heard), default=0),
         digest="" if newest is None or newest.digest is None else _digest_text(newest.digest),
         observed_at=0.0 if newest is None else newest.observed_at_ms / 1000,
-        namings=_namings(heard, directory),
+        versions=_tag_versions(heard),
         purged_at=max((answer.purged_at_ms for answer in heard), default=0) / 1000,
         arrivals=arrivals,
         name_of=directory.name_of,
-        waiting=max((one.waiting for one in spreadings), default=0),
+        waiting=max((one.waiting for one in swarm_states), default=0),
         advice=_advice(heard, directory),
     )
 
@@ -163,7 +152,7 @@ async def preview(
 
 def _advice(answers: Iterable[KeyAnswer], directory: Directory) -> AdviceView | None:
     for answer in sorted(answers, key=lambda answer: answer.is_young):
-        if answer.spreading is not None and (advice := answer.spreading.advice) is not None:
+        if answer.swarm is not None and (advice := answer.swarm.advice) is not None:
             return AdviceView(_names(advice.sources, directory), advice.must_wait, advice.why)
     return None
 
@@ -186,27 +175,24 @@ def _names(hashes: Iterable[int], directory: Directory) -> tuple[str, ...]:
     return tuple(name for name in names if name is not None)
 
 
-def _namings(answers: Iterable[KeyAnswer], directory: Directory) -> tuple[NamingView, ...]:
-    """Merge the digests that the owners report for a tag."""
-    observed: dict[str, int] = {}
-    holders: dict[str, dict[str, None]] = {}
-    for naming in (naming for answer in answers for naming in answer.namings):
-        text = _digest_text(naming.digest)
-        if text:
-            observed[text] = max(naming.observed_at_ms, observed.get(text, 0))
-            holders.setdefault(text, {}).update(dict.fromkeys(_names(naming.holders, directory)))
-    newest_first = sorted(observed, key=lambda text: (-observed[text], text))
-    return tuple(
-        NamingView(text, observed[text] / 1000, tuple(sorted(holders[text]))) for text in newest_first
-    )
+def _tag_versions(answers: Iterable[KeyAnswer]) -> tuple[TagVersion, ...]:
+    """Merge the digests that the ring owners report for a tag, newest first."""
+    merged: dict[PackedKey, TagVersion] = {}
+    for version in (version for answer in answers for version in answer.versions):
+        known = merged.get(version.digest, version)
+        observed_at_ms = max(known.observed_at_ms, version.observed_at_ms)
+        merged[version.digest] = TagVersion(
+            version.digest, observed_at_ms, tuple({*known.holders, *version.holders})
+        )
+    return tuple(sorted(merged.values(), key=lambda version: (-version.observed_at_ms, version.digest)))
 
 
 def _arrivals(
-    spreadings: Iterable[Spreading], directory: Directory, complete: Container[str]
-) -> tuple[Arrival, ...]:
+    swarm_states: Iterable[SwarmState], directory: Directory, complete: Container[str]
+) -> tuple[DownloadProgress, ...]:
     """Merge the owners' lists of downloads in progress."""
-    merged: dict[int, Arrival] = {}
-    for arrival in (arrival for one in spreadings for arrival in one.arrivals):
+    merged: dict[int, DownloadProgress] = {}
+    for arrival in (arrival for one in swarm_states for arrival in one.arrivals):
         name = directory.name_of(arrival.holder)
         if name is not None and name not in complete:
             known = merged.get(arrival.holder, arrival)

@@ -15,7 +15,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.keys import PackedKey
-from spegel_gossip.routing.directory.messages import Spreading
+from spegel_gossip.routing.directory.messages import SwarmState
 from spegel_gossip.routing.swarm.downloads import Downloads
 from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL, LeaseRequest
 from spegel_gossip.routing.swarm.link_checks import LinkChecks
@@ -207,7 +207,7 @@ class SwarmNode:
         self.owner.holder_added(key, name, now)
         self._send_deferred()
 
-    def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> Spreading:
+    def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
         """Return a blob's tree, and the response that a requester would get."""
         self._set_time(now, unix_ms)
         return self.owner.describe(key, requester, now, unix_ms)
@@ -379,7 +379,7 @@ class SwarmNode:
 
     def _known(self, key: PackedKey, requester: str) -> BlobRecord:
         directory = self._directory
-        answer = directory.ask_self(key, self._now, self._unix_ms)
+        answer = directory.lookup_locally(key, self._now, self._unix_ms)
         holders = self._names(answer.holders)
         if directory.has_advertised(key):
             holders = (directory.name, *holders)

@@ -12,7 +12,12 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from spegel_gossip.routing.directory.keys import PackedKey, token_of
-from spegel_gossip.routing.directory.messages import MAX_ARRIVALS_TOLD, Advice, Arrival, Spreading
+from spegel_gossip.routing.directory.messages import (
+    MAX_DOWNLOADS_LISTED,
+    Advice,
+    DownloadProgress,
+    SwarmState,
+)
 from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, STEP_BYTES
 from spegel_gossip.routing.swarm.messages import (
     FetchNeed,
@@ -331,24 +336,24 @@ class Owner:
             if one.token
         ]
 
-    def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> Spreading:
+    def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
         """Return a blob's tree, and the response that a requester would get."""
         rollout = self.rollouts.get(key) or Rollout(key)
         receivers = [one for one in rollout.receivers.values() if not one.is_done]
         receivers.sort(key=lambda one: (not one.token, -one.offset, one.name))
         arrivals = tuple(
-            Arrival(
+            DownloadProgress(
                 name_hash(one.name),
                 one.offset,
                 one.total,
                 max(0, round((now - one.leased_at) * 1000)) if one.token else None,
                 name_hash(one.parent) if one.parent else 0,
             )
-            for one in receivers[:MAX_ARRIVALS_TOLD]
+            for one in receivers[:MAX_DOWNLOADS_LISTED]
         )
         response = self._preview(requester, rollout, now, unix_ms)
         advice = Advice(response.sources, response.verdict == Verdict.WAIT, response.why)
-        return Spreading(arrivals, len(receivers), len(rollout.waiting), advice)
+        return SwarmState(arrivals, len(receivers), len(rollout.waiting), advice)
 
     def _preview(self, requester: str, rollout: Rollout, now: float, unix_ms: int) -> FetchResponse:
         """Decide on a copy of the state, without side effects."""

@@ -27,7 +27,7 @@ def readiness(
 ) -> Readiness:
     known = company if company is not None else [False]
     return Readiness(
-        store=store or MemoryStore(), needs_seed=lambda: has_seeds, has_company=lambda: known[-1],
+        store=store or MemoryStore(), needs_seed=lambda: has_seeds, has_peers=lambda: known[-1],
         remembered=remembered, seed_failures=lambda: FAILURES, concerns=[],
     )  # fmt: skip
 

@@ -49,7 +49,7 @@ class OneOwner:
     def has_advertised(self, key: PackedKey, *, to: str = "") -> bool:
         return False
 
-    def ask_self(self, key: PackedKey, now: float, unix_ms: int) -> KeyAnswer:
+    def lookup_locally(self, key: PackedKey, now: float, unix_ms: int) -> KeyAnswer:
         return KeyAnswer(is_young=False, has_same_view=True)
 
 

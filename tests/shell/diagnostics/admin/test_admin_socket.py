@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from spegel_gossip.diagnostics.admin.client import AdminError, ask_node, tell_node
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post
 from spegel_gossip.diagnostics.admin.server import LIMITS, MAX_BODY_BYTES, AdminServer
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.net.http.head import MAX_HEAD_BYTES
@@ -44,7 +44,7 @@ async def served(path: Path, nursery: trio.Nursery) -> Path:
 
 
 async def ask(path: Path, route: str, query: Mapping[str, str] | None = None) -> object:
-    answer: object = await trio.to_thread.run_sync(ask_node, path, route, query)
+    answer: object = await trio.to_thread.run_sync(admin_get, path, route, query)
     return answer
 
 
@@ -174,7 +174,7 @@ async def test_the_client_raises_the_nodes_error_message(served: Path) -> None:
 
 def test_a_missing_socket_asks_whether_the_node_runs(path: Path) -> None:
     with pytest.raises(AdminError, match="is the node running"):
-        ask_node(path, "/members")
+        admin_get(path, "/members")
 
 
 def test_a_left_over_socket_asks_whether_the_node_runs(path: Path) -> None:
@@ -182,7 +182,7 @@ def test_a_left_over_socket_asks_whether_the_node_runs(path: Path) -> None:
         dead.bind(str(path))
 
     with pytest.raises(AdminError, match="no process is listening"):
-        ask_node(path, "/members")
+        admin_get(path, "/members")
 
 
 async def forget(arguments: Mapping[str, str]) -> object:
@@ -196,7 +196,7 @@ async def commanded(path: Path, nursery: trio.Nursery) -> Path:
 
 
 async def test_a_command_receives_its_arguments(commanded: Path) -> None:
-    answer = await trio.to_thread.run_sync(tell_node, commanded, "/forget", {"what": "a \u00fc b"})
+    answer = await trio.to_thread.run_sync(admin_post, commanded, "/forget", {"what": "a \u00fc b"})
     assert answer == {"forgotten": "a \u00fc b"}
 
 

@@ -11,7 +11,7 @@ from shell.routing.lookup.nodes import Node, Nodes, until_true
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.directory.hedged_lookup import reading_order
+from spegel_gossip.routing.directory.hedged_lookup import query_order
 from spegel_gossip.routing.interface import (
     Holders,
     NoHolderError,
@@ -256,7 +256,7 @@ async def test_a_hedge_finds_it_when_the_first_owner_is_silent(nodes: Nodes) -> 
     await until_told(*everybody)
     asker = everybody[0]
     digest = next(digest for digest in BLOBS if asker.name not in asker.lookup.owners(digest))
-    first = reading_order(asker.lookup.owners(digest), asker.name)[0]
+    first = query_order(asker.lookup.owners(digest), asker.name)[0]
     holder = next(node for node in everybody[1:] if node.name not in (first, asker.name))
     await add(holder, digest)
     await until(finding(asker, digest))

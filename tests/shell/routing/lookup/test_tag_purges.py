@@ -12,6 +12,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.interface import NoHolderError
 from spegel_gossip.routing.lookup.router import LookupConfig
+from spegel_gossip.routing.lookup.views import digest_of
 from spegel_gossip.stores.content import BlobAdded, TagChanged
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import ClockDiffers
@@ -118,7 +119,8 @@ async def test_conflicting_digests_are_shown_newest_first(nodes: Nodes) -> None:
 
     view = await c.lookup.survey(TAG)
 
-    assert [(one.digest, one.holders) for one in view.namings] == [(str(NEW), ("b",)), (str(OLD), ("a",))]
+    versions = [(digest_of(version.digest), *map(view.name_of, version.holders)) for version in view.versions]
+    assert versions == [(NEW, "b"), (OLD, "a")]
     assert view.digest == str(NEW)
 
 

@@ -63,8 +63,8 @@ def test_a_new_owner_gets_an_end_of_sync_marker_even_without_records() -> None:
     telling = due_messages(advertisement, SPREAD_INTERVAL)
     assert telling is not None
     assert (telling.message.boot, telling.message.records, telling.by_stream) == (7, (), False)
-    assert telling.message.closing is not None
-    assert (telling.message.closing.epoch, telling.message.closing.summary) == (BOTH.epoch, Summary())
+    assert telling.message.end_of_sync is not None
+    assert (telling.message.end_of_sync.epoch, telling.message.end_of_sync.summary) == (BOTH.epoch, Summary())
 
 
 def test_consecutive_changes_are_batched(in_sync: Advertisement) -> None:
@@ -74,7 +74,7 @@ def test_consecutive_changes_are_batched(in_sync: Advertisement) -> None:
     telling = due_messages(in_sync, 10.0 + COALESCE_INTERVAL)
     assert telling is not None
     assert [record.key for record in telling.message.records] == KEYS[:2]
-    assert telling.message.closing is None
+    assert telling.message.end_of_sync is None
     sequences = [record.sequence for record in telling.message.records]
     assert sequences == sorted(set(sequences))
 
@@ -200,8 +200,8 @@ def test_a_resync_resends_all_records_in_a_new_round(in_sync: Advertisement) -> 
     assert again is not None
     assert again.message.records == telling.message.records
     assert again.message.round == 1
-    assert again.message.closing is not None
-    assert again.message.closing.last_sequence == telling.message.records[-1].sequence
+    assert again.message.end_of_sync is not None
+    assert again.message.end_of_sync.last_sequence == telling.message.records[-1].sequence
 
 
 def test_failed_resyncs_back_off(in_sync: Advertisement) -> None:
@@ -211,7 +211,7 @@ def test_failed_resyncs_back_off(in_sync: Advertisement) -> None:
     now = 11.0
     while len(resyncs) < 4:
         if telling is not None:
-            if telling.message.records and telling.message.closing is not None:
+            if telling.message.records and telling.message.end_of_sync is not None:
                 resyncs.append(now)
             in_sync.acknowledged("owner", telling.message.id, ReceiptStatus.DIFFERS, now)
         at = in_sync.next_timer_at()
@@ -233,7 +233,7 @@ def test_a_restarted_owner_receives_all_records(in_sync: Advertisement) -> None:
     again = due_messages(in_sync, 20.0 + SPREAD_INTERVAL)
     assert again is not None
     assert [record.key for record in again.message.records] == KEYS[:1]
-    assert again.message.closing is not None
+    assert again.message.end_of_sync is not None
 
 
 def test_raising_the_boot_number_resends_all_records(in_sync: Advertisement) -> None:

@@ -12,9 +12,9 @@ from spegel_gossip.routing.directory.membership import RingChange, RingHistory, 
 from spegel_gossip.routing.directory.messages import (
     MAX_HOLDERS_ANSWERED,
     Advertise,
-    AskedFor,
     KeyAnswer,
-    QuestionKey,
+    LookupKey,
+    LookupPurpose,
     Record,
     RecordKind,
 )
@@ -40,8 +40,8 @@ def owner_with(*records: tuple[str, str, Record]) -> KeyOwner:
 
 
 def ask(owner: KeyOwner, key: PackedKey, *, requester: str = "owner", now: float = 0.0) -> KeyAnswer:
-    queried = QuestionKey(key, view_of(("owner",)))
-    return owner.answer(queried, AskedFor.READ, requester, ("owner",), None, now, UNIX_MS)
+    queried = LookupKey(key, view_of(("owner",)))
+    return owner.answer(queried, LookupPurpose.READ, requester, ("owner",), None, now, UNIX_MS)
 
 
 def blob(kind: int = RecordKind.COMPLETE, size: int = 5) -> Record:
@@ -81,11 +81,11 @@ def test_a_hidden_holder_returns_after_a_timeout_or_an_advertisement() -> None:
     owner = owner_with(("a", "", blob()))
     assert owner.shard.hide(BLOB, "a", now=0.0)
     assert not owner.shard.hide(BLOB, "a", now=1.0)  # one report is enough
-    assert ask(owner, BLOB, now=HIDDEN_INTERVAL - 0.1).is_nobody
-    assert not ask(owner, BLOB, now=HIDDEN_INTERVAL).is_nobody
+    assert ask(owner, BLOB, now=HIDDEN_INTERVAL - 0.1).is_miss
+    assert not ask(owner, BLOB, now=HIDDEN_INTERVAL).is_miss
     assert owner.shard.hide(BLOB, "a", now=100.0)
     owner.advertised("a", Advertise(0, 1, 0, (Record(BLOB, RecordKind.COMPLETE, 2),)), now=100.0)
-    assert not ask(owner, BLOB, now=100.1).is_nobody
+    assert not ask(owner, BLOB, now=100.1).is_miss
 
 
 def test_a_tag_resolves_to_its_newest_digest() -> None:

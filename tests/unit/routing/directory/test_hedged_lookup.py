@@ -6,13 +6,13 @@ from spegel_gossip.routing.directory.hedged_lookup import (
     LOOKUP_TIMEOUT,
     HedgedLookup,
     LookupOutcome,
-    reading_order,
+    query_order,
 )
 from spegel_gossip.routing.directory.messages import KeyAnswer
 
 OWNERS = ("a", "b", "c")
 
-NOBODY = KeyAnswer(is_young=False, has_same_view=True)
+NOT_FOUND = KeyAnswer(is_young=False, has_same_view=True)
 YOUNG = KeyAnswer(is_young=True, has_same_view=True)
 OTHER_VIEW = KeyAnswer(is_young=False, has_same_view=False)
 FOUND = KeyAnswer(is_young=True, has_same_view=False, holders=(7,))
@@ -38,8 +38,8 @@ def test_a_hit_from_any_owner_ends_the_lookup() -> None:
 
 def test_an_authoritative_miss_ends_the_lookup() -> None:
     lookup = begun()
-    lookup.answered("a", NOBODY)
-    assert verdict(lookup) is LookupOutcome.NOBODY
+    lookup.answered("a", NOT_FOUND)
+    assert verdict(lookup) is LookupOutcome.NOT_FOUND
 
 
 @pytest.mark.parametrize("doubtful", [YOUNG, OTHER_VIEW])
@@ -48,8 +48,8 @@ def test_a_non_authoritative_miss_queries_the_next_owner_at_once(doubtful: KeyAn
     lookup.answered("a", doubtful)
     assert verdict(lookup) is None
     assert lookup.owners_to_ask(0.001) == ["b"]
-    lookup.answered("b", NOBODY)
-    assert verdict(lookup) is LookupOutcome.NOBODY
+    lookup.answered("b", NOT_FOUND)
+    assert verdict(lookup) is LookupOutcome.NOT_FOUND
 
 
 def test_a_unanimous_miss_ends_the_lookup() -> None:
@@ -57,7 +57,7 @@ def test_a_unanimous_miss_ends_the_lookup() -> None:
     for owner in OWNERS:
         lookup.answered(owner, YOUNG)
         lookup.owners_to_ask(0.001)
-    assert verdict(lookup) is LookupOutcome.NOBODY
+    assert verdict(lookup) is LookupOutcome.NOT_FOUND
 
 
 def test_duplicate_responses_count_once() -> None:
@@ -128,10 +128,10 @@ def test_a_late_timer_queries_all_owners_that_are_due() -> None:
 
 
 def test_an_owner_asks_itself_first() -> None:
-    assert reading_order(OWNERS, "b") == ("b", "c", "a")
-    assert reading_order((), "b") == ()
+    assert query_order(OWNERS, "b") == ("b", "c", "a")
+    assert query_order((), "b") == ()
 
 
 def test_requesters_spread_over_the_owners() -> None:
-    first = [reading_order(OWNERS, f"asker-{number}")[0] for number in range(300)]
+    first = [query_order(OWNERS, f"asker-{number}")[0] for number in range(300)]
     assert all(first.count(owner) > 60 for owner in OWNERS)

@@ -65,19 +65,19 @@ def test_a_refused_purge_is_not_resent_and_stays_unacknowledged() -> None:
 
     assert known.acknowledged("peer", told.message.id, ReceiptStatus.REFUSED, 1.0)
 
-    assert known.owed(TAG) == 1
+    assert known.unacknowledged(TAG) == 1
     assert known.next_timer_at() is None
     # A new purge is sent to the member again. A member that has left no longer counts.
     known.add(TAG, NOW_MS + 5, 2.0, NOW_MS + 5)
     known.enqueue(["peer"], [TAG], 2.0, delay=0.0)
     (again,) = known.handle_timer(3.0, 200)
     assert known.acknowledged("peer", again.message.id, ReceiptStatus.OK, 3.0)
-    assert known.owed(TAG) == 0
+    assert known.unacknowledged(TAG) == 0
     known.enqueue(["peer"], [TAG], 4.0, delay=0.0)
     known.handle_timer(5.0, 300)
     assert known.acknowledged("peer", 300, ReceiptStatus.REFUSED, 5.0)
     known.member_gone("peer")
-    assert known.owed(TAG) == 0
+    assert known.unacknowledged(TAG) == 0
 
 
 def test_the_table_is_bounded_and_the_oldest_goes_first() -> None:
@@ -101,12 +101,12 @@ def test_a_purge_is_resent_until_acknowledged() -> None:
         now = max(now, at)
         sent += known.handle_timer(now, 100 + len(sent))
     assert [told.to for told in sent] == ["peer", "peer"]
-    assert known.owed(TAG) == 1
+    assert known.unacknowledged(TAG) == 1
     assert not known.acknowledged("peer", sent[0].message.id, ReceiptStatus.OK, now), "that one was given up"
     sent += known.handle_timer(now + 10.0, 200)
     assert sent[-1].by_stream, "datagrams do not arrive"
     assert known.acknowledged("peer", sent[-1].message.id, ReceiptStatus.OK, now + 10.0)
-    assert known.owed(TAG) == 0
+    assert known.unacknowledged(TAG) == 0
     assert known.next_timer_at() is None
 
 

@@ -11,27 +11,27 @@ from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.directory.messages import (
     Advertise,
     Advice,
-    Arrival,
-    AskedFor,
-    Closing,
+    DownloadProgress,
+    EndOfSync,
     KeyAnswer,
+    LookupKey,
+    LookupPurpose,
+    LookupRequest,
+    LookupResponse,
     Message,
     Miss,
-    Naming,
     Note,
-    OwnerAnswer,
-    OwnerQuestion,
     Purge,
     PurgeItem,
-    QuestionKey,
     Receipt,
     ReceiptStatus,
     Recheck,
     Record,
     RecordKind,
     Resync,
-    Spreading,
     Summary,
+    SwarmState,
+    TagVersion,
     encode_note,
     record_hash,
 )
@@ -47,7 +47,7 @@ GOLDEN: list[tuple[Message, str]] = [
             1_700_000_000_000,
             2,
             (Record(BLOB, RecordKind.COMPLETE, 5, 77), TAGGED),
-            Closing(0xFEDCBA9876543210, Summary(2, 0x0123456789ABCDEF), 6),
+            EndOfSync(0xFEDCBA9876543210, Summary(2, 0x0123456789ABCDEF), 6),
         ),
         (
             "960107cf0000018bcfe56800029294c42101abababababababababababababababababababababababababababababab"
@@ -64,14 +64,14 @@ GOLDEN: list[tuple[Message, str]] = [
     (Receipt(7, ReceiptStatus.REFUSED), "93020702"),
     (Resync(7, 1), "93030701"),
     (
-        OwnerQuestion(7, AskedFor.FETCH, (QuestionKey(BLOB, 9), QuestionKey(TAG, 10))),
+        LookupRequest(7, LookupPurpose.FETCH, (LookupKey(BLOB, 9), LookupKey(TAG, 10))),
         (
             "940407019292c42101abababababababababababababababababababababababababababababababab0992c41d03646f"
             "636b65722e696f2f6c6962726172792f6e67696e783a312e32370a"
         ),
     ),
     (
-        OwnerAnswer(
+        LookupResponse(
             7,
             3,
             (
@@ -93,7 +93,7 @@ GOLDEN: list[tuple[Message, str]] = [
         ("9308079192c41d03646f636b65722e696f2f6c6962726172792f6e67696e783a312e3237cf0000018bcfe5687b"),
     ),
     (
-        OwnerAnswer(
+        LookupResponse(
             7,
             3,
             (
@@ -102,7 +102,7 @@ GOLDEN: list[tuple[Message, str]] = [
                     has_same_view=True,
                     digest=BLOB,
                     observed_at_ms=9,
-                    namings=(Naming(BLOB, 9, (1,)),),
+                    versions=(TagVersion(BLOB, 9, (1,)),),
                     hidden=(2,),
                     purged_at_ms=8,
                 ),
@@ -115,28 +115,30 @@ GOLDEN: list[tuple[Message, str]] = [
         ),
     ),
     (
-        OwnerAnswer(
+        LookupResponse(
             7,
             3,
             (
                 KeyAnswer(
                     is_young=False,
                     has_same_view=True,
-                    spreading=Spreading((Arrival(1, 5, 9, 70), Arrival(2, 4, 9, None, 1)), 2, 3),
+                    swarm=SwarmState(
+                        (DownloadProgress(1, 5, 9, 70), DownloadProgress(2, 4, 9, None, 1)), 2, 3
+                    ),
                 ),
             ),
         ),
         "94050703919a02c400c40000c00090c40000949295010509460095020409c001020300",
     ),
     (
-        OwnerAnswer(
+        LookupResponse(
             7,
             3,
             (
                 KeyAnswer(
                     is_young=False,
                     has_same_view=True,
-                    spreading=Spreading(advice=Advice((1,), False, "why")),
+                    swarm=SwarmState(advice=Advice((1,), False, "why")),
                 ),
             ),
         ),
