@@ -1,7 +1,7 @@
 """Base exception classes, and helpers for exception groups.
 
-There is one class for each way that a caller reacts. Any escaping exception that is not a `SpegelGossipError`
-is a bug.
+Errors have separate classes only if callers handle them differently. An uncaught exception that is not a
+`SpegelGossipError` is a bug.
 """
 
 from __future__ import annotations
@@ -36,9 +36,10 @@ def first_of(group: BaseExceptionGroup) -> BaseException:
 
 @contextmanager
 def one_failure() -> Iterator[None]:
-    """Unwrap an exception group to its first error, if all its errors are expected ones.
+    """Re-raise an exception group as its first error, if it contains only `SpegelGossipError`s.
 
-    Several tasks often fail for one cause, and the user needs one message. A bug keeps its full traceback.
+    Several tasks often fail for the same reason, and the user needs only one message. A group that contains
+    any other exception indicates a bug, and is re-raised unchanged.
     """
     try:
         yield

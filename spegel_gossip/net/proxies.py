@@ -1,7 +1,7 @@
-"""Selects a URL's proxy from the environment.
+"""Selects the proxy for a URL from the environment variables.
 
-One NO_PROXY list is usually shared by all tools, so it is read as Go and curl read it. Where they differ
-(`.example.com`), Go's rule applies, as in containerd, Docker and skopeo.
+All tools on a machine usually share one NO_PROXY list, so this module interprets it as Go and curl do. For
+entries on which they differ, such as `.example.com`, it follows Go, like containerd, Docker and skopeo.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _SEPARATORS = re.compile(r"[\s,]+")
 
 
 class Proxies:
-    """The proxies of HTTP_PROXY, HTTPS_PROXY and ALL_PROXY, and the exceptions of NO_PROXY."""
+    """The proxy configuration from HTTP_PROXY, HTTPS_PROXY, ALL_PROXY and NO_PROXY."""
 
     def __init__(self, named: Mapping[str, str] | None = None) -> None:
         """`named` has the format of `getproxies()`, and defaults to the environment."""
@@ -46,7 +46,7 @@ class Proxies:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host name or address, without a port, is this machine. Go never uses a proxy for it."""
+    """Return whether `host` is `localhost` or a loopback address. Go never uses a proxy for these."""
     address = _address(host)
     return host == "localhost" if address is None else address.is_loopback
 

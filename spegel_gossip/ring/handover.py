@@ -1,4 +1,4 @@
-"""Which tokens change owners between two rings."""
+"""Finds the ring positions (tokens) whose owners differ between two versions of the hash ring."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from spegel_gossip.ring.ring import Ring
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """A token whose owners differ between two rings."""
+    """A change in the members that own one ring position (token)."""
 
     token: int
     gained: tuple[str, ...]

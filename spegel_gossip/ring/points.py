@@ -1,4 +1,4 @@
-"""Computes virtual node positions and the ring's epoch.
+"""Computes the positions of virtual nodes on the hash ring, and the hash that identifies a ring.
 
 Both depend only on names and zones, so members that agree on the membership build the same ring without
 coordination.
@@ -12,13 +12,16 @@ from collections.abc import Mapping
 
 TOKEN_BITS = 64
 TOKEN_SPACE = 1 << TOKEN_BITS
-"""Tokens are 0 .. TOKEN_SPACE - 1."""
+"""Number of positions on the ring. Tokens range from 0 to TOKEN_SPACE - 1."""
 
 VIRTUAL_NODES = 128
-"""Virtual nodes per member. With 1,000 members, shares have a coefficient of variation of 9 %."""
+"""Number of virtual nodes per member.
+
+With 1,000 members, the standard deviation of a member's share of the ring is 9 % of the mean.
+"""
 
 LARGE_CLUSTER = 2_000
-"""Cluster size above which virtual nodes are halved, to keep a ring update under 20 ms."""
+"""Cluster size above which each member gets half as many virtual nodes, to keep updates under 20 ms."""
 
 VIRTUAL_NODES_LARGE = 64
 
@@ -32,9 +35,9 @@ def virtual_nodes(members: int) -> int:
 
 
 def points_of(name: str, count: int) -> list[int]:
-    """Return a member's first `count` tokens. `count` must be a multiple of eight.
+    """Return the ring positions (tokens) of a member's first `count` virtual nodes.
 
-    Each 64-byte BLAKE2b hash yields eight tokens.
+    `count` must be a multiple of eight, because each 64-byte BLAKE2b hash yields eight tokens.
     """
     points: list[int] = []
     for index in range(count // _POINTS_PER_HASH):
@@ -43,9 +46,9 @@ def points_of(name: str, count: int) -> list[int]:
 
 
 def epoch_of(zones: Mapping[str, str]) -> int:
-    """Return the 64-bit hash of the sorted (name, zone) pairs.
+    """Return a ring's epoch, which is a 64-bit hash of its members' names and zones.
 
-    Equal epochs mean equal rings, and so equal owners of every key.
+    Two rings with the same epoch assign every key to the same members.
     """
     hasher = hashlib.blake2b(digest_size=8)
     for name in sorted(zones):

@@ -1,8 +1,8 @@
-"""The ring: the sorted tokens of all virtual nodes, and the member of each.
+"""The consistent-hash ring, stored as the sorted positions (tokens) of all virtual nodes.
 
-It is stored in two flat arrays, at 10 bytes per virtual node. With 1,000 members, adding or removing one in
-place takes 2 ms, against 300 ms for a rebuild. The result depends only on the member set, not on the order of
-changes. For that reason, equal tokens are ordered by member name.
+Two flat arrays hold the token and the member of each virtual node, in 10 bytes. With 1,000 members, adding or
+removing a member in place takes 2 ms, compared with 300 ms for a rebuild. Equal tokens are ordered by member
+name, so the ring depends only on the set of members and not on the order of changes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Self
 from spegel_gossip.ring.points import TOKEN_SPACE, epoch_of, points_of, virtual_nodes
 
 OWNERS = 3
-"""Owners per key. Lookups still work when two fail at once."""
+"""Number of members that are responsible for each key. Lookups still work if two of them fail at once."""
 
 ZONE_WALK = 16
 """Maximum number of members examined when looking for owners in distinct zones.
@@ -25,7 +25,7 @@ at most 16/3 of the usual share.
 """
 
 MAX_MEMBERS = 0xFFFF
-"""Members are indexed by 16-bit slot numbers."""
+"""Maximum number of members on a ring, because members are indexed by 16-bit numbers."""
 
 REBUILD_CHANGES = 32
 """Number of changed members at which a rebuild is faster than in-place updates."""
@@ -53,7 +53,7 @@ class Ring:
             ValueError: for more than MAX_MEMBERS members.
         """
         if len(zones) > MAX_MEMBERS:
-            raise ValueError(f"a ring has at most {MAX_MEMBERS} members, got {len(zones)}")
+            raise ValueError(f"a hash ring can hold at most {MAX_MEMBERS} members, got {len(zones)}")
         ring = cls()
         ring._zones = dict(zones)
         ring._names = sorted(zones)
@@ -62,7 +62,7 @@ class Ring:
         tokens: list[int] = []
         for name in ring._names:
             tokens.extend(points_of(name, count))
-        # Stable, and slots are in the order of the names: equal tokens go to the smaller name.
+        # The sort is stable and the slots are in name order, so equal tokens are ordered by member name.
         order = sorted(range(len(tokens)), key=tokens.__getitem__)
         ring._tokens = array("Q", (tokens[at] for at in order))
         ring._slots = array("H", (at // count for at in order))
@@ -86,7 +86,7 @@ class Ring:
         return gone + sum(self._zones.get(name) != zone for name, zone in zones.items())
 
     def changed_to(self, zones: Mapping[str, str]) -> Self:
-        """Return the ring for `zones`, derived from this one if that is faster than a rebuild."""
+        """Return a new ring with the members in `zones`, by updating a copy if that beats a rebuild."""
         if self.changes_to(zones) > REBUILD_CHANGES:
             return self.of(zones)
         ring = self.copy()
@@ -107,7 +107,7 @@ class Ring:
             self._changed()
             return
         if len(self._zones) >= MAX_MEMBERS:
-            raise ValueError(f"a ring has at most {MAX_MEMBERS} members")
+            raise ValueError(f"cannot add {name!r}: a hash ring can hold at most {MAX_MEMBERS} members")
         count = virtual_nodes(len(self._zones) + 1)
         if count != virtual_nodes(len(self._zones)):
             self._become(self.of({**self._zones, name: zone}))
@@ -144,21 +144,22 @@ class Ring:
 
     @property
     def zones(self) -> Mapping[str, str]:
-        """A live mapping of member names to zones."""
+        """The zone of each member, by name. The mapping is not a copy, so it changes with the ring."""
         return self._zones
 
     @property
     def epoch(self) -> int:
-        """The 64-bit hash of the member set; equal epochs mean equal rings."""
+        """A 64-bit hash of the members and their zones. Rings with the same epoch are identical."""
         if self._epoch is None:
             self._epoch = epoch_of(self._zones)
         return self._epoch
 
     def preference_list(self, token: int) -> tuple[str, ...]:
-        """Return a token's owners in order of preference, or all members if there are fewer than three.
+        """Return the three members that own a ring position, in order of preference.
 
-        The owners are the first distinct members clockwise. Among the first ZONE_WALK members, those from a
-        zone not yet in the list come first, so that an owner survives the loss of a zone.
+        The owners are the first distinct members clockwise from `token`. Among the first ZONE_WALK members,
+        those from a zone that is not yet in the list come first, so that an owner survives the loss of a
+        zone. A ring with fewer than three members returns all of them.
         """
         wanted = min(OWNERS, len(self._zones))
         distinct = min(wanted, self._zone_count())

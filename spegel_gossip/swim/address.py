@@ -13,7 +13,7 @@ MAX_PORT = 65535
 
 @dataclass(frozen=True, slots=True, order=True)
 class Address:
-    """An IP address (v4 or v6, never a name) and a port."""
+    """An IPv4 or IPv6 address and a port. Host names are not allowed."""
 
     host: str
     port: int

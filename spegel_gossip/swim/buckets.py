@@ -1,4 +1,7 @@
-"""Hashes the membership table in buckets, so that push-pull sends only the buckets that differ."""
+"""Splits the membership table into buckets and hashes each bucket.
+
+Two members that synchronise their tables compare the hashes, and send only the buckets that differ.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ def bucket_count(members: int) -> int:
 
 
 def bucket_of(name: str, count: int) -> int:
-    """Return the bucket that a member falls into; `count` is a power of two."""
+    """Return the index of a member's bucket. `count` is the number of buckets, a power of two."""
     return name_hash(name) & (count - 1)
 
 
@@ -38,10 +41,10 @@ def bucket_hashes(claims: Iterable[tuple[int, int]], count: int) -> tuple[int, .
 
 
 def hash_of_claim(claim: Claim) -> int:
-    """Hash a claim's name, incarnation, state and boot.
+    """Return a 64-bit hash of a claim's member name, incarnation, state and boot number.
 
-    Any other change raises the incarnation. Leaving the other fields out keeps the hash equal across releases
-    that append fields.
+    The other fields can be left out, because changing them raises the incarnation. Leaving them out keeps the
+    hash the same in releases that add fields.
     """
     return _hash(claim.name, claim.incarnation, claim.state.value, claim.record.boot)
 

@@ -1,8 +1,8 @@
-"""Encodes and decodes claims, for both datagrams and push-pull bodies.
+"""Encodes and decodes claims about a member's state, for both datagrams and push-pull bodies.
 
-A claim has eleven fields: name, incarnation, state, boot, addresses, zone, version, oldest and newest wire
-version, accuser, age. Fields appended by a newer release are forwarded unchanged, because a claim may reach a
-new member through an old one.
+A claim has eleven fields: name, incarnation, state, boot number, addresses, zone, version, oldest and newest
+protocol version, accuser and age. Fields added by a newer release are forwarded unchanged, because a claim
+may travel between two upgraded members through a member that runs an older release.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from spegel_gossip.swim.member import MemberRecord, MemberState
 from spegel_gossip.swim.names import MAX_NAME_BYTES
 
 MAX_TEXT_BYTES: Final = 128
-"""Longest zone or version; a Kubernetes label value has at most 63."""
+"""Maximum length of a zone or version string. A Kubernetes label value has at most 63 bytes."""
 MAX_ADDRESSES: Final = 8
 """Maximum number of addresses per member."""
 MAX_AGE: Final = 1 << 32
-"""Maximum tombstone age on the wire, in seconds."""
+"""Upper bound of a claim's age field, which is the number of seconds since the member died or left."""
 MAX_APPENDED_FIELDS: Final = 16
 MAX_APPENDED_BYTES: Final = 256
 """Maximum size of the unknown trailing fields that are forwarded."""
@@ -38,7 +38,7 @@ CLAIM_FIELDS: Final = 11
 CACHED_CLAIMS: Final = 2048
 """Size of the cache of decoded claims. Gossip delivers each claim about ten times."""
 CACHED_CLAIM_BYTES: Final = 512
-"""Largest claim that is cached. A typical claim has 100 bytes."""
+"""Maximum encoded size of a claim that is cached. A typical claim has 100 bytes."""
 CACHED_ADDRESSES: Final = 4096
 
 _PORT = struct.Struct("!H")
@@ -50,7 +50,7 @@ _SHORT_ARRAY_LIMIT = 16
 
 
 def check_record(record: MemberRecord) -> None:
-    """Validate the local record with the same rules that peers apply.
+    """Validate the local member's record with the same rules that peers apply when they receive it.
 
     Raises:
         ConfigError: peers would reject the record.
@@ -59,11 +59,11 @@ def check_record(record: MemberRecord) -> None:
         packed = pack_claim(Claim(record, record.boot, MemberState.ALIVE))
         claim_untrusted(b"".join((array_header(packed.count), packed.head, pack(0), packed.tail)))
     except DecodeError as exc:
-        raise ConfigError(f"the member record of {record.name!r} cannot be sent: {exc}") from exc
+        raise ConfigError(f"the member record of {record.name!r} cannot be sent to peers: {exc}") from exc
 
 
 class PackedClaim:
-    """A pre-encoded claim. The age changes over time, so it is encoded on each use."""
+    """A claim that is already encoded, except for its age field, which changes over time."""
 
     __slots__ = ("count", "head", "tail")
 
@@ -74,7 +74,7 @@ class PackedClaim:
         """Number of fields, including the age."""
 
     def fields(self, age: float) -> bytes:
-        """Return all fields, without the array's header."""
+        """Return the claim's encoded fields with the given age, without the msgpack array header."""
         return b"".join((self.head, pack(min(int(age), MAX_AGE - 1)), self.tail))
 
 
@@ -106,7 +106,7 @@ def _parse_claim(data: bytes) -> Claim | None:
     try:
         fields = listed(msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS))
     except DECODE_FAILURES as exc:
-        raise DecodeError(f"malformed claim: {exc}") from exc
+        raise DecodeError(f"malformed membership claim: {exc}") from exc
     return claim_of_fields_untrusted(fields)
 
 
@@ -116,7 +116,7 @@ _cached_claim = lru_cache(maxsize=CACHED_CLAIMS)(_parse_claim)
 def claim_of_fields_untrusted(fields: list[object]) -> Claim | None:
     """Build a claim from unpacked fields. Return None if its state is unknown to this release."""
     if len(fields) < CLAIM_FIELDS:
-        raise DecodeError(f"claim has only {len(fields)} fields")
+        raise DecodeError(f"membership claim has only {len(fields)} fields, expected at least {CLAIM_FIELDS}")
     (name, incarnation, state, boot, addresses, zone, version, wire_min, wire_max, accuser, age) = fields[
         :CLAIM_FIELDS
     ]

@@ -11,7 +11,10 @@ from dataclasses import dataclass
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
 INCARNATION_LIMIT = 1 << 62
-"""Exclusive upper bound of incarnation and boot numbers. A claim above it could never be refuted."""
+"""Exclusive upper bound of incarnation and boot numbers.
+
+Without a bound, a claim could carry a number so high that no higher number could be encoded to refute it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +28,7 @@ class Claim:
     """The member that raised the suspicion or declared the death. Empty for ALIVE and LEFT."""
 
     age: float = 0.0
-    """Seconds since the member died or left, so that forwarding a tombstone does not reset its age."""
+    """Seconds since the member died or left. This is sent so that all members expire the entry together."""
 
     @property
     def name(self) -> str:
@@ -35,14 +38,14 @@ class Claim:
 def supersedes(new: Claim | Member, old: Claim | Member) -> bool:
     """Return whether `new` replaces `old` in the membership table.
 
-    A higher incarnation wins. At the same incarnation the more severe state wins (departure 1). Only the
-    member itself raises its incarnation, so only it can refute a suspicion or change its record. The
+    The higher incarnation wins. At equal incarnations, the more severe state wins. Only a member can raise
+    its own incarnation, so no other member can refute a suspicion about it or change its record. The
     remaining tie-breakers matter only when two processes share a name.
 
-    SWIM section 4.2 lets Confirm (our DEAD) beat every incarnation. We do not: a DaemonSet pod comes back
-    under its old name and must be able to rejoin.
+    In SWIM (section 4.2), a death overrides every incarnation. Here it does not, because a DaemonSet pod
+    restarts under its old name and must be able to rejoin. See deviation 1 in the package docstring.
 
-    A `Member` is accepted so that the many duplicates in gossip can be discarded without building a claim.
+    Either argument can be a `Member`, so that a duplicate claim can be compared with the table directly.
     """
     if new.incarnation != old.incarnation:
         return new.incarnation > old.incarnation

@@ -142,5 +142,5 @@ def _message_untrusted(data: bytes) -> Message | None:
 def _note(raw: object) -> bytes:
     note = binary(raw)
     if len(note) > MAX_NOTE_BYTES:
-        raise DecodeError(f"note too long: {len(note)} bytes")
+        raise DecodeError(f"application data in a ping or ack is too long: {len(note)} bytes")
     return note

@@ -20,58 +20,61 @@ class SwimConfig:
     """Seconds to wait for a direct ack before probing indirectly. Not scaled by local health."""
 
     indirect_probes: int = 3
-    """Number of relays per indirect probe (SWIM's k)."""
+    """Number of members that are asked to ping a target that did not ack directly (SWIM's k)."""
 
     suspicion_alpha: float = 4.0
-    """Shortest suspicion in units of log10(n) probe intervals."""
+    """Sets the minimum suspicion timeout: alpha * max(1, log10(members)) * probe_interval."""
 
     suspicion_beta: float = 6.0
-    """Longest suspicion in units of the shortest; 1 makes its length fixed, as in plain SWIM."""
+    """Ratio of the maximum suspicion timeout to the minimum. 1 gives a fixed timeout, as in plain SWIM."""
 
     confirmations_wanted: int = 3
-    """Confirmations that reduce a suspicion to its minimum length (Lifeguard's K, departure 7)."""
+    """Number of other members that must confirm a suspicion to minimise its timeout (Lifeguard's K)."""
 
     max_local_health: int = 8
-    """Maximum local health multiplier. 1 disables it."""
+    """Maximum factor by which an overloaded member slows down its probes. 1 disables the slowdown."""
 
     has_buddy_system: bool = True
-    """Whether datagrams to a suspect or dead member carry the claim against it (Lifeguard's buddy system)."""
+    """Whether datagrams to a suspect or dead member inform it of that state (Lifeguard's buddy system)."""
 
     distrusts_late_wakes: bool = True
-    """Whether to discount timeouts that expired while this process was paused (departure 6)."""
+    """Whether to extend probe and suspicion timeouts after this process was paused.
+
+    See deviation 6 in the package docstring.
+    """
 
     gossip_interval: float = 0.2
-    """Seconds between gossip rounds while there is something to disseminate."""
+    """Seconds between gossip rounds while membership changes are waiting to be sent."""
 
     gossip_fanout: int = 3
     """Number of members contacted per gossip round."""
 
     gossip_to_the_dead_timeout: float = 30.0
-    """Seconds for which a member that died still gets gossip, so that it can refute."""
+    """Seconds for which a member that was declared dead still receives gossip, so that it can refute."""
 
     transmit_multiplier: int = 4
     """Each member sends a claim at most transmit_multiplier * ceil(log10(n + 1)) times."""
 
     push_pull_interval: float = 30.0
-    """Seconds between full exchanges with a random member; scaled above 32 members."""
+    """Seconds between table exchanges with a random member. The interval grows above 32 members."""
 
     max_push_pulls: int = 4
     """Maximum number of concurrent outgoing push-pulls."""
 
     ex_member_probe_interval: float = 30.0
-    """Seconds between pings to a dead member (departure 4)."""
+    """Seconds between pings to members that were declared dead. These pings detect a healed partition."""
 
     tombstone_silent_age: float = 12 * 3600.0
-    """Age in seconds at which a tombstone is no longer sent to peers (departure 4)."""
+    """Seconds after a member died or left at which its table entry is no longer sent to peers."""
 
     tombstone_drop_age: float = 24 * 3600.0
-    """Age in seconds at which a tombstone is deleted (departure 4)."""
+    """Seconds after a member died or left at which its table entry is deleted."""
 
     max_datagram_bytes: int = 1090
-    """Maximum datagram body size: 1,200 bytes minus the envelope."""
+    """Maximum datagram body size: 1,200 bytes minus the headers and the encryption overhead."""
 
     max_members: int = 16_384
-    """Capacity of the membership table, including ex-members."""
+    """Capacity of the membership table, including members that died or left."""
 
     max_seeds: int = 64
     """Maximum number of seed addresses kept from a call to `join`."""
@@ -94,7 +97,8 @@ class SwimConfig:
                 raise ConfigError(f"{name} must be >= 1, got {getattr(self, name)}")
         if self.probe_timeout >= self.probe_interval:
             raise ConfigError(
-                f"probe_timeout must be below probe_interval, {self.probe_interval}; got {self.probe_timeout}"
+                f"probe_timeout must be below probe_interval ({self.probe_interval}), got "
+                f"{self.probe_timeout}"
             )
         if self.max_datagram_bytes < MIN_DATAGRAM_BYTES:
             raise ConfigError(

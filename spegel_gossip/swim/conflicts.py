@@ -10,14 +10,15 @@ from spegel_gossip.swim.introspection import NameConflict
 MAX_CONFLICTS: Final = 16
 
 CONFLICT_AGE: Final = 900.0
-"""Seconds after which a conflict expires unless it is seen again.
+"""Seconds after which a name conflict expires unless it is seen again.
 
-Push-pull refreshes a live conflict. Even with 5,000 members, this node starts three in that time.
+Each table exchange (push-pull) renews a conflict that still exists. Even with 5,000 members, this node starts
+three exchanges in that time.
 """
 
 
 class Conflicts:
-    """Name conflicts, keyed by address so that a restarted process counts once."""
+    """The other processes that use this member's name, keyed by address so that a restart counts once."""
 
     def __init__(self) -> None:
         self._heard: dict[Address, tuple[int, float]] = {}
@@ -26,9 +27,10 @@ class Conflicts:
         return tuple(NameConflict(address, boot) for address, (boot, _) in self._heard.items())
 
     def hear(self, conflict: NameConflict, now: float) -> bool:
-        """Record a name conflict unless the table is full, and return whether it is new.
+        """Record a name conflict unless the table is full, and return whether the conflict is new.
 
-        A new boot at a known address does not count, or forged claims could flood the log with warnings.
+        A restarted process at a known address is not a new conflict. Otherwise forged messages could flood
+        the log with warnings.
         """
         is_known = conflict.address in self._heard
         if not is_known and len(self._heard) >= MAX_CONFLICTS:

@@ -36,14 +36,17 @@ class Courier:
         return self._seq
 
     def ack(self, seq: int, *, to: Address, target: str, now: float) -> None:
-        """Send an ack that carries the local wall-clock time (departure 5)."""
+        """Send an ack that carries the local wall-clock time, so that the peer can measure clock skew."""
         time_ms = 0 if self.clock_ahead is None else max(0, round(1000 * (now + self.clock_ahead)))
         own = self._view.own.member
         ack = Ack(seq, own.incarnation, self._note_for(target), time_ms % codec.TIME_LIMIT)
         self.send(ack, to=to, target=target, now=now)
 
     def send(self, message: Message | None, *, to: Address, target: str, now: float) -> None:
-        """Send a message with pending claims. If `message` is None, send only the claims, if any."""
+        """Send a message, and fill the rest of the datagram with queued membership claims.
+
+        If `message` is None, only the claims are sent. An empty datagram is never sent.
+        """
         parts = [] if message is None else [codec.encode(message)]
         room = self._config.max_datagram_bytes - sum(map(len, parts))
         urgent = self._urgent(target, now)
@@ -76,16 +79,17 @@ class Courier:
         self._put(parts, to=to, target=target)
 
     def _note_for(self, name: str) -> bytes:
-        """Return the application data to attach for a member (departure 5)."""
+        """Return the application data to attach to pings and acks for the member `name`."""
         entry = self._view.table.get(name)
         return b"" if entry is None else entry.note
 
     def _urgent(self, target: str, now: float) -> bytes | None:
-        """Return the claim that must come first in a datagram to this target.
+        """Return the encoded claim that takes priority in a datagram to `target`, if there is one.
 
-        This is Lifeguard's buddy system: a suspect learns of the suspicion on first contact and can refute it
-        at once. Dead and departed members are told too, even if the claim is no longer queued, which merges a
-        healed partition (departure 4). If this member has left, its own LEFT claim is sent instead.
+        A target that is suspect, dead or has left is sent the claim about itself, so that it can refute the
+        claim immediately (Lifeguard's buddy system). This happens even if the claim is no longer queued, so
+        that the two sides of a healed partition merge. If the local member has left, its own LEFT claim is
+        sent instead.
         """
         own = self._view.own
         if own.state is MemberState.LEFT and own.name not in self._view.queue:

@@ -1,27 +1,27 @@
-"""The queue of claims waiting to be disseminated."""
+"""The queue of membership changes (claims) that are waiting to be gossiped to other members."""
 
 from __future__ import annotations
 
 import math
 
 SMALLEST_CLAIM_BYTES = 32
-"""No claim is smaller, so a datagram with less free space is full."""
+"""Lower bound of an encoded claim's size. A datagram with less free space counts as full."""
 
 MAX_MISFITS = 16
 """Number of claims to skip for lack of space before a datagram counts as full."""
 
 
 def transmit_limit(multiplier: int, n: int) -> int:
-    """Return how often one claim is sent by each member: multiplier * ceil(log10(n + 1))."""
+    """Return how many times each member sends a claim in a cluster of `n` members."""
     return multiplier * math.ceil(math.log10(n + 1))
 
 
 class DisseminationQueue:
-    """Claims in the order in which they should be piggybacked.
+    """A priority queue of the claims to piggyback on outgoing datagrams.
 
-    The least sent goes first, and of those the newest: SWIM section 4.1. There is
-    one claim for each member, because a newer one replaces the older, so the queue
-    is bounded by the membership table.
+    The claim that was sent the fewest times comes first, and ties go to the newest claim (SWIM section 4.1).
+    A new claim replaces the queued claim about the same member, so the queue is never larger than the
+    membership table.
     """
 
     def __init__(self, *, max_claim_bytes: int) -> None:

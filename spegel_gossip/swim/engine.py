@@ -40,10 +40,10 @@ T = TypeVar("T")
 
 
 class Swim:
-    """One member's side of the membership protocol.
+    """The SWIM membership protocol, as run by one member.
 
-    The incarnation starts at the record's boot number. Member events concern other members only, while
-    `members` and `get` include the local one.
+    The member's incarnation starts at `record.boot`. Events such as `MemberJoined` are emitted only for other
+    members, but `members` and `get` also return the local member.
     """
 
     def __init__(self, record: MemberRecord, config: SwimConfig, rng: random.Random) -> None:
@@ -93,18 +93,21 @@ class Swim:
         self._gossiper.hurry(now)
 
     def set_note(self, name: str, note: bytes) -> None:
-        """Attach application data to pings and acks for a member. An empty note clears it.
+        """Set the application data that is attached to pings and acks sent to the member `name`.
 
-        Ignored for unknown or dead members. The driver need not be woken.
+        An empty `note` clears the data. The call is ignored if the member is unknown, dead or has left. The
+        driver does not need to be woken.
         """
         if len(note) > MAX_NOTE_BYTES:
-            raise ValueError(f"a note has at most {MAX_NOTE_BYTES} bytes, got {len(note)}")
+            raise ValueError(
+                f"application data for pings and acks must be at most {MAX_NOTE_BYTES} bytes, got {len(note)}"
+            )
         entry = self._view.table.get(name)
         if entry is not None and entry.member.is_live:
             entry.note = note
 
     def set_clock(self, unix_time: float, now: float) -> None:
-        """Update the engine's wall-clock time (departure 5).
+        """Tell the engine the current wall-clock time, which it uses to measure clock skew with peers.
 
         Until the first call, acks carry no time and clock skew is not measured. The driver need not be woken.
         """
@@ -118,7 +121,9 @@ class Swim:
         """
         check_record(record)
         if record.name != self._view.name:
-            raise ValueError(f"cannot rename member {self._view.name!r}")
+            raise ValueError(
+                f"cannot rename member {self._view.name!r}: only its addresses, zone and version can change"
+            )
         self._view.change_record(record, now)
         self._gossiper.schedule(now)
 
@@ -143,11 +148,13 @@ class Swim:
             self._gossiper.schedule(now)
 
     def push_pull_hashes(self, now: float) -> bytes:
-        """Return the body of a push-pull's first request."""
+        """Return the body of the first request of a push-pull, which holds hashes of the local table."""
         return self._exchanges.hashes(now)
 
     def answer_push_pull(self, body: bytes, sender_name: str, now: float) -> bytes:
-        """Respond to either request of a peer's push-pull. Wake the driver afterwards.
+        """Process a push-pull request from a peer, and return the response body.
+
+        This handles both the first and the second request of the exchange. Wake the driver afterwards.
 
         Raises:
             DecodeError: the body is malformed.
@@ -155,7 +162,10 @@ class Swim:
         return at_once(self.answer_push_pull_in_turns(body, sender_name), now)
 
     def answer_push_pull_in_turns(self, body: bytes, sender_name: str) -> Turns[bytes]:
-        """Run `answer_push_pull` in steps of about 1 ms. Wake the driver after each."""
+        """Return a generator that runs `answer_push_pull` in steps of about 1 ms.
+
+        Wake the driver after each step.
+        """
         return self._gossip_after(self._exchanges.answer(body, sender_name))
 
     def push_pull_claims(self, answer: bytes, exchange: PushPull, now: float) -> bytes | None:
@@ -169,7 +179,10 @@ class Swim:
         return at_once(self.push_pull_claims_in_turns(answer, exchange), now)
 
     def push_pull_claims_in_turns(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
-        """Run `push_pull_claims` in steps of about 1 ms. Wake the driver after each."""
+        """Return a generator that runs `push_pull_claims` in steps of about 1 ms.
+
+        Wake the driver after each step.
+        """
         return self._gossip_after(self._exchanges.claims(answer, exchange))
 
     def push_pull_done(self, exchange: PushPull, now: float) -> None:
@@ -196,7 +209,7 @@ class Swim:
         return min((at for at in times if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Run every timer that is due at `now`, however overdue."""
+        """Run every timer that is due at or before `now`."""
         due_at = self.next_timer_at()
         if due_at is None or due_at > now:
             return
@@ -265,11 +278,11 @@ class Swim:
 
     @property
     def conflicts(self) -> tuple[NameConflict, ...]:
-        """Other processes that use this member's name (departure 2)."""
+        """Other processes that use this member's name."""
         return self._view.conflicts
 
     def members(self) -> list[Member]:
-        """Return all members, including this one and ex-members."""
+        """Return all members, including the local member and members that died or left."""
         return [entry.member for entry in self._view.table]
 
     def get(self, name: str) -> Member | None:
@@ -291,7 +304,7 @@ class Swim:
         return [self._detail(entry, now) for entry in self._view.table]
 
     def _gossip_after(self, turns: Turns[T]) -> Turns[T]:
-        """Wrap an incremental task so that gossip is rescheduled after each step."""
+        """Wrap a step-by-step generator so that a gossip round is scheduled after each step, if needed."""
         next(turns)
         while True:
             now = yield

@@ -17,14 +17,14 @@ class MemberJoined:
 
 @dataclass(frozen=True, slots=True)
 class MemberUpdated:
-    """A live member changed its record (address, zone, version) within one boot."""
+    """A live member changed its addresses, zone or version without restarting."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class MemberSuspected:
-    """A member is SUSPECT; it stays on the ring."""
+    """A member is suspected of having failed. It counts as live until it is declared dead."""
 
     member: Member
     accuser: str
@@ -61,7 +61,7 @@ class NoteReceived:
 
 @dataclass(frozen=True, slots=True)
 class NameConflicted:
-    """A process with a different address and boot number uses this member's name."""
+    """Another process, at a different address, uses this member's name."""
 
     name: str
     address: Address
@@ -70,7 +70,10 @@ class NameConflicted:
 
 @dataclass(frozen=True, slots=True)
 class BootRaised:
-    """The local boot number was raised above an earlier run's, because the clock went backwards."""
+    """The local boot number, which must increase with every restart, was raised.
+
+    This happens when the clock went backwards and the cluster remembers a higher number from an earlier run.
+    """
 
     boot: int
 

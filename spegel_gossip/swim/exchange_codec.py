@@ -1,4 +1,4 @@
-"""Encodes and decodes push-pull bodies.
+"""Encodes and decodes the request and response bodies of a membership table exchange (push-pull).
 
 A body is one msgpack array that starts with its kind. Claims are decoded lazily, so that a large table does
 not block the event loop.
@@ -29,7 +29,7 @@ from spegel_gossip.swim.names import MAX_NAME_BYTES
 MAX_BUCKETS: Final = 1024
 MAX_PUSH_PULL_CLAIMS: Final = 32_768
 MAX_PUSH_PULL_BYTES: Final = 16 << 20
-"""Longest push-pull body; 16,384 members take some 1.5 MB."""
+"""Maximum size of a push-pull body. A table of 16,384 members takes about 1.5 MB."""
 
 PushPullBody = BucketHashes | BucketClaims
 
@@ -48,7 +48,10 @@ class ClaimReader:
         self.bucket_count = integer(unpacker.unpack(), MAX_BUCKETS + 1)
         buckets = listed(unpacker.unpack())
         if len(buckets) > self.bucket_count or self.bucket_count & (self.bucket_count - 1):
-            raise DecodeError(f"invalid bucket list: {len(buckets)} of {self.bucket_count}")
+            raise DecodeError(
+                f"invalid bucket list in push-pull body: {len(buckets)} buckets listed, "
+                f"{self.bucket_count} in total"
+            )
         self.buckets = tuple(integer(bucket, self.bucket_count) for bucket in buckets)
         self._count = unpacker.read_array_header()
         if self._count > MAX_PUSH_PULL_CLAIMS:
@@ -62,7 +65,7 @@ class ClaimReader:
             try:
                 unpacker.skip()
             except DECODE_FAILURES as exc:
-                raise DecodeError(f"malformed claim list: {exc}") from exc
+                raise DecodeError(f"malformed claim list in push-pull body: {exc}") from exc
             claim = claim_untrusted(body[start : unpacker.tell()])
             if claim is not None:
                 yield claim

@@ -1,4 +1,7 @@
-"""Push-pull state exchange. Joining is a push-pull with a seed address."""
+"""Synchronises the membership table with a peer over TCP (push-pull).
+
+A member joins the cluster by running a push-pull with a seed address.
+"""
 
 from __future__ import annotations
 
@@ -43,23 +46,29 @@ MEET_INTERVAL = 1.0
 """Minimum seconds between push-pulls triggered by a message from an unknown or dead member."""
 
 FOLLOW_UP_INTERVAL = 2.0
-"""Seconds (with 50 % jitter) until the next push-pull after one that found new members."""
+"""Seconds until the next push-pull when the last push-pull found new members, with 50 % jitter."""
 
 STREAM_TIMEOUT = 60.0
 """Seconds after which a push-pull is abandoned if the driver reports no result."""
 
 CLAIMS_A_TURN = 32
-"""Claims merged before yielding to the event loop: about 1 ms, plus 1 ms of directory updates."""
+"""Number of received claims to merge before yielding to the event loop.
+
+Merging them takes about 1 ms, and the resulting updates to the content directory take another 1 ms.
+"""
 
 ENTRIES_A_TURN = 512
-"""Local table entries compared and encoded before yielding to the event loop."""
+"""Number of local table entries to compare and encode before yielding to the event loop."""
 
 Turns = Generator[None, float, T]
-"""An incremental task. `send` the current time to run one step. StopIteration carries the result."""
+"""A generator that does a long computation in short steps.
+
+Each `send(now)` runs one step. The result is the generator's return value.
+"""
 
 
 def at_once(turns: Turns[T], now: float) -> T:
-    """Run an incremental task to completion and return its result."""
+    """Run a step-by-step generator to completion and return its result."""
     try:
         next(turns)
         while True:
@@ -148,12 +157,12 @@ class Exchanges:
         self._try_seeds(now)
 
     def hashes(self, now: float) -> bytes:
-        """Return the body of a push-pull's first request."""
+        """Return the body of the first request of a push-pull, which holds hashes of the local table."""
         entries = self._told(now)
         return encode_push_pull(BucketHashes(_hashes_of(entries, bucket_count(len(entries)))))
 
     def answer(self, body: bytes, peer: str) -> Turns[bytes]:
-        """Answer either request of a push-pull."""
+        """Process the first or second request of a peer's push-pull, and return the response body."""
         message = read_push_pull_untrusted(body)
         now = yield
         if isinstance(message, ClaimReader):
@@ -168,15 +177,19 @@ class Exchanges:
         return encode_bucket_claims(self._view.name, count, differing, told)
 
     def claims(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
-        """Merge the first response. Return the second request's body, or None if it is not needed."""
+        """Merge the peer's first push-pull response into the local table.
+
+        Return the body of the second request, which holds the claims that the peer lacks. Return None if the
+        peer is up to date.
+        """
         message = read_push_pull_untrusted(answer)
         now = yield
         if not isinstance(message, ClaimReader):
-            raise DecodeError("expected claims, got bucket hashes")
+            raise DecodeError("invalid push-pull response: expected claims, got bucket hashes")
         if not exchange.peer:
             self._reached(exchange, message.name)
-        # Continue even if the peer has our name. If it is this process, nothing changes. If it is another, it
-        # needs our claim to detect the conflict (departure 2).
+        # Continue even if the peer has our name. If the peer is this process, nothing changes. If it is
+        # another process, it needs our claim to detect the name conflict.
         known = self._view.table.n
         theirs = yield from self._hear(message, message.name)
         if self._view.table.n > known:
@@ -190,7 +203,7 @@ class Exchanges:
         self, entries: Sequence[Entry], buckets: Container[int], count: int,
         theirs: Mapping[str, Claim] = MappingProxyType({}),
     ) -> Turns[list[bytes]]:  # fmt: skip
-        """Return the encoded claims in these buckets that add to or supersede `theirs`."""
+        """Return the encoded local claims in `buckets` that the peer lacks or has an older version of."""
         rows: list[bytes] = []
         mask = count - 1
         now = yield
@@ -202,7 +215,7 @@ class Exchanges:
         return rows
 
     def _hear(self, message: ClaimReader, peer: str) -> Turns[dict[str, Claim]]:
-        """Merge the claims in a body, and return them by member name."""
+        """Merge the claims of a push-pull body into the local table, and return them by member name."""
         heard: dict[str, Claim] = {}
         spread = self._view.table.n > 1
         now = yield
@@ -271,17 +284,18 @@ class Exchanges:
         self.seeds_reached += 1
 
     def _follow_up(self, now: float) -> None:
-        """Schedule an early push-pull after one that found new members.
+        """Schedule the next push-pull early, because the last push-pull found new members.
 
-        Members that join in the same second can miss each other, because a small cluster has a low transmit
-        limit. Each extra exchange doubles the known members. In a stable cluster this rarely triggers.
+        Members that join in the same second can miss each other, because a small cluster gossips each change
+        only a few times. Each extra exchange doubles the number of known members. This rarely happens in a
+        stable cluster.
         """
         if self._push_pull_at is not None:
             soon = now + FOLLOW_UP_INTERVAL * (0.5 + self._rng.random())
             self._push_pull_at = min(self._push_pull_at, soon)
 
     def is_own(self, address: Address) -> bool:
-        """Return whether a seed address is in the local record, or was answered by this member."""
+        """Return whether a seed address is known to lead to the local member."""
         own = self._view.own.member.record
         return address in own.addresses or self._seed_names.get(address) == own.name
 

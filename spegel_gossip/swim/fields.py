@@ -17,7 +17,7 @@ U64 = 1 << 64
 
 def field(fields: list[object], index: int) -> object:
     if index >= len(fields):
-        raise DecodeError(f"message has only {len(fields)} fields")
+        raise DecodeError(f"message is too short: it has only {len(fields)} fields")
     return fields[index]
 
 

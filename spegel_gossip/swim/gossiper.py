@@ -11,11 +11,11 @@ from spegel_gossip.swim.members import Entry
 from spegel_gossip.swim.view import View
 
 RECENTLY_DEAD = 16
-"""Number of most recent ex-members considered as gossip targets."""
+"""Number of most recently dead or departed members that are examined when choosing gossip targets."""
 
 
 class Gossiper:
-    """Empties the dissemination queue; an idle cluster has no gossip rounds at all."""
+    """Runs gossip rounds while membership changes are queued. An idle cluster runs no rounds."""
 
     def __init__(self, view: View, courier: Courier, config: SwimConfig, rng: random.Random) -> None:
         self._view = view
@@ -25,11 +25,11 @@ class Gossiper:
         self._round_at: float | None = None
 
     def next_timer_at(self) -> float | None:
-        """Return when the next round is due; None while there is nothing to spread."""
+        """Return when the next gossip round is due, or None if nothing is queued."""
         return self._round_at
 
     def schedule(self, now: float) -> None:
-        """Schedule a round if claims are queued. Call after anything that may change the queue."""
+        """Schedule a gossip round if claims are queued. Call this whenever the queue may have changed."""
         if len(self._view.queue) == 0:
             self._round_at = None
         elif self._view.table.n == 1:
@@ -40,7 +40,7 @@ class Gossiper:
             self._round_at = now + self._config.gossip_interval
 
     def hurry(self, now: float) -> None:
-        """Make the next round due immediately. Used when leaving."""
+        """Make the next gossip round due immediately. This is used when the local member leaves."""
         self._round_at = now
         self.schedule(now)
 
@@ -56,7 +56,10 @@ class Gossiper:
         self.schedule(now)
 
     def _targets(self, now: float) -> list[Entry]:
-        """Choose gossip targets among live members and recently dead ones, which may still refute."""
+        """Choose the members to send gossip to.
+
+        Members that were recently declared dead are candidates too, so that they can refute the claim.
+        """
         fanout = self._config.gossip_fanout
         live = self._next_live(fanout)
         since = now - self._config.gossip_to_the_dead_timeout
@@ -71,10 +74,10 @@ class Gossiper:
         return self._rng.sample(candidates, min(fanout, len(candidates)))
 
     def _next_live(self, count: int) -> list[Entry]:
-        """Return the next live members in a shuffled round robin.
+        """Return the next `count` live members in a shuffled round-robin order.
 
-        Independent random choices miss a member with probability e^-m after m transmissions each: 2 % in a
-        cluster of eight, where m is 4. Round robin spreads the same number of packets evenly.
+        Round robin spreads the packets evenly. If every member sent a claim to m random targets instead, a
+        member would miss the claim with probability e^-m. That is 2 % in a cluster of eight, where m is 4.
         """
         table = self._view.table
         chosen: dict[str, Entry] = {}

@@ -34,9 +34,9 @@ class SwimCounters:
     suspicions: int = 0
     confirmations: int = 0
     refutations: int = 0
-    """Claims about this member that it refuted."""
+    """Number of times that the local member refuted a claim about itself, such as a suspicion."""
     deaths_declared: int = 0
-    """Suspicions that expired on this member."""
+    """Number of members that the local member declared dead after their suspicion timed out."""
     name_conflicts: int = 0
     members_refused: int = 0
     """New members rejected because the table was full."""
@@ -57,12 +57,12 @@ class MemberDetail:
 
     state_age: float
     round_trip_time: float | None
-    """Smoothed, in seconds; None before the first ack."""
+    """The smoothed round-trip time in seconds, or None before the first ack."""
 
     last_probe_age: float | None
     last_ack_age: float | None
     accusers: tuple[str, ...]
-    """The members that suspect it, earliest first, or the member that declared it dead."""
+    """The members that suspect this member, earliest first, or the member that declared it dead."""
 
     suspicion_left: float | None
     """Seconds until the member is declared dead, or None if it is not suspected."""
@@ -71,10 +71,10 @@ class MemberDetail:
     """Whether the member answers over TCP only."""
 
     clock_offset: float | None
-    """Seconds that the member's clock is ahead of ours. None until an ack carries its time."""
+    """Seconds that the member's clock is ahead of the local clock, or None if not measured yet."""
 
     missed_acks: int = 0
-    """Consecutive pings without a direct ack, even if an indirect or TCP probe succeeded."""
+    """Number of consecutive pings without a direct ack, even if an indirect or TCP probe succeeded."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,14 +1,14 @@
-"""Lifeguard's local health score, an estimate of whether this member is itself the slow one."""
+"""Lifeguard's local health score, which estimates whether the local member is slow or overloaded."""
 
 from __future__ import annotations
 
 
 class LocalHealth:
-    """A saturating counter, where 0 is healthy.
+    """A bounded score of the local member's health, where 0 is healthy.
 
-    Failed probes, missed nacks and refutations raise it, successful probes lower
-    it. While it is above 0 this member probes more slowly, so that a sick member
-    accuses fewer healthy ones (Lifeguard, LHA-Probe).
+    The score rises when a probe fails, a nack is missed or this member must refute a suspicion. It falls when
+    a probe succeeds. A member with a score above 0 probes more slowly, so that an overloaded member suspects
+    fewer healthy members (Lifeguard, LHA-Probe).
     """
 
     def __init__(self, *, max_multiplier: int) -> None:
@@ -21,7 +21,7 @@ class LocalHealth:
 
     @property
     def multiplier(self) -> int:
-        """The factor by which a probe round is stretched: 1 + score."""
+        """The factor by which the probe interval is multiplied: 1 + score."""
         return 1 + self._score
 
     def change(self, delta: int) -> None:

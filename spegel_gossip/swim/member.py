@@ -25,10 +25,13 @@ class MemberRecord:
     """A member's identity and addresses. Only the member itself changes its record."""
 
     name: str
-    """Unique in the cluster: the Kubernetes node's name."""
+    """The member's name, which must be unique in the cluster. On Kubernetes it is the node name."""
 
     boot: int
-    """Identifies one run of the process (u64). A new boot invalidates the member's directory state."""
+    """A number that identifies one run of the member's process, and increases with every restart.
+
+    When it changes, peers discard their content directory state for the member.
+    """
 
     addresses: tuple[Address, ...]
     """IPv4 and IPv6 addresses of the peer port, for both UDP and TCP."""
@@ -40,10 +43,10 @@ class MemberRecord:
     """The member's release, for display only."""
 
     wire_min: int = 1
-    """The oldest wire version it understands."""
+    """The oldest version of the peer protocol that the member understands."""
 
     wire_max: int = 1
-    """The newest wire version it understands."""
+    """The newest version of the peer protocol that the member understands."""
 
     appended: tuple[bytes, ...] = ()
     """Encoded fields from a newer release, forwarded unchanged."""
@@ -64,5 +67,5 @@ class Member:
 
     @property
     def is_live(self) -> bool:
-        """Whether the member is ALIVE or SUSPECT, and therefore on the ring."""
+        """Whether the member is ALIVE or SUSPECT. Only live members are on the hash ring."""
         return self.state in {MemberState.ALIVE, MemberState.SUSPECT}

@@ -6,15 +6,14 @@ import random
 from collections.abc import Callable
 
 MIN_LENGTH_TO_TIDY = 64
-"""Minimum list length at which stale names are removed."""
+"""Minimum length of the list at which an insertion first removes members that are no longer candidates."""
 
 
 class MemberOrder:
-    """Round robin over the members in a random order, reshuffled each round.
+    """Iterates over the members round robin, in a random order that is reshuffled after each pass.
 
-    Newcomers enter at a random place. Round robin bounds the time until a failed
-    member is probed to two rounds; picking independently at random has no bound
-    (SWIM section 4.3).
+    New members are inserted at a random position. Round robin guarantees that a failed member is probed
+    within two passes, which independent random choices would not (SWIM section 4.3).
     """
 
     def __init__(self, is_candidate: Callable[[str], bool], *, rng: random.Random) -> None:
@@ -55,7 +54,7 @@ class MemberOrder:
         return None
 
     def _tidy(self) -> None:
-        """Remove stale names, keeping the list within twice the number of candidates."""
+        """Remove the members that are no longer candidates, so that the list does not grow without bound."""
         had_turn = [name for name in self._names[: self._next] if self._is_candidate(name)]
         to_come = [name for name in self._names[self._next :] if self._is_candidate(name)]
         self._names, self._next = had_turn + to_come, len(had_turn)

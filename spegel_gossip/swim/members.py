@@ -1,4 +1,4 @@
-"""The membership table, including the local member and ex-members."""
+"""The membership table, including the local member and members that died or left."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from spegel_gossip.swim.names import name_hash
 OTHER_FAMILY_AFTER = 2
 """Consecutive missed acks before trying an address family that this node does not advertise."""
 
-_ROUND_TRIP_WEIGHT = 0.125  # of a new sample, as in TCP (RFC 6298)
+_ROUND_TRIP_WEIGHT = 0.125  # weight of a new sample in the moving average, as in TCP (RFC 6298)
 
 
 @dataclass(slots=True)
@@ -26,34 +26,34 @@ class Entry:
 
     member: Member
     since_at: float
-    """When the member entered its current state. Backdated by the age of a received tombstone."""
+    """When the member entered its current state. For a reported death or departure, when that happened."""
 
     address: Address
-    """The advertised address in use, preferably the one that the member last sent from."""
+    """The address used to reach the member. The advertised address that it last sent from is preferred."""
 
     packed: PackedClaim
-    """The cached encoding of the claim. Saves 20 ms per push-pull at 5,000 members."""
+    """The entry, encoded as a claim. Caching it saves 20 ms per push-pull at 5,000 members."""
 
     claim_hash: int
-    """This entry's contribution to its bucket's hash."""
+    """The hash of the entry's state, which peers compare to find differences between their tables."""
 
     name_hash: int
-    """Selects the entry's push-pull bucket."""
+    """The hash of the member's name, which selects the entry's bucket in a push-pull."""
 
     accuser: str = ""
     note: bytes = b""
-    """Application data to attach to the next ping or ack."""
+    """Application data to attach to the pings and acks that are sent to the member."""
 
     round_trip_time: float | None = None
     last_probe_at: float | None = None
     last_ack_at: float | None = None
     missed_acks: int = 0
-    """Consecutive probes without a direct ack, even if an indirect or TCP probe succeeded."""
+    """Number of consecutive probes without a direct ack, even if an indirect or TCP probe succeeded."""
 
     is_udp_blocked: bool = False
 
     clock_offset: float | None = None
-    """Seconds that the member's clock is ahead of ours. None until an ack carries its time."""
+    """Seconds that the member's clock is ahead of the local clock, or None if not measured yet."""
 
     clock_told: float = 0.0
     """The clock offset last reported in a `ClockDiffers` event."""
@@ -84,13 +84,13 @@ class Entry:
         )
 
     def spoke_from(self, address: Address) -> None:
-        """Switch to the address that the member sent from, if its record lists it."""
+        """Use the source address of a received datagram to reach the member, if the member advertises it."""
         if address != self.address and address in self.member.record.addresses:
             self.address = address
 
 
 class MemberTable:
-    """Entries by name, with an index of live peers for sampling.
+    """All members by name, with an index of live peers for random sampling.
 
     The caller must check `is_full` before adding a member.
     """
@@ -123,7 +123,10 @@ class MemberTable:
         return 1 + len(self._live)
 
     def told(self, now: float, *, silent_age: float) -> list[Entry]:
-        """Return the entries to share with peers: all except tombstones older than `silent_age`."""
+        """Return the entries to share with peers.
+
+        Members that died or left at least `silent_age` seconds ago are omitted.
+        """
         entries = self._entries
         living = [self.own, *(entries[name] for name in self._live)]
         return living + [one for one in self.ex_members if now - one.since_at < silent_age]
@@ -134,7 +137,7 @@ class MemberTable:
         return [self._entries[name] for name in self._ex]
 
     def latest_ex_members(self, count: int) -> list[Entry]:
-        """Return the `count` most recent ex-members without scanning the table."""
+        """Return the `count` members that died or left most recently, without scanning the table."""
         return [self._entries[name] for name in islice(reversed(self._ex), count)]
 
     @property
@@ -147,7 +150,7 @@ class MemberTable:
         return None if name is None else self._entries[name]
 
     def is_live_other(self, name: str) -> bool:
-        """Whether this is a live member other than ourselves."""
+        """Return whether `name` is a live member other than the local member."""
         return name in self._live_at
 
     @property
@@ -194,8 +197,8 @@ class MemberTable:
     def try_next_address(self, entry: Entry) -> None:
         """Switch to the member's next address after a missed ack.
 
-        An address family that this node does not advertise is tried only after repeated misses. It may work,
-        but will probably fail the next probe too.
+        An address family (IPv4 or IPv6) that this node does not advertise is tried only after repeated
+        misses, because it is unlikely to work.
         """
         addresses: Sequence[Address] = entry.member.record.addresses
         if entry.member.is_live and entry.missed_acks < OTHER_FAMILY_AFTER:
@@ -204,7 +207,7 @@ class MemberTable:
         entry.address = addresses[(at + 1) % len(addresses)]
 
     def best_address(self, addresses: Sequence[Address]) -> Address:
-        """Return the first address in a family that this node has, falling back to the first address."""
+        """Return the first address whose IP version this node also uses, or else the first address."""
         return self._reachable(addresses)[0]
 
     def _reachable(self, addresses: Sequence[Address]) -> Sequence[Address]:
@@ -245,7 +248,7 @@ class MemberTable:
 
 
 def _restarts_state_timer(old: Member, new: Member) -> bool:
-    """Return whether a change restarts the member's time in state, as a new state or boot does."""
+    """Return whether a change resets the entry's `since_at`, as a new state or a restart does."""
     if old.state is not new.state:
         return True
     return old.record.boot != new.record.boot if new.is_live else old.incarnation != new.incarnation

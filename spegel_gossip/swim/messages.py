@@ -9,7 +9,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import Claim
 
 MAX_NOTE_BYTES = 24
-"""Maximum size of the application data in a ping or ack (departure 5)."""
+"""Maximum size of the application data in a ping or ack."""
 
 
 class MessageKind(IntEnum):
@@ -24,18 +24,21 @@ class MessageKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """A direct probe. The datagram's envelope names the target."""
+    """A direct probe of a member. The target's name is in the enclosing datagram, not in this message."""
 
     seq: int
     incarnation: int
-    """The sender's incarnation, so that the receiver can detect a missed claim."""
+    """The sender's incarnation, from which the receiver can tell whether its table is out of date."""
 
     note: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """The reply to the ping with the same `seq`. In a relayed ack, the other fields are the relay's."""
+    """The reply to the ping with the same `seq`.
+
+    If another member relays the ack for an indirect probe, the other fields describe the relaying member.
+    """
 
     seq: int
     incarnation: int
@@ -46,14 +49,14 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """A relay's report that the target has not acked. It shows that the prober's network works."""
+    """The reply to a `PingReq` whose target has not acked. It shows that the requester's network works."""
 
     seq: int
 
 
 @dataclass(frozen=True, slots=True)
 class PingReq:
-    """Asks a relay to ping the target and forward its ack with this `seq`."""
+    """Asks another member (the relay) to ping `target`, and to forward the ack with this `seq`."""
 
     seq: int
     target: str
@@ -80,15 +83,15 @@ class BucketHashes:
 
 @dataclass(frozen=True, slots=True)
 class BucketClaims:
-    """The sender's claims in the buckets that differ."""
+    """A push-pull message with the sender's table entries from the buckets whose hashes differ."""
 
     name: str
     """The sender's name. This is how a joining member learns a seed's name."""
 
     bucket_count: int
-    """Number of buckets in the initiator's table. 0 in the second request."""
+    """Number of buckets that the initiator split its table into. It is 0 in the second request."""
 
     buckets: tuple[int, ...]
-    """The buckets that differ."""
+    """The indexes of the buckets whose hashes differ between the two members."""
 
     claims: tuple[Claim, ...]

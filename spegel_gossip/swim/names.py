@@ -1,4 +1,4 @@
-"""64-bit hashes that stand in for names on the wire."""
+"""Hashes member and cluster names to the 64-bit values that are sent in their place."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Final
 
 MAX_NAME_BYTES: Final = 253
-"""Longest member name: a DNS name."""
+"""Maximum length of a member name, which is the maximum length of a DNS name."""
 
 NAME_HASH_BYTES = 8
 CACHED_HASHES = 8192

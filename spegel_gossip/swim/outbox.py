@@ -18,16 +18,16 @@ class Datagram:
     data: bytes
     to: Address
     target: str
-    """The recipient's name. Any other member drops the datagram (departure 7)."""
+    """The recipient's name. Any other member that receives the datagram drops it."""
 
 
 @dataclass(frozen=True, slots=True)
 class PushPull:
-    """A full state exchange for the driver to run over TCP.
+    """A request to the driver to exchange membership tables with a peer over TCP.
 
-    The driver posts `Swim.push_pull_hashes` to the peer, gives the answer to
-    `Swim.push_pull_claims`, posts what that returns if it is not None, and ends
-    with `Swim.push_pull_done` or `Swim.push_pull_failed`, always.
+    The driver posts the result of `Swim.push_pull_hashes` to the peer, and passes the response to
+    `Swim.push_pull_claims`. If that returns a body, the driver posts it too. The driver must always finish by
+    calling `Swim.push_pull_done` or `Swim.push_pull_failed`.
     """
 
     peer: str
@@ -64,7 +64,7 @@ class Outbox:
             self._datagrams.append(datagram)
 
     def open(self, stream: Stream) -> None:
-        """Queue a stream; the engine's own caps bound how many there are."""
+        """Queue a TCP exchange for the driver to start. The engine limits their number, not this queue."""
         self._streams.append(stream)
 
     def tell(self, event: MembershipEvent) -> None:

@@ -1,4 +1,8 @@
-"""Probe rounds: ping, then ping-req through others, then suspect."""
+"""Detects failed members.
+
+Each probe round pings one member. If no ack arrives, other members are asked to ping it (ping-req). If that
+fails too, the member becomes a suspect.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,10 @@ from spegel_gossip.swim.outbox import Outbox, TcpPing
 from spegel_gossip.swim.view import View
 
 RECENT_EX_MEMBERS = 16
-"""Every second ex-member probe picks among this many latest deaths, so a new partition heals quickly."""
+"""Number of most recently dead members that receive half of all the pings sent to dead members.
+
+Favouring recent deaths lets a new network partition heal quickly.
+"""
 
 EX_MEMBER_JITTER = 0.1
 
@@ -35,7 +42,7 @@ class _Probe:
     seq: int
     sent_at: float
     indirect_at: float | None
-    """When to send ping-reqs. None once they are sent or an ack has arrived."""
+    """When to ask other members to ping the target. None after they were asked or an ack arrived."""
 
     relays: int = 0
     nacks: int = 0
@@ -141,8 +148,8 @@ class Prober:
         return True
 
     def _begin_round(self, now: float) -> None:
-        # Local health lengthens the round but not the direct timeout. If a datagram is lost, an early
-        # indirect probe helps and a longer wait does not (departure 6).
+        # The local health score lengthens the round but not the direct timeout. If a datagram is lost, an
+        # early indirect probe helps and a longer wait does not. See deviation 6 in the package docstring.
         self._round_at = now + self._config.probe_interval * self._view.health.multiplier
         self._probe = None
         target = self._view.probe_order.next_member()
@@ -155,10 +162,10 @@ class Prober:
         self._probe = _Probe(target, seq, now, now + self._config.probe_timeout)
 
     def _probe_indirectly_when_due(self, now: float) -> bool:
-        """Send ping-reqs if the direct ack is overdue, and return whether they were sent.
+        """Start an indirect probe if the direct ack is overdue, and return whether it was started.
 
-        If they go out late, the verdict is delayed by the same amount: after a short pause, the target's ack
-        may be waiting in the socket buffer (departure 6).
+        If the indirect probe starts late, the round is extended by the same amount. The process was probably
+        paused, and the target's ack may be waiting in the socket buffer.
         """
         probe = self._probe
         if probe is None or probe.indirect_at is None or self._round_at is None:
@@ -207,7 +214,10 @@ class Prober:
         self._ex_member_at = now + self._config.ex_member_probe_interval * jitter
 
     def _probe_ex_member(self, now: float) -> None:
-        """Ping a dead member. The datagram carries its DEAD claim, so it can refute (departure 4)."""
+        """Ping a member that was declared dead, so that it can refute the claim if it is still running.
+
+        See deviation 4 in the package docstring.
+        """
         self._schedule_ex_member(now)
         entry = self._pick_ex_member()
         if entry is None:
@@ -218,7 +228,7 @@ class Prober:
         self._courier.ping(entry.name, to=entry.address, now=now)
 
     def _pick_ex_member(self) -> Entry | None:
-        """Pick a dead member, alternating between the most recent ones and a round robin of the rest."""
+        """Choose a dead member to ping, alternating between recent deaths and older deaths."""
         dead = [entry for entry in self._view.table.ex_members if entry.state is MemberState.DEAD]
         if not dead:
             return None

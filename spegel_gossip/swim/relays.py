@@ -1,4 +1,4 @@
-"""The relay's side of an indirect probe."""
+"""Pings a target on behalf of another member, as the relay of an indirect probe."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from spegel_gossip.swim.messages import Nack, PingReq
 from spegel_gossip.swim.view import View
 
 NACK_FRACTION = 0.8
-"""Fraction of the probe timeout after which a relay sends a nack (Lifeguard, departure 6)."""
+"""Fraction of the probe timeout after which a relay reports that the target has not acked (a nack)."""
 
 
 @dataclass(slots=True)
@@ -26,7 +26,7 @@ class _Relay:
 
 
 class Relays:
-    """Pending ping-reqs, keyed by the sequence number of the relay's own ping."""
+    """The indirect probes that this member is running for other members, by ping sequence number."""
 
     def __init__(self, view: View, courier: Courier, config: SwimConfig, counters: SwimCounters) -> None:
         self._view = view
@@ -36,7 +36,7 @@ class Relays:
         self._relays: dict[int, _Relay] = {}
 
     def asked(self, request: PingReq, asker: str, address: Address, now: float) -> None:
-        """Ping the target of a ping-req."""
+        """Handle another member's request for an indirect probe by pinging the target."""
         if request.target == self._view.name:
             self._courier.ack(request.seq, to=address, target=asker, now=now)
             return
@@ -53,7 +53,7 @@ class Relays:
         self._relays[seq] = _Relay(asker, address, request.seq, request.target, nack_at, expires_at)
 
     def acked(self, seq: int, sender_name: str, now: float) -> None:
-        """Forward an ack to the prober, even if a nack was already sent."""
+        """Forward the target's ack to the member that requested the probe, even after a nack was sent."""
         relay = self._relays.get(seq)
         if relay is not None and relay.target == sender_name:
             del self._relays[seq]

@@ -1,4 +1,4 @@
-"""Lifeguard's suspicion timer: the more members accuse, the shorter it runs."""
+"""Lifeguard's suspicion timer, which gets shorter as more members suspect the same member."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MIN_ENDS_TO_TIDY = 64
 
 
 def suspicion_timeout(*, confirmations: int, wanted: int, minimum: float, maximum: float) -> float:
-    """Return the full length of a suspicion in seconds, counted from its start.
+    """Return the seconds from the start of a suspicion until the member is declared dead.
 
     The length falls from `maximum` to `minimum` as `wanted` other members confirm
     the suspicion (Lifeguard, section IV-B, LHA-Suspicion):
@@ -23,7 +23,7 @@ def suspicion_timeout(*, confirmations: int, wanted: int, minimum: float, maximu
     two are unlikely to be.
     """
     if wanted < 1:
-        # A cluster too small to confirm anything must not wait for it.
+        # The cluster is too small to confirm the suspicion, so do not wait for confirmations.
         return minimum
     fraction = math.log(confirmations + 1) / math.log(wanted + 1)
     return max(minimum, maximum - (maximum - minimum) * fraction)
@@ -35,12 +35,15 @@ def shortest_suspicion(config: SwimConfig, n: int) -> float:
 
 
 def confirmations_wanted(config: SwimConfig, n: int) -> int:
-    """Return Lifeguard's K: 0 where fewer than K members could confirm (departure 7)."""
+    """Return the number of confirmations that reduce a suspicion timeout to its minimum (Lifeguard's K).
+
+    The result is 0 if a cluster of `n` members is too small to provide that many.
+    """
     return config.confirmations_wanted if n - 2 >= config.confirmations_wanted else 0
 
 
 class Suspicion:
-    """The timer of one suspicion about one member at one incarnation."""
+    """The timer that runs from when a member is suspected until it is declared dead."""
 
     def __init__(self, *, accuser: str, n: int, config: SwimConfig, now: float) -> None:
         self.started_at = now
@@ -56,7 +59,7 @@ class Suspicion:
         return tuple(self._accusers)
 
     def confirm(self, accuser: str) -> bool:
-        """Add an accuser, and return whether that shortened the suspicion.
+        """Record that `accuser` also suspects the member, and return whether that shortened the timeout.
 
         If so, the caller must disseminate the confirmation, so that other members count it too.
         """
@@ -81,10 +84,10 @@ class Suspicion:
 
 
 class Suspicions:
-    """Active suspicions by member, with fast access to the earliest deadline.
+    """The active suspicion timers by member name, with fast access to the earliest deadline.
 
-    During a partition each side suspects the whole other side, and the earliest deadline is read after every
-    datagram.
+    Speed matters because the earliest deadline is read after every datagram, and during a network partition
+    each side suspects every member of the other side.
     """
 
     def __init__(self, config: SwimConfig) -> None:
@@ -104,7 +107,7 @@ class Suspicions:
         self._ends.set(name, suspicion.ends_at)
 
     def confirm(self, name: str, accuser: str) -> bool:
-        """Add an accuser, and return whether that shortened the suspicion."""
+        """Record that `accuser` also suspects `name`, and return whether that shortened the timeout."""
         suspicion = self._running.get(name)
         if suspicion is None or not suspicion.confirm(accuser):
             return False

@@ -34,11 +34,11 @@ from spegel_gossip.swim.outbox import Datagram, Outbox
 from spegel_gossip.swim.suspicion import Suspicions
 
 REAP_INTERVAL = 60.0
-"""Seconds between scans for expired tombstones."""
+"""Seconds between scans for expired entries of members that died or left."""
 
 
 class View:
-    """The membership table with the timers of its suspicions."""
+    """The membership table, together with the suspicion timers and the queue of changes to gossip."""
 
     def __init__(
         self, record: MemberRecord, config: SwimConfig, rng: random.Random, outbox: Outbox,
@@ -65,11 +65,11 @@ class View:
         return self._conflicts.shown()
 
     def hear(self, claim: Claim, now: float) -> Claim | None:
-        """Merge a claim from a datagram, and return a correction for the sender if it needs one.
+        """Merge a claim from a datagram into the table.
 
-        Gossip misses a member with probability e^-m. A sender that accuses an old incarnation or a departed
-        member has missed a claim, and would go on to declare a death. A DEAD claim is never returned, because
-        its subject may be about to refute (departure 3).
+        If the claim is an outdated SUSPECT or DEAD claim, return the newer claim to send back. Gossip
+        occasionally misses a member, and without this correction the sender would wrongly declare a death. A
+        DEAD claim is never returned, because the member concerned may be about to refute it.
         """
         held = self.table.get(claim.name)
         if held is not None and supersedes(held.member, claim):
@@ -98,13 +98,13 @@ class View:
         self._speak(replace(self.own.claim(now), state=MemberState.LEFT), now)
 
     def change_record(self, record: MemberRecord, now: float) -> None:
-        """Announce a changed local record with a higher incarnation and the same boot."""
+        """Announce a change to the local record. The incarnation is raised and the boot number is kept."""
         claim = self.own.claim(now)
         record = replace(record, boot=claim.record.boot)
         self._speak(replace(claim, record=record, incarnation=claim.incarnation + 1), now)
 
     def introduce(self, now: float) -> None:
-        """Queue this member's own claim for dissemination."""
+        """Queue the local member's record and state to be gossiped to the cluster."""
         self._disseminate(self.own, now)
 
     def postpone(self, seconds: float) -> None:
@@ -130,7 +130,7 @@ class View:
             self._reap_at = now + REAP_INTERVAL if self.table.has_ex_members else None
 
     def _downgrade_death(self, claim: Claim, peer: str) -> Claim:
-        """Downgrade a death reported by push-pull to a suspicion (departure 3).
+        """Turn a push-pull's DEAD claim into a SUSPECT claim if the member is live in the local table.
 
         Otherwise the two sides of a healed partition would remove each other's live members.
         """
@@ -148,7 +148,7 @@ class View:
         else:
             accepted = supersedes(claim, entry.member)
             if not accepted and _same_suspicion(claim, entry.member):
-                # An independent confirmation is disseminated if it counts (Lifeguard, IV-B).
+                # Gossip another member's confirmation only if it shortened the timeout (Lifeguard, IV-B).
                 accepted = spread = self.suspicions.confirm(claim.name, claim.accuser)
                 self._counters.confirmations += accepted
         if accepted:
@@ -181,7 +181,7 @@ class View:
         return entry
 
     def _make_room(self) -> bool:
-        """Evict the oldest ex-member if the table is full, and return whether there is room."""
+        """Return whether a member can be added, evicting the oldest dead or departed member if needed."""
         if not self.table.is_full:
             return True
         oldest = min(self.table.ex_members, key=lambda entry: entry.since_at, default=None)
@@ -205,8 +205,8 @@ class View:
         is_foreign = claim.record.boot != mine.record.boot
         is_elsewhere = not set(claim.record.addresses) & set(mine.record.addresses)
         if is_foreign and is_elsewhere and claim.state in {MemberState.ALIVE, MemberState.SUSPECT}:
-            # Report the conflict without refuting it. We reclaim the name once the other process is gone
-            # (departure 2).
+            # Report the conflict without refuting the claim. We reclaim the name once the other process is
+            # gone. See deviation 2 in the package docstring.
             self._report_conflict(claim.record, now)
             address = claim.record.addresses[0]
             self._outbox.send(Datagram(codec.encode_packed_claim(self.own.packed, 0.0), address, self.name))
@@ -215,7 +215,7 @@ class View:
         incarnation = max(claim.incarnation, mine.incarnation) + 1
         boot = max(mine.record.boot, claim.record.boot + 1) if is_foreign else mine.record.boot
         if incarnation >= INCARNATION_LIMIT or boot >= INCARNATION_LIMIT:
-            return  # forged and irrefutable: peers would reject a higher number
+            return  # the claim is forged, and peers would reject the higher number needed to refute it
         self._counters.refutations += 1
         if not is_foreign:
             self.health.change(1)
@@ -224,10 +224,10 @@ class View:
         self._speak(replace(mine, record=replace(mine.record, boot=boot), incarnation=incarnation), now)
 
     def hear_namesake(self, claim: Claim, now: float) -> None:
-        """Handle a claim sent by another process that uses our name.
+        """Handle a claim sent by another process that uses the local member's name.
 
-        The older process learns of the newer one by gossip. The newer one learns of the older only directly,
-        because other members discard its claims as coming from a previous run.
+        The older process learns of the conflict by gossip. The newer process can only learn of it from this
+        direct message, because other members discard the older process's claims as outdated.
         """
         mine = self.own.member.record
         is_elsewhere = not set(claim.record.addresses) & set(mine.addresses)

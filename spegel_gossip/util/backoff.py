@@ -15,7 +15,7 @@ def backoff(failures: int, *, first: float, longest: float) -> float:
 
 
 class Timers:
-    """One deadline per name.
+    """A set of named deadlines, with fast access to the earliest.
 
     Uses a heap with lazy deletion, because a thousand timers may be due within two seconds.
     """
@@ -30,7 +30,7 @@ class Timers:
         heapq.heappush(self._heap, (at, name))
 
     def set_earlier(self, name: str, at: float) -> None:
-        """Make `at` the deadline of `name` unless it has an earlier one."""
+        """Set the deadline of `name` to `at`, unless an earlier deadline is already set."""
         if self._at.get(name, at) >= at:
             self.set(name, at)
 

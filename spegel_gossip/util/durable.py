@@ -73,7 +73,7 @@ class Memory:
     """A best-effort state file that survives restarts. Errors are logged, not raised."""
 
     def __init__(self, path: Path, *, max_bytes: int, loss: str) -> None:
-        """`loss` describes, for the log, the consequence of losing the file."""
+        """`loss` is logged with each error, and describes the consequence of losing the file."""
         self._path = path
         self._max_bytes = max_bytes
         self._loss = loss

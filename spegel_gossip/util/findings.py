@@ -17,71 +17,74 @@ class Level(StrEnum):
     """The mirror works, but is degraded or at risk."""
 
     FAIL = "fail"
-    """The mirror does not work, or not with all members."""
+    """The mirror does not work, or cannot communicate with some members."""
 
 
 class Check(StrEnum):
-    """The checks, in display order. Alerts depend on these names, and docs/operations.md explains each."""
+    """The health checks, in display order.
+
+    Alerts depend on these names. docs/operations.md explains each check.
+    """
 
     SETTINGS = "settings"
-    """A node can start with its settings, key file and ports."""
+    """Checks that the node can start with its settings, key file and ports."""
 
     NODE = "node"
-    """The node's process is running and has not stalled."""
+    """Checks that the node's process is running and has not stalled."""
 
     CONTAINERD = "containerd"
-    """containerd's socket, namespace and content directory are usable."""
+    """Checks that containerd's socket, namespace and content directory are usable."""
 
     HOSTS_READ = "hosts-read"
-    """The container runtime sends its pulls to the mirror."""
+    """Checks that the container runtime sends its pulls to the mirror."""
 
     HOSTS_WRITTEN = "hosts-written"
-    """The mirror is configured in hosts.toml."""
+    """Checks that the mirror is configured in hosts.toml."""
 
     LAYERS_KEPT = "layers-kept"
-    """containerd keeps layers after it has unpacked them."""
+    """Checks that containerd keeps layers after it has unpacked them."""
 
     COPIES = "copies"
-    """Images have as many copies as `--min-copies` asks for."""
+    """Checks that images have as many copies as `--min-copies` requires."""
 
     STATE_DIR = "state-dir"
-    """The state directory is writable and has free space."""
+    """Checks that the state directory is writable and has free space."""
 
     SEEDS = "seeds"
-    """Seeds resolve and respond."""
+    """Checks that the seed addresses used to join the cluster resolve and respond."""
 
     API_SERVER = "api-server"
-    """The API server lists seeds, if discovery uses it."""
+    """Checks that the Kubernetes API server responds, if it is used to discover peers."""
 
     CLUSTER_KEY = "cluster-key"
-    """Peers use the same cluster key and cluster name."""
+    """Checks that peers use the same cluster key and cluster name."""
 
     PEER_UDP = "peer-udp"
-    """Members respond over UDP."""
+    """Checks that other members respond over UDP."""
 
     PEER_TCP = "peer-tcp"
-    """TCP connections to and from members succeed."""
+    """Checks that TCP connections to and from other members succeed."""
 
     MEMBERS = "members"
-    """No member has failed recently."""
+    """Checks that no member has failed recently."""
 
     NODE_NAME = "node-name"
-    """No other process uses this node's name."""
+    """Checks that no other process uses this node's name."""
 
     CLOCK = "clock"
-    """The clocks agree."""
+    """Checks that this node's clock agrees with the clocks of its peers."""
 
     PLAINTEXT = "plaintext"
-    """Peers are authenticated."""
+    """Checks that traffic between peers is authenticated."""
 
     WRONG_BLOBS = "wrong-blobs"
-    """No peer has sent a corrupt blob."""
+    """Checks that no peer has sent a corrupt blob."""
 
     REGISTRY = "registry"
-    """Registries respond to the probes that pulls trigger."""
+    """Checks that upstream registries respond. A registry is probed when an image is pulled from it."""
 
     IMAGE = "image"
-    """Pulls complete."""
+    """Checks that image pulls complete."""
 
     def ok(self, summary: str) -> Finding:
         return Finding(check=self, level=Level.OK, summary=summary)
@@ -98,41 +101,49 @@ class Finding:
     check: Check
     level: Level
     summary: str
-    """One sentence without a full stop. It names the nodes, files and addresses involved."""
+    """The result, as one sentence without a full stop. It names the nodes, files and addresses involved."""
 
     remedy: str = ""
-    """What to do, in the imperative. Required for warnings and failures."""
+    """How to fix the problem, in the imperative. Required for warnings and failures."""
 
     age: float | None = None
     """Seconds since the condition began, if known."""
 
     cause: str = ""
-    """The summary without node-specific details, for grouping across nodes. Empty if they are the same."""
+    """The summary without node-specific details, used to group findings from several nodes.
+
+    Empty if the summary itself has no such details.
+    """
 
     diff: str = ""
     """The remedy as a unified diff, if it is an edit to a file."""
 
     def __post_init__(self) -> None:
         if self.level is not Level.OK and not self.remedy:
-            raise ValueError(f"{self.check}: {self.summary!r} needs a remedy")
+            raise ValueError(
+                f"the {self.check} finding {self.summary!r} is a warning or failure, so it needs a remedy"
+            )
 
 
 FindingSource = Callable[[], Iterable[Finding]]
-"""Returns the current findings without blocking."""
+"""A function that returns a component's current health check results without blocking."""
 
 _WORST_FIRST = (Level.FAIL, Level.WARN, Level.OK)
 _ORDER = list(Check)
 
 
 class Diagnosis:
-    """Collects the findings of all components."""
+    """Collects the health check results of all components."""
 
     def __init__(self) -> None:
         self._sources: list[FindingSource] = []
         self._refreshers: list[Callable[[], Awaitable[None]]] = []
 
     def add(self, source: FindingSource, *, refresh: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Add a source. `refresh` updates its cached results, quickly and without contacting other nodes."""
+        """Register a source of health check results.
+
+        `refresh` updates the source's cached results. It must be quick and must not contact other nodes.
+        """
         self._sources.append(source)
         if refresh is not None:
             self._refreshers.append(refresh)
@@ -148,7 +159,10 @@ class Diagnosis:
 
 
 def in_order(findings: Iterable[Finding]) -> list[Finding]:
-    """Sort by severity, then by check. A check keeps one OK finding, and only if it has no others."""
+    """Sort findings by severity and then by check, and drop redundant OK findings.
+
+    A check that has a warning or failure keeps no OK finding. Any other check keeps only its first.
+    """
     ordered = sorted(findings, key=lambda one: (_WORST_FIRST.index(one.level), _ORDER.index(one.check)))
     kept: list[Finding] = []
     for finding in ordered:

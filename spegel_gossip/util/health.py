@@ -12,7 +12,7 @@ class Health:
 
     is_ready: bool
     reasons: tuple[str, ...] = ()
-    """Problems with their remedies, most severe first. A ready node can have some."""
+    """Current problems and their remedies, most severe first. A node can be ready despite problems."""
 
 
 HealthCheck = Callable[[], Health]

@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 READ_BYTES = 64 * 1024
-"""One read takes at least 240 events of the longest name (inotify(7)); the kernel queues the rest."""
+"""Size of the read buffer. It holds at least 240 events, and the kernel queues any others (inotify(7))."""
 
 _HEADER = struct.Struct("iIII")
 _FLAGS = os.O_NONBLOCK | os.O_CLOEXEC
@@ -37,7 +37,7 @@ class Mask(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class FileEvent:
-    """Something happened to `name` in a watched directory."""
+    """An inotify event for the file `name` in a watched directory."""
 
     watch: int
     mask: int
@@ -45,10 +45,10 @@ class FileEvent:
 
 
 class Inotify:
-    """One inotify instance; belongs to one task."""
+    """An inotify instance. Only one task may use it."""
 
     def __init__(self) -> None:
-        """Open an instance.
+        """Create the inotify instance.
 
         Raises:
             OSError: the limit is reached (fs.inotify.max_user_instances).
@@ -56,10 +56,10 @@ class Inotify:
         self._descriptor = _checked(_libc.inotify_init1(_FLAGS), "inotify")
 
     def watch(self, path: Path, mask: int) -> int:
-        """Watch a directory; return the watch descriptor.
+        """Watch a directory, and return the watch descriptor.
 
         Raises:
-            OSError: it is missing or unreadable, or the limit is reached (fs.inotify.max_user_watches).
+            OSError: the directory is missing or unreadable, or fs.inotify.max_user_watches is reached.
         """
         bits = mask | Mask.ONLY_DIRECTORY
         return _checked(_libc.inotify_add_watch(self._descriptor, os.fsencode(path), bits), str(path))

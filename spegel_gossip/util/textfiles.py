@@ -42,10 +42,10 @@ QUOTED: Final = re.compile(
 """Matches TOML strings and comments, even unterminated ones, in linear time."""
 
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]")
-"""Outside strings and comments, these are usually typographic quotes or spaces from pasted text."""
+"""Matches non-ASCII characters, such as the typographic quotes and spaces in pasted text."""
 
 _WORD: Final = re.compile(r"([^\[\]{}=,\n]*+)([\[\]{}=,\n]|\Z)")
-"""A key or value, and the delimiter after it."""
+"""Matches a TOML key or value, and the delimiter after it."""
 
 
 class TextFileError(SpegelGossipError, ValueError):
@@ -90,7 +90,10 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def _check_shape(text: str) -> None:
-    """Enforce the limits that tomllib lacks: it recurses into brackets and stores every key prefix."""
+    """Reject TOML that is nested too deeply, or has overlong or non-ASCII text outside quotes.
+
+    tomllib has no limits of its own. It recurses into brackets, and stores every prefix of a dotted key.
+    """
     bare = QUOTED.sub(lambda found: '""' + "\n" * found[0].count("\n"), text)
     if (stray := _NOT_ASCII.search(bare)) is not None:
         name = unicodedata.name(stray[0], ascii(stray[0])).lower()

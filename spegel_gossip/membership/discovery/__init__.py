@@ -1,5 +1,6 @@
-"""Seed discovery, and the rest of the Kubernetes API access.
+"""Finds seeds, which are addresses of members through which a node can join the cluster.
 
-A seed is the address of a member through which a node can join. Sources are polled for as long
-as the node runs, so a partitioned cluster always heals. `gossip` stores previously seen members.
+The seed sources are polled for as long as the node runs, so a partitioned cluster always merges again. This
+package also holds all other access to the Kubernetes API. Addresses of previously seen members are cached by
+`gossip`.
 """

@@ -1,4 +1,4 @@
-"""Seeds and the node's zone from the Kubernetes API.
+"""Reads seed addresses and the node's zone from the Kubernetes API.
 
 `--discovery kubernetes` watches a Service's EndpointSlices in a background thread, so a slow or
 unreachable API server blocks nothing. Responses are untrusted: malformed entries are skipped,
@@ -33,23 +33,23 @@ from spegel_gossip.swim.address import Address
 log = structlog.get_logger(__name__)
 
 ZONE_TIMEOUT: Final = 2.0
-"""Connect and read timeout. It is short because the zone is only a preference."""
+"""Timeout in seconds for reading the node's zone. It is short because a node also works without a zone."""
 
 MAX_NODE_BYTES: Final = 4 * 1024 * 1024
 _LABEL: Final = "topology.kubernetes.io/zone"
 
 MAX_SLICES: Final = 256
-"""At 100 endpoints per slice, five times the largest supported cluster."""
+"""Maximum number of EndpointSlices. At 100 endpoints each, this is five times the largest cluster."""
 
 MAX_ADDRESSES: Final = 10_000
 CONNECT_TIMEOUT: Final = 5.0
 LIST_TIMEOUT: Final = 15.0
 
 WATCH_LENGTH: Final = 240.0
-"""Seconds after which the API server is asked to end a watch; a list follows."""
+"""Seconds after which the API server is asked to end a watch. The EndpointSlices are then listed again."""
 
 WATCH_SLACK: Final = 10.0
-"""Extra seconds after which a silent watch is considered broken."""
+"""Seconds beyond `WATCH_LENGTH` after which a watch that sends nothing is considered broken."""
 
 FIRST_BACK_OFF: Final = 1.0
 LONGEST_BACK_OFF: Final = 60.0
@@ -60,7 +60,7 @@ FIRST_LIST_TIMEOUT: Final = 1.5
 MAX_LIST_BYTES: Final = 16 * 1024 * 1024
 
 MAX_LINE_BYTES: Final = 2 * 1024 * 1024
-"""An object in etcd is at most 1.5 MiB."""
+"""Maximum size of one watch event. An object in etcd is at most 1.5 MiB."""
 
 _FAILURES: Final = (urllib3.exceptions.HTTPError, ApiException, ConfigException, DiscoveryError, OSError)
 _CHUNK: Final = 64 * 1024
@@ -71,7 +71,7 @@ def configure_in_cluster(configuration: Configuration) -> None:
     """Load the pod's ServiceAccount credentials.
 
     Raises:
-        ConfigException: there are none, for example outside a pod.
+        ConfigException: no credentials were found, for example outside a pod.
     """
     load_incluster_config(configuration)  # type: ignore[no-untyped-call]  # ships no types
     use_environments_proxy(configuration)
@@ -84,7 +84,7 @@ def use_environments_proxy(configuration: Configuration) -> None:
 
 
 class KubernetesSeeds:
-    """The endpoints of one Service, each a member on the peer port."""
+    """A seed source that watches the endpoints of a Kubernetes Service."""
 
     def __init__(
         self,
@@ -123,11 +123,11 @@ class KubernetesSeeds:
 
     @property
     def name(self) -> str:
-        """The flag and its value."""
+        """The source's name in logs, which is its command-line flag and value."""
         return f"--kubernetes-service {self._service}"
 
     async def find(self) -> Sequence[Address]:
-        """Return the last known addresses, however old. The first call starts the watch.
+        """Return the last known endpoint addresses, even if stale. The first call starts the watch.
 
         Raises:
             DiscoveryError: the API server has not responded yet.
@@ -157,7 +157,7 @@ class KubernetesSeeds:
             except _FAILURES as exc:
                 self._problem = f"cannot query the API server: {_describe(exc)}"
                 if self._known is not before:
-                    # The list succeeded, and watches break routinely.
+                    # The list request succeeded and only the watch broke, which is routine.
                     back_off, was_failing = self._first_back_off, False
                 elif not was_failing and self._known is not None:
                     was_failing = True
@@ -171,7 +171,7 @@ class KubernetesSeeds:
             back_off = min(2 * back_off, LONGEST_BACK_OFF)
 
     def _follow(self) -> None:
-        """List once, then apply changes until the watch ends."""
+        """List the EndpointSlices, then apply watch events until the watch ends."""
         configuration = Configuration()
         # We retry ourselves. urllib3's retries would triple the time to notice dropped packets.
         configuration.retries = False
@@ -193,7 +193,7 @@ class KubernetesSeeds:
         finally:
             response.close()
         if len(body) > MAX_LIST_BYTES:
-            raise DiscoveryError(f"its list of EndpointSlices is longer than {MAX_LIST_BYTES} bytes")
+            raise DiscoveryError(f"the list of EndpointSlices is longer than {MAX_LIST_BYTES} bytes")
         version = self._slices.read_list_untrusted(body)
         self._known = self._slices.addresses
         return version
@@ -235,19 +235,24 @@ def _own_namespace() -> str:
         return _NAMESPACE_FILE.read_text().strip()
     except OSError as exc:
         raise DiscoveryError(
-            f"{_NAMESPACE_FILE} cannot be read: mount the ServiceAccount's token, or name the namespace"
+            f"cannot read {_NAMESPACE_FILE}: mount the ServiceAccount's token, or pass --kubernetes-service "
+            "as NAMESPACE/NAME"
         ) from exc
 
 
 def _describe(error: Exception) -> str:
     if isinstance(error, ApiException):
-        remedy = ": its Role must allow get, list and watch of EndpointSlices" if error.status == 403 else ""
-        return f"it returned {error.status} {error.reason}{remedy}"
+        remedy = (
+            ": the ServiceAccount's Role must allow get, list and watch of EndpointSlices"
+            if error.status == 403
+            else ""
+        )
+        return f"the request failed with HTTP {error.status} {error.reason}{remedy}"
     return str(error) or type(error).__name__
 
 
 class EndpointSlices:
-    """The addresses of one Service, updated by list and watch."""
+    """The endpoint addresses of one Service, updated from the API server's list and watch responses."""
 
     def __init__(self, *, port: int) -> None:
         self._port = port

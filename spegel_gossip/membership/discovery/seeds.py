@@ -1,4 +1,4 @@
-"""The seed source interface, the DNS source, and the union of all sources."""
+"""Defines the interface of a seed source, implements it for DNS names, and combines several sources."""
 
 from __future__ import annotations
 
@@ -24,11 +24,14 @@ FIRST_TIMEOUT = 2.0
 """Initial timeout per source. A hanging source must not delay the seeds of the others."""
 
 LONGEST_TIMEOUT = 20.0
-"""The timeout doubles up to this. A resolver takes 5 s if its first server drops packets."""
+"""Maximum timeout per source. A source's timeout doubles each time it expires.
+
+A DNS lookup takes 5 s if the first name server drops packets.
+"""
 
 
 class DiscoveryError(SpegelGossipError):
-    """A source failed. A retry may succeed."""
+    """A query to a seed source or to the Kubernetes API failed. A retry may succeed."""
 
 
 class SeedSource(Protocol):
@@ -36,10 +39,10 @@ class SeedSource(Protocol):
 
     @property
     def name(self) -> str:
-        """The source's name in logs: its flag and value."""
+        """The source's name in logs, which is its command-line flag and value."""
 
     async def find(self) -> Sequence[Address]:
-        """Return the current addresses, which may be none.
+        """Return the current seed addresses. The list may be empty.
 
         Raises:
             DiscoveryError: the source is unavailable.
@@ -48,7 +51,7 @@ class SeedSource(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SeedName:
-    """A host, as an IP address or a name, and a port."""
+    """A seed's host name or IP address, and its port."""
 
     host: str
     port: int
@@ -58,7 +61,7 @@ class SeedName:
 
 
 async def resolve(seed: SeedName) -> list[Address]:
-    """Return all addresses of a name, of both families; the resolver runs in a thread.
+    """Resolve a host name to all its IPv4 and IPv6 addresses. The resolver runs in a thread.
 
     Raises:
         DiscoveryError: the name does not resolve now.
@@ -74,9 +77,10 @@ async def resolve(seed: SeedName) -> list[Address]:
 
 
 class NamedSeeds:
-    """All addresses of one name, on one port: a `--seed`, or the headless service of `--seed-dns`.
+    """A seed source that resolves one host name, given by `--seed` or `--seed-dns`.
 
-    Such a service has `publishNotReadyAddresses`: a node must find the others before it is ready.
+    A headless Service needs `publishNotReadyAddresses`, because a node must find its peers before it is
+    ready.
     """
 
     def __init__(self, flag: str, host: str, port: int) -> None:
@@ -85,7 +89,7 @@ class NamedSeeds:
 
     @property
     def name(self) -> str:
-        """The flag and its value."""
+        """The source's name in logs, which is its command-line flag and value."""
         return f"{self._flag} {self._seed}"
 
     async def find(self) -> Sequence[Address]:
@@ -98,7 +102,7 @@ class NamedSeeds:
 
 
 class Seeds:
-    """Queries all sources concurrently. No failure is fatal, because a node also works alone."""
+    """Queries all seed sources concurrently. Failures are not fatal, because a node also works alone."""
 
     def __init__(self, sources: Sequence[SeedSource]) -> None:
         self._sources = tuple(sources)
@@ -142,7 +146,7 @@ class Seeds:
         self._record(source.name, problem)
 
     def _record(self, name: str, problem: str) -> None:
-        """Record the result. Log only changes, because polling never stops."""
+        """Record the result of a query, and log it only if the source started failing or recovered."""
         was_failing = name in self._failures
         if problem:
             self._failures[name] = problem

@@ -1,6 +1,7 @@
-"""Seeds from SRV records: `--seed-dns _peers._udp.NAME`.
+"""Finds seed addresses in DNS SRV records, for `--seed-dns _peers._udp.NAME`.
 
-SRV records carry ports, so members can use different ones. getaddrinfo cannot query them.
+SRV records include a port, so members can listen on different ports. This module uses dnspython, because
+getaddrinfo cannot query SRV records.
 """
 
 from __future__ import annotations
@@ -18,31 +19,31 @@ if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
 
 MAX_TARGETS: Final = 16
-"""Size of the random sample of targets to resolve. Any member works as a seed."""
+"""Maximum number of SRV targets to resolve. A random sample is enough, as any member works as a seed."""
 
 SERVER_TIMEOUT: Final = 1.5
-"""Seconds for one name server."""
+"""Timeout in seconds for one name server."""
 
 LIFETIME: Final = 5.0
-"""Seconds for the whole query, including retries."""
+"""Timeout in seconds for the whole DNS query, including retries."""
 
 
 class SrvSeeds:
-    """The targets of one name's SRV records."""
+    """A seed source that resolves the SRV records of one DNS name."""
 
     def __init__(self, name: str, *, rng: random.Random, servers: Sequence[Address] = ()) -> None:
-        """Without `servers`, /etc/resolv.conf is read for every query."""
+        """`servers` are the name servers to use. By default, /etc/resolv.conf is read for every query."""
         self._name = name
         self._rng = rng
         self._servers = servers
 
     @property
     def name(self) -> str:
-        """The flag and its value."""
+        """The source's name in logs, which is its command-line flag and value."""
         return f"--seed-dns {self._name}"
 
     async def find(self) -> Sequence[Address]:
-        """Ask for the records, and resolve their targets.
+        """Query the SRV records, and return the addresses of their targets.
 
         Raises:
             DiscoveryError: no server answers, or the name has no SRV records, or no target resolves.

@@ -26,10 +26,10 @@ class NodeTaints:
     def __init__(
         self, node: str, *, configure: Callable[[Configuration], None] = configure_in_cluster
     ) -> None:
-        """Load the pod's credentials.
+        """Load the pod's Kubernetes credentials.
 
         Raises:
-            ConfigError: there are none.
+            ConfigError: no credentials were found.
         """
         self._node = node
         self._configuration = Configuration()
@@ -54,7 +54,8 @@ class NodeTaints:
                 remaining = [taint for taint in taints if taint["key"] != key]
                 if remaining == taints:
                     return False
-                # Several controllers edit the taints of a new node. The test protects their changes.
+                # Several controllers edit the taints of a new node. The `test` operation makes the patch fail
+                # instead of overwriting their changes.
                 patch = [
                     {"op": "test", "path": "/spec/taints", "value": taints},
                     {"op": "replace", "path": "/spec/taints", "value": remaining},

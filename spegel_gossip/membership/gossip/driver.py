@@ -1,7 +1,7 @@
-"""Runs the membership engine over the peer sockets.
+"""Runs the SWIM membership engine over the peer sockets.
 
-All access to the engine goes through `Gossip`. Each mutating method applies the engine's effects and
-reschedules its timer, so callers need not know that a call can bring a deadline forward.
+All access to the engine goes through `Gossip`. Each method that changes the engine also sends the engine's
+output and reschedules its timer, so callers do not have to.
 """
 
 from __future__ import annotations
@@ -59,19 +59,19 @@ from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Finding
 
 FREEZE_STEP = 512
-"""Growth of the member table between two calls to `gc.freeze`."""
+"""Number of members by which the table must grow before `gc.freeze` is called again."""
 
 LEAVE_TIMEOUT = 1.0
-"""Seconds to announce our departure. Members that miss it learn of it through gossip."""
+"""Maximum seconds spent announcing that this node is leaving. Other members then spread the news."""
 
 OnEvent = Callable[[MembershipEvent], None]
 
 
 class Gossip:
-    """This node's membership of the cluster.
+    """Keeps this node in the cluster, and tracks the state of the other members.
 
-    The engine may raise the boot number when the cluster remembers a higher one. The credentials and the
-    member cache are then updated.
+    The boot number, which identifies this run of the process, can be raised by the engine if the cluster
+    remembers a higher one. This class then updates the credentials and the member cache.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class Gossip:
         on_event: OnEvent,
         clock: Callable[[], float],
     ) -> None:
-        """Register the handlers. Nothing is sent before `run`.
+        """Register the datagram and HTTP handlers. Nothing is sent before `run` is called.
 
         `find_seeds` is called periodically and must not raise. `on_event` receives every event in order and
         must not block. `clock` returns Unix seconds.
@@ -163,7 +163,7 @@ class Gossip:
             await self._left.wait()
 
     def set_note(self, member: str, note: bytes) -> None:
-        """Attach a note to the pings and acks sent to a member. An empty note clears it."""
+        """Set the application data for pings and acks sent to `member`. An empty `note` clears it."""
         self._engine.set_note(member, note)
 
     def change_record(self, record: MemberRecord) -> None:
@@ -268,7 +268,7 @@ class Gossip:
             self._settle()
 
     def _settle(self) -> None:
-        """Apply the engine's effects until none are left, and reschedule the timer."""
+        """Process all pending output of the engine, and reschedule the engine's timer."""
         if self._is_settling:
             return  # re-entered from `on_event`; the outer call drains the effects
         self._is_settling = True
@@ -360,11 +360,11 @@ class Gossip:
 
 
 class GcFreezer:
-    """Excludes a growing member table from garbage collection.
+    """Calls `gc.freeze` as the member table grows, so that the garbage collector skips the table.
 
-    With 5,000 members, a full collection blocks the loop for 8 ms, against 0.5 ms when the table is frozen.
-    Entries have no cycles, so reference counting still frees them. Each freeze leaks the cycles that are
-    garbage at that moment, so it happens only at a new peak size: at most 32 times.
+    With 5,000 members, a full collection blocks the event loop for 8 ms, or 0.5 ms if the table is frozen.
+    Entries have no reference cycles, so they are still freed. Each freeze leaks any cyclic garbage that
+    exists at that moment, so it is done only when the table reaches a new peak size, and at most 32 times.
     """
 
     def __init__(self) -> None:

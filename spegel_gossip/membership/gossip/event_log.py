@@ -30,13 +30,16 @@ from spegel_gossip.swim.events import (
 log = structlog.get_logger(__name__)
 
 BATCH_INTERVAL = 1.0
-"""Seconds for which further changes of one kind are batched."""
+"""Seconds for which membership changes of one kind are collected into a summary line."""
 
 MAX_SINGLE = 5
-"""Changes of one kind that are logged immediately, so that they precede their consequences in the log."""
+"""Number of changes of one kind that are logged immediately before batching starts.
+
+Logging a change immediately puts it before its consequences in the log.
+"""
 
 MAX_NAMED = 5
-"""Members named in a summary line."""
+"""Maximum number of members named in a summary line."""
 
 MAX_BATCHED = 16_384
 
@@ -141,7 +144,7 @@ class EventLog:
         log.info("member is reachable over TCP again", name=failure.member, address=str(failure.address))
 
     def seeds_unreachable(self, failures: Sequence[SeedFailure]) -> None:
-        """Warn that no seed is reachable, whenever the reasons change."""
+        """Warn that no seed is reachable. The warning is repeated only if the errors change."""
         reasons = {one.seed: one.reason for one in failures[:MAX_NAMED]}
         if reasons and reasons != self._unreached:
             log.warning(
@@ -152,11 +155,11 @@ class EventLog:
         self._unreached = reasons
 
     def push_pull_failed(self, peer: str, addresses: Sequence[Address], reason: str) -> None:
-        """Log at debug level, because this repeats every few seconds while a seed is down."""
+        """Log a failed table exchange at debug level, because it repeats often while a seed is down."""
         log.debug("push-pull failed", peer=peer, addresses=[str(one) for one in addresses], reason=reason)
 
     async def run(self) -> None:
-        """Flush the batches until cancelled."""
+        """Write the batched log lines periodically, until cancelled."""
         async with trio.open_nursery() as nursery:
             for kind in (self._joined, self._died, self._left, self._clocks):
                 nursery.start_soon(kind.run)

@@ -17,7 +17,10 @@ CLOCK_TOLERANCE = 5.0
 """Seconds of clock skew below which there is no warning."""
 
 DEATH_WARNING_INTERVAL = 7200.0
-"""Seconds for which a dead member causes a warning. Nodes are routinely removed without leaving."""
+"""Seconds for which a dead member causes a warning.
+
+The warning expires because nodes are often removed from a cluster without announcing their departure.
+"""
 
 MAX_TCP_FINDINGS = 8
 
@@ -45,7 +48,7 @@ def rejection_findings(strangers: Strangers) -> Iterator[Finding]:
     """Report recently rejected peers, grouped by the reason."""
     recent = strangers.recent(REJECTION_INTERVAL)
     if not recent:
-        yield Check.CLUSTER_KEY.ok("no peer was rejected")
+        yield Check.CLUSTER_KEY.ok("no peer was rejected for its cluster key or cluster name")
     for mismatch in Mismatch:
         names = [stranger.name for stranger in recent if stranger.mismatch is mismatch]
         if names:
@@ -118,8 +121,8 @@ def _dead(dead: Sequence[MemberDetail], living: Sequence[MemberDetail]) -> Findi
         )
     return Check.MEMBERS.warn(
         f"{some_of(recent)} stopped responding",
-        f"check that it is running, and that UDP and TCP are open to {latest.address}; "
-        "ignore this if it was removed",
+        f"check that the node is running, and that UDP and TCP are open to {latest.address}; ignore this if "
+        "the node was removed",
         age=latest.state_age,
     )
 
@@ -139,7 +142,7 @@ def _clocks(living: Sequence[MemberDetail]) -> Finding:
     offsets = {one.member.name: one.clock_offset for one in living if one.clock_offset is not None}
     off = {name: offset for name, offset in offsets.items() if abs(offset) >= CLOCK_TOLERANCE}
     if not off:
-        return Check.CLOCK.ok("the clocks agree")
+        return Check.CLOCK.ok("no clock skew with other nodes was detected")
     # With an interpolated median, the two correct nodes out of three would blame themselves.
     low, high = median_low(offsets.values()), median_high(offsets.values())
     if len(offsets) > 1 and (low >= CLOCK_TOLERANCE or high <= -CLOCK_TOLERANCE):
@@ -147,10 +150,10 @@ def _clocks(living: Sequence[MemberDetail]) -> Finding:
         return Check.CLOCK.warn(
             f"the clock of this node is {_offset(-median(offsets.values()))} the other nodes' clocks",
             "synchronise this node's clock with NTP",
-            cause="the node's clock differs from the others",
+            cause="the node's clock differs from the other nodes' clocks",
         )
     name, offset = next(iter(off.items()))
-    also = "" if len(off) == 1 else f", and {len(off) - 1} more are off"
+    also = "" if len(off) == 1 else f" (other nodes with clock skew: {len(off) - 1})"
     return Check.CLOCK.warn(
         f"the clock of {name} is {_offset(offset)} this node's{also}",
         f"synchronise the clocks of {some_of(list(off))} and this node with NTP",

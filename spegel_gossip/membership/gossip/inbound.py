@@ -21,17 +21,21 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, some_of
 
 CONNECT_BACK_PATH: Final = "/gossip/connect-back"
-"""The response body is `RESULT HOST`: `OK` or the name of a `TcpFault`, and the request's source address."""
+"""The path at which a member asks a peer to connect back to it.
+
+The response body is `RESULT HOST`. RESULT is `OK` or the name of a `TcpFault`, and HOST is the source address
+of the request.
+"""
 
 JOIN_DELAY: Final = 2.0
-"""Seconds from joining to the first check, in which the other members learn of this node."""
+"""Seconds between joining and the first check, so that the other members can learn of this node."""
 
 CHECK_INTERVAL: Final = 900.0
 RECHECK_INTERVAL: Final = 30.0
 """Seconds between checks while they fail or are inconclusive."""
 
 CONFIRMATIONS: Final = 2
-"""Further attempts after a failure, by other members if there are any."""
+"""Number of additional members that are asked to connect back after the first attempt fails."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +67,7 @@ class InboundCheck:
             await trio.sleep(interval * rng.uniform(0.75, 1.25))
 
     async def check(self) -> bool:
-        """Return whether a member could connect. One success shows that the fault is not this node's."""
+        """Ask a few members to connect to this node, and return whether any of them succeeded."""
         peers = self._sample_peers(1 + CONFIRMATIONS)
         results: list[ConnectBack] = []
 
@@ -100,7 +104,10 @@ class InboundCheck:
 
 
 async def request_connect_back(client: PeerClient, peer: Peer) -> ConnectBack | None:
-    """Return None if the member is unreachable, does not know this node yet, or runs an older release."""
+    """Ask `peer` to connect to this node, and return the result.
+
+    Return None if the peer is unreachable, does not know this node yet, or runs an older release.
+    """
     try:
         response = await client.call(peer, "POST", CONNECT_BACK_PATH, body=b"", timeout=VERDICT_TIMEOUT)
     except WireError:
@@ -115,7 +122,10 @@ async def request_connect_back(client: PeerClient, peer: Peer) -> ConnectBack | 
 async def serve_connect_back(
     client: PeerClient, peer_of: Callable[[str], Peer | None], request: PeerRequest, exchange: PeerExchange
 ) -> None:
-    """Probe the sender at its addresses in the member table. The request cannot name another target."""
+    """Handle a connect-back request by probing its sender over TCP, and respond with the result.
+
+    The addresses come from the member table, so the request cannot direct the probe at another host.
+    """
     peer = peer_of(request.sender)
     if peer is None:
         await exchange.answer(404, sealed=True)

@@ -1,7 +1,7 @@
 """Joins the cluster through seeds and cached member addresses.
 
-A small JSON file in the state directory keeps the last boot number and member addresses across restarts. If
-it is missing, damaged or unwritable, the node warns and relies on its clock and seeds.
+A small JSON file in the state directory stores member addresses and the boot number, which must increase with
+every restart. If the file is missing, damaged or unwritable, the node relies on its seeds and its clock.
 """
 
 from __future__ import annotations
@@ -27,39 +27,39 @@ log = structlog.get_logger(__name__)
 MEMORY_FILE = "members.json"
 
 MAX_REMEMBERED = 256
-"""Cached addresses. This is enough to rejoin a cluster of any size."""
+"""Maximum number of cached member addresses. This is enough to rejoin a cluster of any size."""
 
 MAX_MEMORY_BYTES = 256 * 1024
 
 SEEDS_INTERVAL = (15.0, 60.0)
-"""Range of seconds between seed lookups. They never stop, so a partitioned cluster always merges again."""
+"""Minimum and maximum seconds between seed lookups. Lookups continue after joining, to heal partitions."""
 
 ISOLATED_SEEDS_INTERVAL = (1.0, 15.0)
-"""First and longest backoff between seed lookups while this node is alone."""
+"""Initial and maximum seconds between seed lookups while this node has no peers."""
 
 REMEMBERED_SEEDS = 16
-"""Cached addresses that are tried along with the seeds while this node is alone."""
+"""Number of cached addresses that are tried along with the seeds while this node has no peers."""
 
 REMEMBER_DELAY = 2.0
-"""Seconds from a change to the write, so that a burst of joins causes one write."""
+"""Seconds between a membership change and saving the cache, so that a burst of joins causes one write."""
 
 REMEMBER_INTERVAL = 30.0
 """Minimum seconds between writes of the cache."""
 
 ATTEMPTS_BEFORE_WARNING = 3
-"""Failed attempts before a warning. Nodes that start together do not come up at the same moment."""
+"""Number of join attempts before a warning is logged. The seeds may still be starting up until then."""
 
 FindSeeds = Callable[[], Awaitable[Sequence[Address]]]
 
 
 class MemberCache:
-    """The boot number and member addresses, persisted across restarts."""
+    """Stores member addresses and this node's restart counter (the boot number) across restarts."""
 
     def __init__(self, state_dir: Path) -> None:
         self._file = Memory(
             state_dir / MEMORY_FILE,
             max_bytes=MAX_MEMORY_BYTES,
-            loss="after a restart this node needs its seeds to find the others",
+            loss="after a restart, this node can find its peers only through its seeds",
         )
         # The event loop and a worker thread write through the same temporary file.
         self._writing = threading.Lock()
@@ -67,17 +67,20 @@ class MemberCache:
         self.boot, self.addresses = self._file.read(_parse_untrusted) or (0, ())
 
     def next_boot(self, now: float) -> int:
-        """Persist and return the boot number for a start at `now`, in Unix seconds."""
+        """Choose, save and return the boot number that identifies this run of the process.
+
+        `now` is the Unix time in seconds. The result is always higher than the previously saved number.
+        """
         self.remember_boot(max(round(now * 1000), self.boot + 1))
         return self.boot
 
     def remember_boot(self, boot: int) -> None:
-        """Persist a boot number, so that the next one is higher even if the clock moves backwards."""
+        """Save this run's boot number, so that the next run's is higher even if the clock moves back."""
         self.boot = boot
         self._write()
 
     def remember(self, addresses: Sequence[Address]) -> None:
-        """Persist member addresses. Blocks."""
+        """Save member addresses to the cache file. This blocks on disk I/O."""
         self.addresses = tuple(addresses[:MAX_REMEMBERED])
         self._write()
 
@@ -106,7 +109,7 @@ class MemberCache:
 
 
 def _parse_untrusted(data: bytes) -> tuple[int, tuple[Address, ...]]:
-    """Return the boot number and addresses.
+    """Parse the cache file, and return the saved boot number and member addresses.
 
     Raises:
         ValueError: the file is malformed.
@@ -130,9 +133,10 @@ async def run_joining(
     rng: random.Random,
     on_isolated: Callable[[], None] = lambda: None,
 ) -> None:
-    """Join the seeds periodically, and the cached addresses too while this node is alone.
+    """Look up the seeds and join through them periodically, until cancelled.
 
-    `on_isolated` is called on each attempt once several have failed.
+    While this node has no peers, cached member addresses are tried too. After several failed attempts,
+    `on_isolated` is called on each further attempt.
     """
     shortest, longest = ISOLATED_SEEDS_INTERVAL
     backoff = shortest
@@ -165,7 +169,7 @@ class SeedFailure:
     """Why a seed could not be reached, and what to do."""
 
     seed: str
-    """Its address, or the setting that failed to provide one."""
+    """The seed's address, or the setting that could not be resolved to an address."""
 
     reason: str
     remedy: str

@@ -14,7 +14,7 @@ from spegel_gossip.swim.introspection import MemberDetail, SwimCounters
 from spegel_gossip.swim.member import MemberState
 
 MAX_DEAD_NAMED = 10
-"""Dead members that get their own series. The limit bounds cardinality when a whole zone fails."""
+"""Maximum number of dead members with their own time series. This bounds cardinality if a zone fails."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,10 +22,10 @@ class GossipStatus:
     """A snapshot of the membership."""
 
     members: Sequence[MemberDetail]
-    """Includes this node and members that died or left."""
+    """All members, including this node and members that died or left."""
 
     tcp_blocked: int
-    """Live members that are unreachable over TCP."""
+    """Number of live members that are unreachable over TCP."""
 
     local_health: int
     queue_length: int
@@ -67,8 +67,16 @@ class GossipCollector(Collector):
                 "Lifeguard local health score: 0 is healthy, 7 is overloaded.",
                 status.local_health,
             ),
-            ("spegel_gossip_swim_queue_length", "Claims queued for dissemination.", status.queue_length),
-            ("spegel_gossip_swim_streams", "Push-pulls and TCP pings in progress.", status.streams_open),
+            (
+                "spegel_gossip_swim_queue_length",
+                "Membership changes waiting to be gossiped to other members.",
+                status.queue_length,
+            ),
+            (
+                "spegel_gossip_swim_streams",
+                "Outgoing membership table exchanges (push-pulls) and TCP pings in progress.",
+                status.streams_open,
+            ),
         ):
             yield GaugeMetricFamily(name, words, value=value)
         for field in fields(status.counters):

@@ -1,6 +1,6 @@
-"""Push-pulls and TCP pings, both sent and received.
+"""Sends and serves the TCP requests of the membership protocol: table exchanges (push-pulls) and pings.
 
-Every call into the engine is followed by the driver's `settle`, which applies the effects.
+After each call into the engine, a callback makes the driver process the engine's output.
 """
 
 from __future__ import annotations
@@ -28,20 +28,23 @@ from spegel_gossip.util.bounded import BoundedTable
 PUSH_PULL_PATH = "/gossip/push-pull"
 
 PUSH_PULL_TIMEOUT = 10.0
-"""Seconds for each of the two requests (memberlist's TCPTimeout)."""
+"""Timeout in seconds for each of the two requests of a push-pull (memberlist's TCPTimeout)."""
 
 MAX_ANSWERS = 16
-"""Push-pulls served concurrently. At 5,000 members a response can reach 500 kB, and when a cluster starts,
-thousands of nodes contact the same seed."""
+"""Maximum number of push-pull requests served concurrently.
+
+At 5,000 members a response can reach 500 kB, and thousands of nodes contact the same seed when a cluster
+starts.
+"""
 
 MAX_SEED_FAILURES = 64
-"""Seeds whose last error is kept."""
+"""Maximum number of seeds whose last error is kept."""
 
 T = TypeVar("T")
 
 
 class Streams:
-    """Opens the streams that the engine requests, and serves incoming ones."""
+    """Runs the TCP exchanges that the engine requests, and serves the exchanges that peers start."""
 
     def __init__(
         self, engine: Swim, client: PeerClient, event_log: EventLog, settle: Callable[[], None]
@@ -51,18 +54,18 @@ class Streams:
         self._event_log = event_log
         self._settle = settle
         self._answering = trio.CapacityLimiter(MAX_ANSWERS)
-        self._log_failed = RateLimitedLog("unhandled exception in a push-pull")
+        self._log_failed = RateLimitedLog("unhandled exception in a membership table exchange")
         self.seed_failures: BoundedTable[Address, SeedFailure] = BoundedTable(MAX_SEED_FAILURES)
         self.open_count = 0
-        """Outgoing streams in progress."""
+        """Number of outgoing TCP exchanges in progress."""
 
     def open(self, stream: Stream, nursery: trio.Nursery) -> None:
-        """Open a stream in the background; the engine bounds how many there are."""
+        """Start a TCP exchange in the background. The engine limits how many run at once."""
         self.open_count += 1
         nursery.start_soon(self._run, stream)
 
     async def answer_push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Serve either step of an incoming push-pull."""
+        """Serve the first or second request of a peer's membership table exchange."""
         if request.method != "POST":
             await exchange.answer(405, headers={"Allow": "POST"})
             return
@@ -71,7 +74,7 @@ class Streams:
             await exchange.answer(200, body=body, sealed=True)
 
     async def answer_ping(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Serve the TCP fallback of a lost UDP ping, or a padded probe."""
+        """Respond to a ping over TCP. The response is padded on request, to test large packets."""
         wanted = request.query.get("bytes", "")
         padding = PADDING if wanted == str(PADDING) else 0
         await exchange.answer(200, body=bytes(padding), sealed=True)
@@ -122,7 +125,7 @@ class Streams:
     async def _post(self, peer: Peer, body: bytes) -> bytes:
         answer = await self._client.call(peer, "POST", PUSH_PULL_PATH, body=body, timeout=PUSH_PULL_TIMEOUT)
         if answer.status != 200:
-            raise DecodeError(f"push-pull returned HTTP {answer.status}")
+            raise DecodeError(f"the membership table exchange failed with HTTP {answer.status}")
         return answer.body
 
     async def _tcp_ping(self, ping: TcpPing) -> None:

@@ -22,34 +22,43 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member_order import MemberOrder
 
 IDLE_INTERVAL = 600.0
-"""Mean seconds between routine probes, each of one member."""
+"""Mean seconds between routine probes. Each routine probe checks one member."""
 
 SPACING = 1.0
 """Seconds to pause after a failed probe."""
 
 RETRY_INTERVAL = 2.0
-"""Seconds between probes of a failing member, until there is a verdict."""
+"""Seconds between probes of a failing member, until it recovers or is considered blocked."""
 
 FAILURE_THRESHOLD = 3
-"""Consecutive failures before a member counts as blocked. A member that is down is suspected sooner."""
+"""Number of consecutive failed probes after which a member's TCP port is considered blocked.
+
+If the whole member is down, the failure detector suspects it before this number is reached.
+"""
 
 BLOCKED_INTERVAL = 10.0
-"""Seconds between probes of a blocked member. It may only be busy, and many nodes may be probing it."""
+"""Seconds between probes of a member that is considered blocked.
+
+The interval is long because the member may only be overloaded, and many nodes may be probing it.
+"""
 
 PROBE_TIMEOUT = 4.0
-"""Seconds for one probe, including the connection."""
+"""Timeout in seconds for one probe, including connecting."""
 
 PADDING = 4096
-"""Bytes sent each way. This exceeds one packet, to expose a path that drops large packets."""
+"""Bytes that a probe sends in each direction. This exceeds one packet, to detect MTU problems."""
 
 MAX_WATCHED = 1024
-"""Members that are probed repeatedly. If more fail, the fault is not theirs."""
+"""Maximum number of failing members that are tracked. If more fail, the problem is probably local."""
 
 VERDICT_TIMEOUT = 10.0
-"""Seconds for an on-demand check."""
+"""Timeout in seconds for an on-demand connectivity check."""
 
 MAX_SAMPLE = 30
-"""Members probed on demand. Larger clusters also skip the probe on join, which would flood the newcomer."""
+"""Maximum number of members probed by an on-demand check.
+
+In a cluster larger than this, members are not probed when they join, because the probes would flood them.
+"""
 
 PING_PATH = "/gossip/ping"
 
@@ -74,7 +83,7 @@ class TcpFailure:
     """The error from the last probe."""
 
     source_host: str = ""
-    """The source address of the member's traffic, if the member does not advertise it."""
+    """The source IP address of the member's traffic if it is not an advertised address, or else empty."""
 
     @property
     def is_misaddressed(self) -> bool:
@@ -83,11 +92,11 @@ class TcpFailure:
     @property
     def symptom(self) -> str:
         if self.is_misaddressed:
-            return f"it advertises {self.address.host}, but its traffic comes from {self.source_host}"
+            return f"the node advertises {self.address.host}, but its traffic comes from {self.source_host}"
         return self.fault.value
 
     def remedy(self, members: str = "", *, source: str = "this node") -> str:
-        """Return what to do. `members` names all members with the same fault."""
+        """Return advice on fixing the failure. `members` names all members that fail in the same way."""
         to, port = members or self.member, self.address.port
         if self.is_misaddressed:
             return (
@@ -108,11 +117,11 @@ class TcpFailure:
 @dataclass(slots=True)
 class _Watched:
     has_failed: bool = True
-    """Whether a request to it failed. False for a new member that awaits its first probe."""
+    """Whether a request to the member failed. False if the member is only waiting for a probe."""
 
     failure_count: int = 0
     failure: TcpFailure | None = None
-    """None until there is a verdict."""
+    """Why the member is unreachable. None until `FAILURE_THRESHOLD` probes in a row have failed."""
 
 
 @dataclass(eq=False)
@@ -123,7 +132,7 @@ class TcpWatch:
     _: KW_ONLY
     rng: random.Random
     peer_of: Callable[[str], Peer | None]
-    """Returns a member as long as it is alive and not suspected."""
+    """Looks up a member by name. Returns None unless the member is alive and not suspected."""
 
     on_blocked: Callable[[TcpFailure], None]
     """Called when a member becomes unreachable, or its fault changes."""
@@ -137,7 +146,7 @@ class TcpWatch:
         self._has_work = trio.Event()
 
     def joined(self, name: str) -> None:
-        """Reset a member's history. In a small cluster, probe it immediately."""
+        """Clear the recorded failures of a member that joined. In a small cluster, also probe it."""
         self.forget(name)
         self._order.insert(name)
         if len(self._order) <= MAX_SAMPLE:
@@ -148,11 +157,11 @@ class TcpWatch:
         self._watched.pop(name, None)
 
     def request_failed(self, name: str) -> None:
-        """Avoid a member until a probe succeeds, and schedule that probe."""
+        """Mark a member as failing until a probe succeeds, and schedule that probe."""
         self._watch(name, has_failed=True)
 
     def probe_soon(self, name: str) -> None:
-        """Schedule a probe, without avoiding the member in the meantime."""
+        """Schedule a probe of a member, without marking the member as failing."""
         self._watch(name, has_failed=False)
 
     def _watch(self, name: str, *, has_failed: bool) -> None:
@@ -180,7 +189,7 @@ class TcpWatch:
             nursery.start_soon(self._run_retries)
 
     async def probe_now(self, names: Iterable[str]) -> None:
-        """Probe these members concurrently, until each has a verdict."""
+        """Probe the named members concurrently, until each has responded or is considered blocked."""
         with trio.move_on_after(VERDICT_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for name in names:
@@ -235,7 +244,7 @@ class TcpWatch:
 
 
 async def probe_tcp(client: PeerClient, peer: Peer) -> TcpFailure | None:
-    """Send a padded ping over a new connection. Return None on success."""
+    """Send a large ping over a new TCP connection. Return the failure, or None on success."""
     path = f"{PING_PATH}?bytes={PADDING}"
     try:
         await client.call(peer, "POST", path, body=bytes(PADDING), timeout=PROBE_TIMEOUT, anew=True)

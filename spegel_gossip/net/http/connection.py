@@ -216,7 +216,10 @@ async def close_gently(sock: trio.socket.SocketType) -> None:
 
 
 class Exchange:
-    """One request and its response. Call `answer`, or stream a body between `start` and `finish`."""
+    """An HTTP request, and the methods to respond to it.
+
+    Call `answer` to send a whole response. To stream a body, call `start`, write the body, and call `finish`.
+    """
 
     __slots__ = (
         "_connection",
@@ -238,10 +241,10 @@ class Exchange:
         """Whether the whole response has been sent."""
 
         self.is_last = not request.keeps_alive
-        """Whether to close the connection afterwards. Set it before responding."""
+        """Whether to close the connection after this response. Set this before responding."""
 
         self.is_chunked = False
-        """Set before `start` to send a non-empty body as a single chunk, without Content-Length."""
+        """Whether to send a non-empty body as one chunk, without Content-Length. Set this before `start`."""
 
         self._connection = connection
         self._has_unread_body = request.content_length != 0
@@ -254,7 +257,7 @@ class Exchange:
 
     @property
     def permit(self) -> Permit:
-        """The connection's permit. Code that streams a body marks stalls on it."""
+        """The connection's slot in the connection limit, used to report that the client is not reading."""
         return self._connection.permit
 
     def while_client_waits(self) -> AbstractContextManager[trio.CancelScope]:
@@ -320,7 +323,7 @@ class Exchange:
         self.is_complete = is_end
 
     def finish(self, *, sent: int) -> None:
-        """Report the body bytes sent. If the body is short, the connection is closed with a FIN."""
+        """End a streamed response. If `sent` is less than the declared length, the connection is closed."""
         self.is_complete = sent == self._promised
 
     def _head(self, status: int, headers: Mapping[str, str], content_length: int, reason: str = "") -> bytes:
@@ -343,7 +346,7 @@ class Exchange:
 
 
 Handler = Callable[[Exchange], Awaitable[None]]
-"""Answers one request."""
+"""A function that responds to one HTTP request."""
 
 
 @lru_cache(maxsize=1)

@@ -51,13 +51,13 @@ class Request:
     """A parsed request line and headers."""
 
     method: str
-    """Normalised to upper case."""
+    """The HTTP method, in upper case."""
 
     target: str
     """The raw request target, usually a path and query."""
 
     headers: Mapping[str, str]
-    """Names are lower-cased. Repeated headers are joined with commas (RFC 9110, section 5.3)."""
+    """The headers, with lower-case names. Repeated headers are joined with commas (RFC 9110, 5.3)."""
 
     content_length: int | None
     """Body size in bytes. None for a chunked body, which is not supported."""
@@ -67,7 +67,7 @@ class Request:
 
     @property
     def path(self) -> str:
-        """The decoded path, also if the target is an absolute URL, as sent through a proxy."""
+        """The percent-decoded path. If the target is an absolute URL, its scheme and host are removed."""
         return unquote(origin_path(self.target.partition("?")[0]))
 
     def query(self) -> dict[str, str]:

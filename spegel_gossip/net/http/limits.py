@@ -23,7 +23,7 @@ class Limits:
     """A server's connection limit and idle timeouts."""
 
     max_connections: int = 512
-    """At this limit, a new connection evicts an idle or stalled one, or is refused."""
+    """Maximum number of connections. Beyond it, a new one evicts an idle or stalled one, or is refused."""
 
     first_timeout: float = 5.0
     """Seconds allowed for the first request's headers. Also the interval at which timeouts are checked."""
@@ -33,7 +33,7 @@ class Limits:
 
 
 class Permit:
-    """One connection's share of the limit. Evicting the connection cancels `scope`."""
+    """One connection's slot in the server's connection limit. Evicting the connection cancels `scope`."""
 
     __slots__ = ("_limiter", "_waiting", "is_idle", "scope", "was_served")
 
@@ -70,7 +70,10 @@ class Permit:
 
 
 class ConnectionLimiter:
-    """Tracks one server's connections. Each table lists the longest-waiting connection first."""
+    """Enforces a server's connection limit and idle timeouts.
+
+    `unused`, `idle` and `stalled` map each waiting connection to the time it started waiting, oldest first.
+    """
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -128,7 +131,7 @@ class ConnectionLimiter:
 
 
 def _hang_up(permit: Permit, waiting: dict[Permit, float]) -> None:
-    # Remove it now, so that the next eviction does not pick it again while it closes.
+    # Remove the permit now, so that the next eviction does not pick the connection again while it closes.
     del waiting[permit]
     permit.scope.cancel()
 

@@ -33,7 +33,7 @@ class QuartHandler:
     async def serve_through(
         self, server: HttpServer, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Run Hypercorn for as long as the server in front of it runs."""
+        """Run `server`, and run the Hypercorn backend that it forwards to until `server` stops."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._run)
             await server.run(task_status=task_status)

@@ -25,13 +25,13 @@ from spegel_gossip.net.http.limits import ConnectionLimiter, DisconnectWatcher, 
 log = structlog.get_logger(__name__)
 
 ACCEPT_BACKOFF: Final = 0.2
-"""Seconds without accepting when file descriptors have run out."""
+"""Seconds to stop accepting connections after the process runs out of file descriptors."""
 
 MAX_REFUSALS: Final = 64
 """Maximum number of concurrent 503 refusals. Further connections are closed without a response."""
 
 _FULL = render_refusal(503, "connection limit reached: retry, or use another node")
-"""A 503 makes containerd try the next host, whereas no response would block it."""
+"""The response sent at the connection limit. It makes containerd try the next host instead of waiting."""
 
 AnswerFailure = Callable[[Exchange, int, str], Awaitable[None]]
 """Sends an error response, given its status and message."""
@@ -44,20 +44,20 @@ class Observer:
     """Hooks for connection metrics. The defaults do nothing."""
 
     def opened(self) -> None:
-        """A connection was accepted."""
+        """Record that a connection was accepted."""
 
     def closed(self) -> None:
-        """A connection was closed."""
+        """Record that a connection was closed."""
 
     def displaced(self) -> None:
-        """An idle connection was evicted to make room for a new one."""
+        """Record that an idle connection was evicted to make room for a new one."""
 
     def refused(self, reason: str, facts: str) -> None:
-        """A connection or request was rejected. `reason` comes from a fixed set."""
+        """Record that a connection or request was rejected. `reason` is suitable as a metric label."""
 
 
 class HttpServer:
-    """Serves one listener."""
+    """An HTTP/1.1 server on one listening socket."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class HttpServer:
         self._refusing = 0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, or until drained."""
+        """Serve requests until cancelled, or until `drain` completes."""
         try:
             async with trio.open_nursery() as looking:
                 looking.start_soon(self._limiter.run)

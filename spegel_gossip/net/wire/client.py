@@ -76,7 +76,7 @@ class Signer:
         self._offsets: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
 
     def sign(self, request: OutgoingRequest) -> tuple[str, bytes]:
-        """Return the nonce, and the bytes to send."""
+        """Sign and serialise a request. Return its nonce and the bytes to send."""
         mine = self._credentials
         nonce = secrets.token_hex(16)
         body = request.body
@@ -110,7 +110,10 @@ class Signer:
         return self._credentials.seals_for(request.peer)
 
     def learn_mode(self, request: OutgoingRequest, *, was_signed: bool) -> bool:
-        """Switch a peer between signed and plaintext after a 401. Return False if only one is allowed."""
+        """Switch between signed and unsigned requests to a peer that responded with 401.
+
+        Return False, and change nothing, if this node's configuration allows only one of the two modes.
+        """
         mine = self._credentials
         if mine.keyring is None or not mine.accepts_plaintext:
             return False
@@ -119,24 +122,27 @@ class Signer:
         return True
 
     def why_refused(self, response: PeerResponse) -> str:
-        """Explain a 401 or 403 response."""
+        """Return the likely reason for a peer's 401 or 403 response, for use in an error message."""
         mine = self._credentials
         theirs = response.headers.get(signing.CLUSTER)
         if theirs is not None and theirs != f"{mine.cluster_hash:016x}":
-            return f"it {Mismatch.CLUSTER}"
+            return f"the peer {Mismatch.CLUSTER}"
         if response.status == 401 and mine.keyring is None:
-            return f"it {Mismatch.NO_KEY_HERE}"
+            return f"the peer {Mismatch.NO_KEY_HERE}"
         if response.status == 401:
             # Older releases omit the cluster header, so the two causes look the same.
-            return f"it {Mismatch.KEY_OR_CLUSTER if theirs is None else Mismatch.KEY}"
-        return "the address now belongs to another node or cluster"
+            return f"the peer {Mismatch.KEY_OR_CLUSTER if theirs is None else Mismatch.KEY}"
+        return "the peer's address now belongs to another node or cluster"
 
     def set_clock_offset(self, peer: str, seconds: float) -> None:
         """Record how far a peer's clock is ahead of ours."""
         self._offsets[peer] = seconds
 
     def learn_clock(self, request: OutgoingRequest, response: PeerResponse) -> bool:
-        """Learn a peer's clock offset from a 401. Return False if it has no validly signed time."""
+        """Update a peer's clock offset from the timestamp in its 401 response.
+
+        Return False if the response has no validly signed timestamp.
+        """
         mine = self._credentials
         time_ms = response.headers.get(signing.TIME, "")
         signature = response.headers.get(signing.SIGNATURE, "")
@@ -173,7 +179,7 @@ class PeerClient:
     def __init__(
         self, credentials: Credentials, *, clock: Callable[[], float], tls: PeerTls | None = None
     ) -> None:
-        """`clock` returns Unix seconds."""
+        """`clock` returns the current Unix time in seconds."""
         self._sealer = BodySealer(credentials)
         self._signer = Signer(credentials, self._sealer, clock)
         self._pool = ConnectionPool()
@@ -268,7 +274,10 @@ class PeerClient:
             except DecodeError as exc:
                 raise PeerProtocolError(request.peer, str(exc)) from exc
         elif not self._sealer.accepts_plaintext:
-            raise PeerProtocolError(request.peer, f"unencrypted response with status {response.status}")
+            raise PeerProtocolError(
+                request.peer,
+                f"the peer sent an unencrypted response (HTTP {response.status}), but encryption is required",
+            )
         return PeerAnswer(response.status, response.headers, data, sender)
 
     async def _exchange(self, request: OutgoingRequest) -> PeerResponse:
@@ -345,7 +354,7 @@ class PeerClient:
                 continue
             self._working[request.peer] = address
             return address, sock
-        raise PeerNotConnectedError(request.peer, "; ".join(failures) or "no address is known")
+        raise PeerNotConnectedError(request.peer, "; ".join(failures) or "no address is known for the peer")
 
 
 async def _connect_to(address: Address) -> trio.socket.SocketType:

@@ -1,4 +1,4 @@
-"""This node's identity and keys, and a record of the nodes rejected for having different ones.
+"""This node's identity and keys, and the list of peers rejected for a different key or cluster name.
 
 A rejected node's name is unauthenticated, so it is only displayed and never acted on.
 """
@@ -33,7 +33,7 @@ FORGOTTEN_AFTER = 3600.0
 
 
 class Mismatch(StrEnum):
-    """How a rejected node's configuration differs. Each value reads as a phrase after its name."""
+    """How a rejected node's configuration differs. In messages, the value follows the node's name."""
 
     KEY = "has another cluster key"
     NO_KEY = "has no cluster key"
@@ -43,7 +43,7 @@ class Mismatch(StrEnum):
 
     @property
     def remedy(self) -> str:
-        """The fix, assuming that the node belongs in this cluster."""
+        """Advice on fixing the mismatch, assuming that the rejected node belongs in this cluster."""
         match self:
             case Mismatch.KEY | Mismatch.NO_KEY | Mismatch.NO_KEY_HERE:
                 return "give all nodes the same --cluster-key-file"
@@ -58,7 +58,7 @@ class Stranger:
     """A node that was rejected because of its cluster key or cluster name."""
 
     name: str
-    """Self-reported and unauthenticated."""
+    """The name that the node reported. It is not authenticated."""
 
     mismatch: Mismatch
     heard_at: float
@@ -104,7 +104,10 @@ class Strangers:
 
 
 MAX_CIPHERS = 16_384
-"""Cipher cache size: two uses and two boots for 4,000 members. A miss costs 10 microseconds."""
+"""Size of the cipher cache. A cache miss costs 10 microseconds.
+
+This is enough for 4,000 members, each with a datagram cipher and an HTTP body cipher for its last two runs.
+"""
 
 
 COUNTER_START_BITS = 48
@@ -113,8 +116,9 @@ COUNTER_START_BITS = 48
 def first_counter() -> int:
     """Return a random starting value for a nonce counter.
 
-    A boot number can repeat if the clock is set back and the state directory is read-only. Starting at 0
-    would then reuse every nonce under the same key. Random starts in 2^48 are unlikely to overlap.
+    Each run of the process normally derives a new key. A key can repeat, though, if the clock is set back and
+    the state directory is read-only. A counter that started at 0 would then reuse every nonce. Counters that
+    start at random 48-bit values are unlikely to overlap.
     """
     return secrets.randbits(COUNTER_START_BITS)
 
@@ -127,21 +131,21 @@ class Credentials:
     """
 
     name: str
-    """Our member name."""
+    """This node's member name."""
 
     boot: int
-    """Identifies this run of the process (u64)."""
+    """A 64-bit number that identifies this run of the process."""
 
     cluster: str
     """The cluster name. Messages from other clusters are rejected."""
 
     keyring: Keyring | None
-    """None in plaintext mode, where nothing is encrypted or signed."""
+    """The cluster keys, or None in plaintext mode, where nothing is encrypted or signed."""
 
     accepts_plaintext: bool = False
     """Whether to accept plaintext despite having a keyring, while migrating to or from encryption.
 
-    Each peer is then addressed in the mode that it last used.
+    Traffic to a peer is then encrypted only if the peer's last message was encrypted.
     """
 
     strangers: Strangers = field(init=False, default_factory=Strangers)
@@ -173,9 +177,9 @@ class Credentials:
 
 
 class CipherCache:
-    """Ciphers by (cluster key, sender, boot, use), derived with HKDF-SHA256.
+    """Derives AES-GCM ciphers from the cluster key with HKDF-SHA256, and caches them.
 
-    Each boot of each sender has its own key, so a counter is a safe nonce (docs/security.md).
+    Each run of each sender has its own derived key, so a counter is a safe nonce (docs/security.md).
     """
 
     def __init__(self, cluster: str) -> None:
@@ -183,7 +187,7 @@ class CipherCache:
         self._ciphers: BoundedTable[tuple[bytes, str, int, bytes], AESGCM] = BoundedTable(MAX_CIPHERS)
 
     def derive(self, key: bytes, *, name: str, boot: int, use: bytes = b"") -> AESGCM:
-        """Return the cipher for a sender's name and boot. Call `keep` to cache it.
+        """Return the cipher for one run (`boot`) of the sender `name`. Call `keep` to cache the cipher.
 
         `use` separates keys by purpose, and is empty for datagrams.
         """

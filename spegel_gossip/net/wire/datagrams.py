@@ -43,20 +43,21 @@ class EnvelopeError(DecodeError):
 WINDOW = 2048
 """Size of the replay window: how far a counter may lag behind the newest and still be accepted.
 
-A sender numbers all its datagrams with one counter, so we see gaps; at 1,000
-datagrams a second this is two seconds of reordering.
+A sender uses one counter for all recipients, so each recipient sees gaps. At 1,000 datagrams per second, the
+window allows for two seconds of reordering.
 """
 
 MAX_SENDERS = 16_384
 BOOTS_PER_SENDER = 2
-"""Number of most recent boots accepted per sender name.
+"""Number of a sender's most recent process runs whose datagrams are accepted.
 
-Datagrams can be reordered across a restart, and detecting a name conflict requires hearing both processes.
+Datagrams can be reordered across a restart. Also, a name conflict can only be detected if datagrams from both
+processes are accepted.
 """
 
 
 class ReplayWindow:
-    """A sliding window of the counters received from one boot of one sender."""
+    """Detects replays with a sliding window of the counters received from one run of one sender."""
 
     __slots__ = ("_newest", "_seen")
 
@@ -85,7 +86,7 @@ class ReplayGuard:
         self._boots: BoundedTable[str, dict[int, ReplayWindow]] = BoundedTable(MAX_SENDERS)
 
     def accept(self, name: str, boot: int, counter: int) -> bool:
-        """Record a datagram. Return False if it is a replay or predates the sender's last two boots."""
+        """Record a datagram. Return False if it is a replay, or is older than the sender's last two runs."""
         # Reinsert the entry, so that the least recently heard sender is evicted first.
         windows = self._boots[name] = self._boots.get(name, {})
         window = windows.get(boot)
@@ -104,7 +105,7 @@ class DatagramKind(IntEnum):
 
     GOSSIP = 1
     DIRECTORY = 2
-    """Also carries the swarm's messages."""
+    """Messages of the content directory, and of the swarm protocol that coordinates downloads."""
 
 
 MAX_DATAGRAM = 1200
@@ -237,7 +238,7 @@ def _try_key(cipher: AESGCM, counter: int, sealed: bytes, header: bytes) -> byte
 
 
 def _parse_header_untrusted(data: bytes) -> tuple[int, str, int, int, int]:
-    """Return version, name, boot, counter and where the inner part begins."""
+    """Parse a datagram's header into version, sender name, boot number, counter and payload offset."""
     if len(data) < 2 or len(data) > MAX_DATAGRAM:
         raise EnvelopeError("garbage")
     version, name_bytes = data[0], data[1]
@@ -259,7 +260,7 @@ def _nonce(counter: int) -> bytes:
 
 
 BURST = 64
-"""Datagrams read before yielding to the event loop."""
+"""Maximum number of datagrams to read before yielding to the event loop."""
 
 MAX_ADDRESSES = 4096
 """Size of the cache of validated sender addresses. Validation costs as much as decryption."""
@@ -297,7 +298,7 @@ _RECEIVED = _counters("received")
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """A datagram's sender. With a cluster key, name and boot are authenticated."""
+    """The sender of a datagram. `name` and `boot` are authenticated if a cluster key is used."""
 
     name: str
     boot: int
@@ -330,7 +331,7 @@ class Datagrams:
         counted as dropped. Any other exception is also logged as a bug.
         """
         if kind in self._handlers:
-            raise RuntimeError(f"{kind.name} has a handler already")
+            raise RuntimeError(f"a handler is already registered for {kind.name} datagrams")
         self._handlers[kind] = handler
 
     def send(self, kind: DatagramKind, body: bytes, *, to: Address, target: str) -> None:
@@ -349,7 +350,7 @@ class Datagrams:
         _count(_SENT[kind], data)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Receive until cancelled."""
+        """Receive datagrams and pass them to their handlers, until cancelled."""
         task_status.started()
         while True:
             await trio.lowlevel.wait_readable(self._sock)

@@ -24,7 +24,7 @@ KEY_BYTES = 32
 _RESTORE = "copy the file from another node; only for a new cluster, run `spegel-gossip keyring new`"
 
 MAX_KEYS = 8
-"""Bounds the work per invalid datagram, since every key is tried."""
+"""Maximum number of keys in a keyring. Every key is tried on an invalid datagram, so this bounds CPU use."""
 
 MAX_FILE_BYTES = 64 * 1024
 
@@ -96,7 +96,8 @@ def load_keyring(path: Path) -> Keyring:
         ) from exc
     if len(raw) > MAX_FILE_BYTES:
         raise ConfigError(
-            f"--cluster-key-file: {path} is larger than {MAX_FILE_BYTES} bytes; is it a keyring?"
+            f"--cluster-key-file: {path} is larger than {MAX_FILE_BYTES} bytes; check that the path points "
+            "to a key file"
         )
     try:
         text = decode_text(raw)
@@ -157,7 +158,9 @@ class KeyringFile:
         if added[0] in keyring.keys:
             return keyring
         if len(keyring.keys) >= MAX_KEYS:
-            raise KeyringChangeError(f"there are {MAX_KEYS} keys already: remove an old one first")
+            raise KeyringChangeError(
+                f"the keyring already has the maximum of {MAX_KEYS} keys: remove an old key first"
+            )
         return self._write([*self._lines(), next(line for line in text.splitlines() if _key_of(line))])
 
     def use(self, wanted: str) -> Keyring:
@@ -215,8 +218,8 @@ class KeyringFile:
             with contextlib.suppress(OSError):
                 temporary.unlink()
             raise KeyringChangeError(
-                f"{self.path} cannot be written ({exc.strerror}): if it is a mounted secret, change the "
-                "secret, and every node reads it again"
+                f"{self.path} cannot be written ({exc.strerror}): if it is a mounted Secret, edit the "
+                "Secret instead; every node reloads it automatically"
             ) from exc
         return load_keyring(self.path)
 

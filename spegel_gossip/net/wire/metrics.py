@@ -1,4 +1,4 @@
-"""Metrics and rate-limited logging for peer traffic. Peers cannot choose label values."""
+"""Metrics and rate-limited logging for peer traffic. Label values never come from a peer's input."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DATAGRAM_BYTES = Counter(
 )
 DROPPED = Counter(
     "spegel_gossip_wire_datagrams_dropped",
-    "Received datagrams that were dropped, by reason. The reason internal indicates a bug.",
+    "Received datagrams that were dropped, by reason. The reason 'internal' indicates a bug.",
     ["reason"],
 )
 UNSENT = Counter(
@@ -64,7 +64,7 @@ class RateLimitedLog:
         self._left_out = 0
 
     def __call__(self, **facts: object) -> None:
-        """Log at debug level."""
+        """Log the event at debug level, unless it was logged within the last minute."""
         if self._may_log():
             log.debug(self._event, left_out=self._left_out, **facts)
             self._left_out = 0

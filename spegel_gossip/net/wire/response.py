@@ -16,7 +16,7 @@ from spegel_gossip.swim.address import Address
 class WireError(SpegelGossipError):
     """A request to a peer failed.
 
-    `peer` is its name, or its address where the name is not known.
+    `peer` is the peer's name, or its address if the name is unknown.
     """
 
     def __init__(self, peer: str, reason: str) -> None:
@@ -59,7 +59,7 @@ class ConnectionPool:
         self._idle: dict[trio.socket.SocketType, tuple[Address, float]] = {}
 
     def take(self, address: Address) -> trio.socket.SocketType | None:
-        """Return a connection that still looks open, or None."""
+        """Remove and return an idle connection to `address` that still appears open, or return None."""
         self._expire()
         for sock in reversed([sock for sock, (to, _) in self._idle.items() if to == address]):
             del self._idle[sock]
@@ -91,14 +91,18 @@ class ConnectionPool:
 
 
 def _is_quiet(sock: trio.socket.SocketType) -> bool:
-    """Return whether an idle socket has nothing to read. If it has, it is closed or out of sync."""
+    """Return whether an idle socket has nothing to read. A readable one was closed or has stray data."""
     poll = select.poll()
     poll.register(sock.fileno(), select.POLLIN)
     return not poll.poll(0)
 
 
 HEAD_READ_BYTES = 80 * 1024
-"""Covers the 64 KiB of body that a holder sends with the head, so a small blob is relayed in one write."""
+"""Size of the first read of a response.
+
+A peer sends up to 64 KiB of a blob together with the headers. Reading both at once lets a small blob be
+relayed in one write.
+"""
 
 MAX_HEAD_BYTES = 16 * 1024
 MAX_BODY_BYTES = 16 * 1024 * 1024
@@ -113,7 +117,7 @@ class PeerAnswer:
 
     status: int
     headers: Mapping[str, str]
-    """Header names are lower-cased."""
+    """The response headers, with lower-case names."""
 
     body: bytes
     sender: str
@@ -136,7 +140,7 @@ class PeerResponse:
         self.status = status
         self.headers = headers
         self.content_length = content_length
-        """The Content-Length header, also in a response to HEAD."""
+        """The value of the Content-Length header. A response to HEAD has a length but no body."""
 
         self.head = rest
         """The first body bytes, which were read together with the headers."""
@@ -185,7 +189,9 @@ async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: 
                 raise PeerProtocolError(peer, "not an HTTP response")
             more = await sock.recv(HEAD_READ_BYTES)
             if not more:
-                raise PeerProtocolError(peer, "connection closed in the response headers")
+                raise PeerProtocolError(
+                    peer, "the connection closed before the response headers were complete"
+                )
             data += more
         try:
             status, headers = parse_answer_head_untrusted(data[:end])
@@ -194,17 +200,17 @@ async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: 
         data = data[end:]
     length = headers.get("content-length", "0" if status in BODYLESS else None)
     if length is None:
-        raise PeerProtocolError(peer, "response without Content-Length")
+        raise PeerProtocolError(peer, "the response has no Content-Length header")
     if len(data) > int(length):
         raise PeerProtocolError(peer, "response body exceeds its Content-Length")
     return PeerResponse(status, headers, data, int(length), sock=sock, nonce=nonce)
 
 
 async def read_body(response: PeerResponse, *, peer: str) -> bytes:
-    """Read the whole body into memory.
+    """Read the whole response body into memory.
 
     Raises:
-        PeerProtocolError: it is larger than `MAX_BODY_BYTES`, or ends early.
+        PeerProtocolError: the body is larger than `MAX_BODY_BYTES`, or is truncated.
         PeerUnreachableError: the connection broke.
     """
     if response.content_length > MAX_BODY_BYTES:

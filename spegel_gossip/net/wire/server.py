@@ -40,11 +40,11 @@ class PeerRequest:
 
     method: str
     path: str
-    """Decoded, without the query."""
+    """The percent-decoded path, without the query string."""
 
     query: Mapping[str, str]
     headers: Mapping[str, str]
-    """Header names are lower-cased."""
+    """The request headers, with lower-case names."""
 
     body: bytes
     sender: str
@@ -55,7 +55,6 @@ class PeerExchange:
     """Responds to one request. Call `answer`, or stream a body between `start` and `finish`."""
 
     def __init__(self, exchange: Exchange, sealer: BodySealer, *, me: str) -> None:
-        """`me` is this member's name."""
         headers = exchange.request.headers
         self._exchange = exchange
         self._sealer = sealer
@@ -71,10 +70,10 @@ class PeerExchange:
         *,
         sealed: bool = False,
     ) -> None:
-        """Send a buffered response. Content-Length is added, and HEAD gets no body.
+        """Send a complete response. Content-Length is added, and the body is omitted for HEAD.
 
-        With a cluster key, the body is encrypted if the request asks for it, as `PeerClient.call` does.
-        `sealed` encrypts it regardless, unless plaintext peers are accepted.
+        With a cluster key, the body is encrypted if the request asked for encryption, as `PeerClient.call`
+        does. Set `sealed` to encrypt the body in any case, unless this node accepts plaintext peers.
         """
         fields = {**headers, signing.SENDER: signing.encode_name(self._me)}
         wants_sealed = self._wants_sealed or (sealed and not self._sealer.accepts_plaintext)
@@ -98,7 +97,7 @@ class PeerExchange:
         return await self._exchange.start(status, headers, content_length=content_length, first=first)
 
     def finish(self, *, sent: int) -> None:
-        """Report the body bytes sent. If the body is short, the connection is closed with a FIN."""
+        """End a streamed response. If `sent` is less than the declared length, the connection is closed."""
         self._exchange.finish(sent=sent)
 
 
@@ -107,7 +106,7 @@ def _count(status: int) -> None:
 
 
 LIMITS = Limits(max_connections=1024, first_timeout=5.0, idle_timeout=60.0)
-"""The server's idle timeout is longer than the client's."""
+"""The peer server's limits. The idle timeout is longer than the client's, so the client closes first."""
 
 PeerHandler = Callable[[PeerRequest, PeerExchange], Awaitable[None]]
 
@@ -124,7 +123,7 @@ class PeerServer:
         tls: PeerTls | None = None,
         limits: Limits = LIMITS,
     ) -> None:
-        """`clock` returns Unix seconds. The caller closes `listener`."""
+        """`clock` returns the current Unix time in seconds. The caller must close `listener`."""
         self._credentials = credentials
         self._verifier = RequestVerifier(credentials, clock)
         self._sealer = BodySealer(credentials)
@@ -140,7 +139,7 @@ class PeerServer:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, or until drained."""
+        """Serve requests until cancelled, or until `drain` completes."""
         await self._server.run(task_status=task_status)
 
     async def drain(self) -> None:
@@ -150,10 +149,10 @@ class PeerServer:
     def route(self, path_prefix: str, handler: PeerHandler) -> None:
         """Register a handler for a path prefix. The longest matching prefix wins.
 
-        A handler that raises `DecodeError` answers 400.
+        If the handler raises `DecodeError`, the server responds with 400.
         """
         if path_prefix in self._routes:
-            raise RuntimeError(f"{path_prefix} has a handler already")
+            raise RuntimeError(f"a handler is already registered for {path_prefix}")
         self._routes[path_prefix] = handler
 
     async def _serve(self, exchange: Exchange) -> None:
@@ -212,7 +211,7 @@ class PeerServer:
 
 
 def _address_of(name: object) -> Address | None:
-    """Return a socket's peer name as an address; None for a forged port 0."""
+    """Convert the address returned by accept() to an `Address`. Return None if it is invalid."""
     match name:
         case (str(host), int(port), *_):
             with suppress(ConfigError):

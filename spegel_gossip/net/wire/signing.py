@@ -1,12 +1,13 @@
 """Signing, body encryption and verification of peer requests.
 
-The signature covers the method, the target, Range and every `Spegel-Gossip-` header. Those include sender,
-recipient, cluster, time, nonce and body hash. The recipient prevents replay to another node. The time and
-nonce prevent replay to the same node.
+The signature covers the method, the target, Range and every `Spegel-Gossip-` header. Those headers include
+the sender, recipient, cluster, time, nonce and body hash. Signing the recipient prevents replay to another
+node. Signing the time and nonce prevents replay to the same node.
 
-A sealed body is: version u8 (1), boot u64, counter u64, AES-256-GCM ciphertext. As for datagrams, the key is
-specific to the sender's boot and the counter is the nonce. Bodies have their own counter and therefore their
-own key. The associated data identifies the request, so responses cannot be swapped.
+An encrypted body consists of: version u8 (1), boot number u64, counter u64, AES-256-GCM ciphertext. As for
+datagrams, each run of the sender has its own key, and the counter is the nonce. Bodies use a different
+counter from datagrams, so they also need a different key. The associated data identifies the request, so
+responses cannot be swapped.
 """
 
 from __future__ import annotations
@@ -44,12 +45,12 @@ EMPTY_BODY_HASH = sha256(b"").hexdigest()
 
 
 def encode_name(name: str) -> str:
-    """Return a member's name as a header value."""
+    """Percent-encode a member's name for use in a header."""
     return quote(name, safe="")
 
 
 def decode_name(value: str) -> str:
-    """Return the member's name in a header value."""
+    """Decode a percent-encoded member name from a header."""
     return unquote(value)
 
 
@@ -160,23 +161,26 @@ class BodySealer:
 
 
 def request_context(nonce: str) -> str:
-    """Return the associated data for a request body."""
+    """Return the AES-GCM associated data for a request body."""
     return f"request {nonce}"
 
 
 def answer_context(nonce: str, status: int) -> str:
-    """Return the associated data for a response body."""
+    """Return the AES-GCM associated data for a response body."""
     return f"answer {nonce} {status}"
 
 
 MAX_NONCES = 65_536
-"""Capacity of the nonce cache (8 MB): 2,000 signed requests per second for a whole window."""
+"""Capacity of the nonce cache. It takes 8 MB, and allows 2,000 signed requests per second."""
 
 MAX_NONCES_PER_SENDER = MAX_NONCES // 4
-"""Limit per sender, so that one flooding member cannot lock out the others."""
+"""Maximum number of cached nonces per sender, so that one member cannot fill the cache."""
 
 MAX_NONCE_LIFETIME = 61
-"""Maximum nonce lifetime in seconds: a timestamp can be one window ahead, and is valid for another."""
+"""Maximum seconds for which a nonce must be cached.
+
+A request's timestamp can be `SKEW_WINDOW` in the future, and stays valid for `SKEW_WINDOW` after that.
+"""
 
 
 class NonceState(Enum):
@@ -189,7 +193,7 @@ class NonceState(Enum):
 
 
 class NonceMemory:
-    """Remembers each nonce until its request's timestamp leaves the skew window.
+    """Detects replayed requests by caching each nonce until the request's timestamp has expired.
 
     Nonces are bucketed by the second in which they expire. The timestamp is signed together with the nonce,
     so a replay always lands in the same bucket, and buckets expire as a whole.
@@ -236,30 +240,31 @@ SKEW_WINDOW = 30.0
 """Maximum difference in seconds between a request's timestamp and the local clock."""
 
 NAMELESS_PREFIX = "/gossip/"
-"""The only paths that accept requests without a recipient name, because joining needs that."""
+"""Path prefix under which requests may omit the recipient. A joining node does not know the seed's name."""
 
 _NONCE_DIGITS = 32
 
 
 class RequestRefusedError(SpegelGossipError):
-    """A request failed verification.
+    """A peer's request failed verification.
 
-    `reason` comes from a fixed set and is used as a metric label. The peer receives only the status, and the
-    cluster hash or the current time where that helps it.
+    `reason` comes from a fixed set and is used as a metric label. The peer receives only `status` and
+    `headers`. The headers carry the cluster name's hash or the current time, if that helps the peer diagnose
+    the error.
     """
 
     def __init__(self, status: int, reason: str, headers: Mapping[str, str] | None = None) -> None:
         self.status = status
         self.reason = reason
         self.headers = dict(headers or {})
-        super().__init__(f"refused with {status}: {reason}")
+        super().__init__(f"peer request refused with HTTP {status}: {reason}")
 
 
 class RequestVerifier:
-    """Checks the head of each request, before its body is read."""
+    """Verifies the signature and headers of each peer request, before its body is read."""
 
     def __init__(self, credentials: Credentials, clock: Callable[[], float]) -> None:
-        """`clock` returns Unix seconds."""
+        """`clock` returns the current Unix time in seconds."""
         self._credentials = credentials
         self._clock = clock
         self._nonces = NonceMemory()
@@ -269,8 +274,8 @@ class RequestVerifier:
         """Verify a request and return its sender's name.
 
         Raises:
-            RequestRefusedError: it is unsigned, misaddressed, expired or replayed, or the nonce cache is
-                full.
+            RequestRefusedError: the request is unsigned, misaddressed, expired or replayed, or the nonce
+                cache is full.
         """
         mine = self._credentials
         is_signed = SIGNATURE in headers

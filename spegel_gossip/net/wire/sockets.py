@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from spegel_gossip.errors import ConfigError
 
 RECEIVE_BUFFER_BYTES = 4 * 1024 * 1024
-"""Requested UDP buffer size, which the kernel caps at net.core.rmem_max.
+"""Requested size of the UDP receive buffer, which the kernel caps at net.core.rmem_max.
 
-Claims arrive in bursts after a partition, and overflow is dropped silently.
+Gossip arrives in bursts after a network partition, and the kernel silently drops what does not fit.
 """
 
 LISTEN_BACKLOG = 512
@@ -56,7 +56,7 @@ def open_peer_sockets(host: str, port: int) -> PeerSockets:
         if exc.errno in _NO_IPV6 and ip == ipaddress.IPv6Address("::"):
             return open_peer_sockets("0.0.0.0", port)  # noqa: S104 # both peer sockets face the cluster
         remedy = {
-            errno.EADDRINUSE: "stop the process that uses it or choose another port",
+            errno.EADDRINUSE: "stop the process that uses the port, or choose another port",
             errno.EADDRNOTAVAIL: "use an address of this node, or [::]",
             errno.EACCES: "choose a port above 1023",
         }.get(exc.errno or 0, "choose another address")

@@ -167,7 +167,7 @@ async def test_a_watch_whose_packets_are_dropped_is_given_up(
 @pytest.mark.parametrize(
     ("lie", "words"),
     [
-        (api.body({"kind": "Status", "code": 403}, 403), "403.*its Role must allow"),
+        (api.body({"kind": "Status", "code": 403}, 403), "403.*Role must allow"),
         (api.body({"kind": "PodList", "items": []}), "not an EndpointSliceList"),
         (api.body({"kind": "EndpointSliceList", "items": "many"}), "not an EndpointSliceList"),
         (api.body([1, 2]), "not a JSON object"),

@@ -317,7 +317,7 @@ async def test_a_bug_met_in_a_push_pull_fails_it_and_not_the_node(
 
     await b.until_live("a", "b")
     assert [line["event"] for line in lines if line["log_level"] == "error"] == [
-        "unhandled exception in a push-pull"
+        "unhandled exception in a membership table exchange"
     ]
 
 

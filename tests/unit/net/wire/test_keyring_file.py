@@ -98,7 +98,7 @@ def test_a_link_to_the_file_stays_a_link(file: KeyringFile, tmp_path: Path) -> N
 def test_a_file_that_cannot_be_replaced_is_left_as_it_is(file: KeyringFile) -> None:
     file.path.with_name(f"{file.path.name}.{os.getpid()}.tmp").mkdir()
     before = file.path.read_text()
-    with pytest.raises(KeyringChangeError, match="mounted secret"):
+    with pytest.raises(KeyringChangeError, match="mounted Secret"):
         file.add(THIRD)
     assert file.path.read_text() == before
 
