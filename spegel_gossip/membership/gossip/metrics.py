@@ -16,6 +16,38 @@ from spegel_gossip.swim.member import MemberState
 MAX_DEAD_NAMED = 10
 """Maximum number of dead members with their own time series. This bounds cardinality if a zone fails."""
 
+_COUNTER_HELP = {
+    "datagrams_sent": "Membership datagrams sent.",
+    "datagram_bytes_sent": "Payload bytes of the membership datagrams sent.",
+    "datagrams_received": "Membership datagrams received.",
+    "datagrams_malformed": "Received membership datagrams that could not be decoded.",
+    "claims_sent": "Membership changes sent from the gossip queue, including retransmissions.",
+    "claims_accepted": "Changes about other members that were applied to the member table.",
+    "probes": "Failure detection probes started.",
+    "probes_acked": "Probes that the target acknowledged directly over UDP.",
+    "probes_acked_by_relay": "Probes that the target acknowledged through another member.",
+    "probes_acked_by_tcp": "Probes that the target acknowledged over the TCP fallback.",
+    "probes_failed": "Probes that were not acknowledged, so that the target was suspected.",
+    "indirect_probes": "Requests sent to other members to ping an unresponsive target.",
+    "relayed_pings": "Pings sent on behalf of other members.",
+    "relays_refused": "Indirect probe requests dropped because too many were in progress.",
+    "missed_nacks": "Indirect probe requests of failed probes that got no reply at all.",
+    "tcp_pings": "Pings sent over TCP after a UDP ping timed out.",
+    "tcp_pings_answered": "Pings over TCP that got a response.",
+    "ex_member_probes": "Pings sent to dead members to detect a healed partition.",
+    "suspicions": "Times that a member became suspected of having failed.",
+    "confirmations": "Times that an additional member confirmed a suspicion.",
+    "refutations": "Times that this node refuted a suspicion or other wrong report about itself.",
+    "deaths_declared": "Members that this node declared dead after a suspicion timed out.",
+    "name_conflicts": "Other processes found to be using this node's name.",
+    "members_refused": "New members rejected because the member table was full.",
+    "push_pulls": "Member table exchanges (push-pulls) that this node started.",
+    "push_pulls_failed": "Member table exchanges that this node started and that failed.",
+    "push_pulls_answered": "Member table exchanges that this node served for peers.",
+    "late_wakes": "Times that this process was paused for a probe interval or longer.",
+}
+"""The help text for each field of `SwimCounters`."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipStatus:
@@ -43,10 +75,10 @@ class GossipCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         status = self._read()
-        count = Counter(one.member.state for one in status.members)
+        count = Counter(detail.member.state for detail in status.members)
         states = {state.name.lower(): count[state] for state in MemberState}
         yield _gauge("spegel_gossip_members", "Members by state, including this node.", "state", states)
-        udp_blocked = sum(one.is_udp_blocked for one in status.members)
+        udp_blocked = sum(detail.is_udp_blocked for detail in status.members)
         yield _gauge(
             "spegel_gossip_members_blocked",
             "Live members that are unreachable from this node, by protocol.",
@@ -54,14 +86,14 @@ class GossipCollector(Collector):
             {"tcp": status.tcp_blocked, "udp": udp_blocked},
         )
         dead = died(status.members)
-        dead.sort(key=lambda one: one.state_age)
+        dead.sort(key=lambda detail: detail.state_age)
         yield _gauge(
             "spegel_gossip_member_dead_seconds",
             "Seconds since a member died, for the ten most recent failures.",
             "member",
-            {one.member.name: one.state_age for one in dead[:MAX_DEAD_NAMED]},
+            {detail.member.name: detail.state_age for detail in dead[:MAX_DEAD_NAMED]},
         )
-        for name, words, value in (
+        for name, help_text, value in (
             (
                 "spegel_gossip_swim_local_health",
                 "Lifeguard local health score: 0 is healthy, 7 is overloaded.",
@@ -78,18 +110,17 @@ class GossipCollector(Collector):
                 status.streams_open,
             ),
         ):
-            yield GaugeMetricFamily(name, words, value=value)
+            yield GaugeMetricFamily(name, help_text, value=value)
         for field in fields(status.counters):
-            words = field.name.replace("_", " ")
             yield CounterMetricFamily(
                 f"spegel_gossip_swim_{field.name}",
-                f"SWIM: {words} since startup.",
+                _COUNTER_HELP[field.name],
                 value=getattr(status.counters, field.name),
             )
 
 
-def _gauge(name: str, words: str, label: str, values: Mapping[str, float]) -> Metric:
-    family = GaugeMetricFamily(name, words, labels=[label])
-    for one, value in values.items():
-        family.add_metric([one], value)
+def _gauge(name: str, help_text: str, label: str, values: Mapping[str, float]) -> Metric:
+    family = GaugeMetricFamily(name, help_text, labels=[label])
+    for label_value, value in values.items():
+        family.add_metric([label_value], value)
     return family
