@@ -26,7 +26,7 @@ class DecodeError(SpegelGossipError):
     """A network message is malformed. The receiver counts it and drops it."""
 
 
-def first_of(group: BaseExceptionGroup) -> BaseException:
+def first_leaf(group: BaseExceptionGroup) -> BaseException:
     """Return the first leaf exception of a possibly nested group."""
     first: BaseException = group
     while isinstance(first, BaseExceptionGroup):
@@ -44,7 +44,7 @@ def one_failure() -> Iterator[None]:
     try:
         yield
     except BaseExceptionGroup as group:
-        foreseen, others = group.split(SpegelGossipError)
-        if foreseen is None or others is not None:
+        expected, unexpected = group.split(SpegelGossipError)
+        if expected is None or unexpected is not None:
             raise
-        raise first_of(foreseen) from group
+        raise first_leaf(expected) from group

@@ -27,7 +27,7 @@ class Proxies:
             for scheme in ("http", "https")
             if (proxy := named.get(scheme) or named.get("all") or "")
         }
-        self._exceptions = [one for one in _SEPARATORS.split(named.get("no", "").lower()) if one]
+        self._exceptions = [entry for entry in _SEPARATORS.split(named.get("no", "").lower()) if entry]
 
     @property
     def urls(self) -> frozenset[str]:
@@ -42,7 +42,7 @@ class Proxies:
             return None
         port = parts.port or (443 if parts.scheme == "https" else 80)
         host = (parts.hostname or "").rstrip(".")
-        return None if any(_covers(one, host, port) for one in self._exceptions) else proxy
+        return None if any(_covers(entry, host, port) for entry in self._exceptions) else proxy
 
 
 def is_loopback(host: str) -> bool:

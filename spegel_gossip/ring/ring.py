@@ -82,8 +82,8 @@ class Ring:
 
     def changes_to(self, zones: Mapping[str, str]) -> int:
         """Return how many members must be added, removed or moved to match `zones`."""
-        gone = sum(name not in zones for name in self._zones)
-        return gone + sum(self._zones.get(name) != zone for name, zone in zones.items())
+        removed = sum(name not in zones for name in self._zones)
+        return removed + sum(self._zones.get(name) != zone for name, zone in zones.items())
 
     def changed_to(self, zones: Mapping[str, str]) -> Self:
         """Return a new ring with the members in `zones`, by updating a copy if that beats a rebuild."""
@@ -104,13 +104,13 @@ class Ring:
         """
         if name in self._zones:
             self._zones[name] = zone
-            self._changed()
+            self._invalidate_caches()
             return
         if len(self._zones) >= MAX_MEMBERS:
             raise ValueError(f"cannot add {name!r}: a hash ring can hold at most {MAX_MEMBERS} members")
         count = virtual_nodes(len(self._zones) + 1)
         if count != virtual_nodes(len(self._zones)):
-            self._become(self.of({**self._zones, name: zone}))
+            self._replace_with(self.of({**self._zones, name: zone}))
             return
         slot = self._free.pop() if self._free else len(self._names)
         self._names[slot : slot + 1] = [name]
@@ -122,7 +122,7 @@ class Ring:
                 at += 1
             self._tokens.insert(at, point)
             self._slots.insert(at, slot)
-        self._changed()
+        self._invalidate_caches()
 
     def remove(self, name: str) -> None:
         """Remove a member if it is on the ring."""
@@ -130,7 +130,7 @@ class Ring:
             return
         count = virtual_nodes(len(self._zones))
         if count != virtual_nodes(len(self._zones) - 1):
-            self._become(self.of({other: zone for other, zone in self._zones.items() if other != name}))
+            self._replace_with(self.of({other: zone for other, zone in self._zones.items() if other != name}))
             return
         slot = self._slot_of.pop(name)
         del self._zones[name]
@@ -140,7 +140,7 @@ class Ring:
                 at += 1
             del self._tokens[at], self._slots[at]
         self._free.append(slot)
-        self._changed()
+        self._invalidate_caches()
 
     @property
     def zones(self) -> Mapping[str, str]:
@@ -165,7 +165,7 @@ class Ring:
         distinct = min(wanted, self._zone_count())
         if distinct <= 1:
             return self._first_members(token, wanted)
-        return self._spread_members(token, wanted, distinct)
+        return self._members_across_zones(token, wanted, distinct)
 
     def shares(self) -> dict[str, float]:
         """Return the fraction of the token space for which each member is the first owner."""
@@ -191,28 +191,28 @@ class Ring:
             at += 1
         return tuple([self._names[slot] for slot in found])
 
-    def _spread_members(self, token: int, wanted: int, distinct: int) -> tuple[str, ...]:
+    def _members_across_zones(self, token: int, wanted: int, distinct: int) -> tuple[str, ...]:
         """Like `_first_members`, but prefer members from zones not yet chosen."""
         slots, size, zone_of = self._slots, len(self._slots), self._zones_by_slot()
         walk = min(ZONE_WALK, len(self._zones))
         at = bisect_left(self._tokens, token)
         owners: list[int] = []
-        passed_over: list[int] = []
+        skipped: list[int] = []
         seen_zones: list[str] = []
-        while len(owners) + len(passed_over) < walk:
+        while len(owners) + len(skipped) < walk:
             slot = slots[at if at < size else at - size]
             at += 1
-            if slot in owners or slot in passed_over:
+            if slot in owners or slot in skipped:
                 continue
             zone = zone_of[slot]
             if zone in seen_zones:
-                passed_over.append(slot)
+                skipped.append(slot)
             else:
                 seen_zones.append(zone)
                 owners.append(slot)
-            if len(owners) == distinct and len(owners) + len(passed_over) >= wanted:
+            if len(owners) == distinct and len(owners) + len(skipped) >= wanted:
                 break
-        return tuple([self._names[slot] for slot in (owners + passed_over)[:wanted]])
+        return tuple([self._names[slot] for slot in (owners + skipped)[:wanted]])
 
     def _zones_by_slot(self) -> list[str]:
         if self._slot_zones is None:
@@ -224,7 +224,7 @@ class Ring:
             self._distinct_zones = len(dict.fromkeys(self._zones.values()))
         return self._distinct_zones
 
-    def _changed(self) -> None:
+    def _invalidate_caches(self) -> None:
         self._epoch = None
         self._distinct_zones = None
         self._slot_zones = None
@@ -232,8 +232,8 @@ class Ring:
     def _name_at(self, at: int) -> str:
         return self._names[self._slots[at]]
 
-    def _become(self, other: Self) -> None:
+    def _replace_with(self, other: Self) -> None:
         self._tokens, self._slots = other._tokens, other._slots
         self._names, self._zones, self._slot_of = other._names, other._zones, other._slot_of
         self._free = other._free
-        self._changed()
+        self._invalidate_caches()

@@ -83,7 +83,7 @@ def pack_claim(claim: Claim) -> PackedClaim:
     record = claim.record
     head = (
         record.name, claim.incarnation, claim.state.value, record.boot,
-        [encode_address(one) for one in record.addresses],
+        [encode_address(address) for address in record.addresses],
         record.zone, record.version, record.wire_min, record.wire_max, claim.accuser,
     )  # fmt: skip
     # Packing one array and stripping its header is three times faster than packing ten fields.
@@ -143,7 +143,7 @@ def claim_of_fields_untrusted(fields: list[object]) -> Claim | None:
 
 def _appended(fields: list[object]) -> tuple[bytes, ...]:
     try:
-        packed = tuple(pack(one) for one in fields[:MAX_APPENDED_FIELDS])
+        packed = tuple(pack(value) for value in fields[:MAX_APPENDED_FIELDS])
     except (ValueError, RecursionError):
         # Some msgpack versions read deeper nesting than they write. Such fields exceed the size limit anyway.
         return ()
@@ -160,7 +160,7 @@ def addresses_untrusted(raw: object) -> tuple[Address, ...]:
     packed = listed(raw)
     if not 0 < len(packed) <= MAX_ADDRESSES:
         raise DecodeError(f"invalid number of member addresses: {len(packed)}")
-    return tuple(_address_untrusted(binary(one)) for one in packed)
+    return tuple(_address_untrusted(binary(address)) for address in packed)
 
 
 @lru_cache(maxsize=CACHED_ADDRESSES)

@@ -62,7 +62,9 @@ def encode(message: Message) -> bytes:
         case Nack(seq):
             return pack([MessageKind.NACK.value, seq])
         case PingReq(seq, target, addresses):
-            return pack([MessageKind.PING_REQ.value, seq, target, [encode_address(one) for one in addresses]])
+            return pack(
+                [MessageKind.PING_REQ.value, seq, target, [encode_address(address) for address in addresses]]
+            )
         case Claim():
             return encode_packed_claim(pack_claim(message), message.age)
 

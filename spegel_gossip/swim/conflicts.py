@@ -21,10 +21,10 @@ class Conflicts:
     """The other processes that use this member's name, keyed by address so that a restart counts once."""
 
     def __init__(self) -> None:
-        self._heard: dict[Address, tuple[int, float]] = {}
+        self._by_address: dict[Address, tuple[int, float]] = {}
 
     def shown(self) -> tuple[NameConflict, ...]:
-        return tuple(NameConflict(address, boot) for address, (boot, _) in self._heard.items())
+        return tuple(NameConflict(address, boot) for address, (boot, _) in self._by_address.items())
 
     def hear(self, conflict: NameConflict, now: float) -> bool:
         """Record a name conflict unless the table is full, and return whether the conflict is new.
@@ -32,23 +32,23 @@ class Conflicts:
         A restarted process at a known address is not a new conflict. Otherwise forged messages could flood
         the log with warnings.
         """
-        is_known = conflict.address in self._heard
-        if not is_known and len(self._heard) >= MAX_CONFLICTS:
+        is_known = conflict.address in self._by_address
+        if not is_known and len(self._by_address) >= MAX_CONFLICTS:
             return False
-        self._heard[conflict.address] = (conflict.boot, now)
+        self._by_address[conflict.address] = (conflict.boot, now)
         return not is_known
 
     def ended(self, address: Address) -> None:
         """Remove the conflict with a process that died or left."""
-        self._heard.pop(address, None)
+        self._by_address.pop(address, None)
 
     def next_timer_at(self) -> float | None:
-        return min((heard_at + CONFLICT_AGE for _, heard_at in self._heard.values()), default=None)
+        return min((seen_at + CONFLICT_AGE for _, seen_at in self._by_address.values()), default=None)
 
     def handle_timer(self, now: float) -> None:
         """Remove expired conflicts."""
-        self._heard = {
-            address: (boot, heard_at)
-            for address, (boot, heard_at) in self._heard.items()
-            if heard_at + CONFLICT_AGE > now
+        self._by_address = {
+            address: (boot, seen_at)
+            for address, (boot, seen_at) in self._by_address.items()
+            if seen_at + CONFLICT_AGE > now
         }

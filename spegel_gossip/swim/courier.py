@@ -49,17 +49,17 @@ class Courier:
         """
         parts = [] if message is None else [codec.encode(message)]
         room = self._config.max_datagram_bytes - sum(map(len, parts))
-        urgent = self._urgent(target, now)
-        if urgent is not None and len(urgent) <= room:
-            parts.append(urgent)
-            room -= len(urgent)
+        priority = self._priority_claim(target, now)
+        if priority is not None and len(priority) <= room:
+            parts.append(priority)
+            room -= len(priority)
         limit = transmit_limit(self._config.transmit_multiplier, self._view.table.n)
-        claims = self._view.queue.take(room, limit=limit, omit=target if urgent is not None else "")
+        claims = self._view.queue.take(room, limit=limit, omit=target if priority is not None else "")
         self._counters.claims_sent += len(claims)
         parts.extend(claims)
-        self._put(parts, to=to, target=target)
+        self._queue_datagram(parts, to=to, target=target)
 
-    def _put(self, parts: list[bytes], *, to: Address, target: str) -> None:
+    def _queue_datagram(self, parts: list[bytes], *, to: Address, target: str) -> None:
         if not parts:
             return
         data = b"".join(parts)
@@ -76,14 +76,14 @@ class Courier:
             if len(data) <= room:
                 parts.append(data)
                 room -= len(data)
-        self._put(parts, to=to, target=target)
+        self._queue_datagram(parts, to=to, target=target)
 
     def _note_for(self, name: str) -> bytes:
         """Return the application data to attach to pings and acks for the member `name`."""
         entry = self._view.table.get(name)
         return b"" if entry is None else entry.note
 
-    def _urgent(self, target: str, now: float) -> bytes | None:
+    def _priority_claim(self, target: str, now: float) -> bytes | None:
         """Return the encoded claim that takes priority in a datagram to `target`, if there is one.
 
         A target that is suspect, dead or has left is sent the claim about itself, so that it can refute the

@@ -71,14 +71,14 @@ class DisseminationQueue:
 
     def _pick(self, room: int, *, omit: str) -> list[tuple[str, bytes, int]]:
         picked: list[tuple[str, bytes, int]] = []
-        misfits = 0
+        skipped = 0
         for transmits, tier in enumerate(self._tiers):
             for name in reversed(tier):
-                if room < SMALLEST_CLAIM_BYTES or misfits == MAX_MISFITS:
+                if room < SMALLEST_CLAIM_BYTES or skipped == MAX_MISFITS:
                     return picked
                 data = tier[name]
                 if len(data) > room:
-                    misfits += 1
+                    skipped += 1
                 elif name != omit:
                     picked.append((name, data, transmits))
                     room -= len(data)

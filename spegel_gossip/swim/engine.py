@@ -214,7 +214,7 @@ class Swim:
         if due_at is None or due_at > now:
             return
         if self._config.distrusts_late_wakes and now - due_at >= self._config.probe_interval:
-            self._woke_late(now - due_at)
+            self._handle_pause(now - due_at)
         self._prober.handle_timer(now)
         self._relays.handle_timer(now)
         self._view.handle_timer(now)
@@ -316,7 +316,7 @@ class Swim:
             finally:
                 self._gossiper.schedule(now)
 
-    def _woke_late(self, seconds: float) -> None:
+    def _handle_pause(self, seconds: float) -> None:
         """Abandon the current probe and extend all suspicions after this process was paused.
 
         Acks and refutations sent during the pause are lost or still in the socket buffer.

@@ -128,4 +128,4 @@ def _bucket_hashes_untrusted(hashes: bytes) -> BucketHashes:
     count, rest = divmod(len(hashes), _HASH.size)
     if rest or not 0 < count <= MAX_BUCKETS or count & (count - 1):
         raise DecodeError(f"invalid length of bucket hashes: {len(hashes)} bytes")
-    return BucketHashes(tuple(one for (one,) in _HASH.iter_unpack(hashes)))
+    return BucketHashes(tuple(value for (value,) in _HASH.iter_unpack(hashes)))

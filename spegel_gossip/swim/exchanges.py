@@ -103,8 +103,8 @@ class Exchanges:
         self._outbox = outbox
         self._counters = counters
         self._push_pull_at: float | None = None
-        self._meet_at = -math.inf
-        self._under_way: dict[PushPull, float] = {}
+        self._next_resync_at = -math.inf
+        self._in_progress: dict[PushPull, float] = {}
         self._seeds: dict[Address, _Seed] = {}
         self._seed_names: dict[Address, str] = {}
         self.seeds_reached = 0
@@ -124,27 +124,27 @@ class Exchanges:
             wanted = self._rng.sample(wanted, self._config.max_seeds)
         self._seeds = {address: self._seeds.get(address) or _Seed(now) for address in wanted}
         kept = dict.fromkeys(addresses)
-        self._seed_names = {one: name for one, name in self._seed_names.items() if one in kept}
+        self._seed_names = {address: name for address, name in self._seed_names.items() if address in kept}
         self._try_seeds(now)
 
     def meet(self, name: str, address: Address, now: float) -> None:
         """Start a push-pull with a sender whose table entry is missing or out of date."""
-        if self._push_pull_at is not None and now >= self._meet_at:
-            self._meet_at = now + MEET_INTERVAL
+        if self._push_pull_at is not None and now >= self._next_resync_at:
+            self._next_resync_at = now + MEET_INTERVAL
             self._open(PushPull(name, (address,)), now)
 
     def next_timer_at(self) -> float | None:
         """Return when the next push-pull or seed retry is due."""
         times = [] if self._push_pull_at is None else [self._push_pull_at]
-        if self._joins_under_way() < JOIN_FANOUT:
+        if self._joins_in_progress() < JOIN_FANOUT:
             times.extend(seed.try_at for seed in self._seeds.values())
         elif self._seeds:
-            times.append(min(self._under_way.values()) + STREAM_TIMEOUT)
+            times.append(min(self._in_progress.values()) + STREAM_TIMEOUT)
         return min(times, default=None)
 
     def handle_timer(self, now: float) -> None:
         """Start the push-pulls that are due."""
-        for exchange, started_at in list(self._under_way.items()):
+        for exchange, started_at in list(self._in_progress.items()):
             if now - started_at >= STREAM_TIMEOUT:
                 self.failed(exchange, now)
         if self._push_pull_at is not None and self._push_pull_at <= now:
@@ -158,7 +158,7 @@ class Exchanges:
 
     def hashes(self, now: float) -> bytes:
         """Return the body of the first request of a push-pull, which holds hashes of the local table."""
-        entries = self._told(now)
+        entries = self._shared_entries(now)
         return encode_push_pull(BucketHashes(_hashes_of(entries, bucket_count(len(entries)))))
 
     def answer(self, body: bytes, peer: str) -> Turns[bytes]:
@@ -166,15 +166,15 @@ class Exchanges:
         message = read_push_pull_untrusted(body)
         now = yield
         if isinstance(message, ClaimReader):
-            yield from self._hear(message, peer)
+            yield from self._merge(message, peer)
             return b""
         self._counters.push_pulls_answered += 1
         count = len(message.hashes)
-        entries = self._told(now)
+        entries = self._shared_entries(now)
         ours = _hashes_of(entries, count)
         differing = [at for at, theirs in enumerate(message.hashes) if theirs != ours[at]]
-        told = yield from self._rows(entries, dict.fromkeys(differing), count)
-        return encode_bucket_claims(self._view.name, count, differing, told)
+        claims = yield from self._encode_updates(entries, dict.fromkeys(differing), count)
+        return encode_bucket_claims(self._view.name, count, differing, claims)
 
     def claims(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
         """Merge the peer's first push-pull response into the local table.
@@ -187,19 +187,19 @@ class Exchanges:
         if not isinstance(message, ClaimReader):
             raise DecodeError("invalid push-pull response: expected claims, got bucket hashes")
         if not exchange.peer:
-            self._reached(exchange, message.name)
+            self._seed_reached(exchange, message.name)
         # Continue even if the peer has our name. If the peer is this process, nothing changes. If it is
         # another process, it needs our claim to detect the name conflict.
         known = self._view.table.n
-        theirs = yield from self._hear(message, message.name)
+        theirs = yield from self._merge(message, message.name)
         if self._view.table.n > known:
             self._follow_up(now)
         count = max(1, message.bucket_count)
         differing = dict.fromkeys(message.buckets)
-        news = yield from self._rows(self._told(now), differing, count, theirs)
-        return encode_bucket_claims(self._view.name, 0, (), news) if news else None
+        updates = yield from self._encode_updates(self._shared_entries(now), differing, count, theirs)
+        return encode_bucket_claims(self._view.name, 0, (), updates) if updates else None
 
-    def _rows(
+    def _encode_updates(
         self, entries: Sequence[Entry], buckets: Container[int], count: int,
         theirs: Mapping[str, Claim] = MappingProxyType({}),
     ) -> Turns[list[bytes]]:  # fmt: skip
@@ -207,56 +207,56 @@ class Exchanges:
         rows: list[bytes] = []
         mask = count - 1
         now = yield
-        for turn, entry in enumerate(entries, start=1):
-            if entry.name_hash & mask in buckets and _is_news(entry, theirs.get(entry.name)):
+        for processed, entry in enumerate(entries, start=1):
+            if entry.name_hash & mask in buckets and _is_newer(entry, theirs.get(entry.name)):
                 rows.append(array_header(entry.packed.count) + entry.packed.fields(entry.age(now)))
-            if turn % ENTRIES_A_TURN == 0:
+            if processed % ENTRIES_A_TURN == 0:
                 now = yield
         return rows
 
-    def _hear(self, message: ClaimReader, peer: str) -> Turns[dict[str, Claim]]:
+    def _merge(self, message: ClaimReader, peer: str) -> Turns[dict[str, Claim]]:
         """Merge the claims of a push-pull body into the local table, and return them by member name."""
-        heard: dict[str, Claim] = {}
+        received: dict[str, Claim] = {}
         spread = self._view.table.n > 1
         now = yield
-        for turn, claim in enumerate(message, start=1):
+        for processed, claim in enumerate(message, start=1):
             self._view.hear_push_pull(claim, peer, now, spread=spread)
-            heard[claim.name] = claim
-            if turn % CLAIMS_A_TURN == 0:
+            received[claim.name] = claim
+            if processed % CLAIMS_A_TURN == 0:
                 now = yield
-        return heard
+        return received
 
     def done(self, exchange: PushPull, now: float) -> None:
-        self._under_way.pop(exchange, None)
+        self._in_progress.pop(exchange, None)
         self._try_seeds(now)
 
     def failed(self, exchange: PushPull, now: float) -> None:
-        if self._under_way.pop(exchange, None) is None:
+        if self._in_progress.pop(exchange, None) is None:
             return
         self._counters.push_pulls_failed += 1
         if not exchange.peer:
             self._retry(exchange.addresses[0], now)
         self._try_seeds(now)
 
-    def _told(self, now: float) -> list[Entry]:
+    def _shared_entries(self, now: float) -> list[Entry]:
         return self._view.table.told(now, silent_age=self._config.tombstone_silent_age)
 
     def _open(self, exchange: PushPull, now: float) -> bool:
-        if exchange in self._under_way or len(self._under_way) >= self._config.max_push_pulls:
+        if exchange in self._in_progress or len(self._in_progress) >= self._config.max_push_pulls:
             return False
-        self._under_way[exchange] = now
+        self._in_progress[exchange] = now
         self._counters.push_pulls += 1
         self._outbox.open(exchange)
         return True
 
-    def _joins_under_way(self) -> int:
-        return sum(1 for exchange in self._under_way if not exchange.peer)
+    def _joins_in_progress(self) -> int:
+        return sum(1 for exchange in self._in_progress if not exchange.peer)
 
     def _try_seeds(self, now: float) -> None:
         for address, seed in list(self._seeds.items()):
             if self._is_known(address):
                 del self._seeds[address]
-            elif seed.try_at <= now and self._joins_under_way() < JOIN_FANOUT:
+            elif seed.try_at <= now and self._joins_in_progress() < JOIN_FANOUT:
                 # Retry eventually even if the driver never reports a result.
                 seed.try_at = now + STREAM_TIMEOUT
                 if not self._open(PushPull("", (address,)), now):
@@ -274,7 +274,7 @@ class Exchanges:
         seed.failures += 1
         seed.try_at = now + pause * (0.75 + 0.5 * self._rng.random())
 
-    def _reached(self, exchange: PushPull, name: str) -> None:
+    def _seed_reached(self, exchange: PushPull, name: str) -> None:
         address = exchange.addresses[0]
         self._seeds.pop(address, None)
         if len(self._seed_names) < self._config.max_seeds:
@@ -312,7 +312,7 @@ def _hashes_of(entries: Sequence[Entry], count: int) -> tuple[int, ...]:
     return bucket_hashes([(entry.name_hash, entry.claim_hash) for entry in entries], count)
 
 
-def _is_news(ours: Entry, theirs: Claim | None) -> bool:
+def _is_newer(ours: Entry, theirs: Claim | None) -> bool:
     if theirs is None:
         return True
     member = ours.member

@@ -22,7 +22,7 @@ class MemberOrder:
         self._names: list[str] = []
         self._known: dict[str, None] = {}
         self._next = 0
-        self._tidy_at = MIN_LENGTH_TO_TIDY
+        self._prune_at = MIN_LENGTH_TO_TIDY
 
     def __len__(self) -> int:
         return len(self._names)
@@ -31,8 +31,8 @@ class MemberOrder:
         """Insert a member at a random position, unless it is already listed."""
         if name in self._known:
             return
-        if len(self._names) >= self._tidy_at:
-            self._tidy()
+        if len(self._names) >= self._prune_at:
+            self._prune()
         self._known[name] = None
         at = self._rng.randint(0, len(self._names))
         self._names.insert(at, name)
@@ -48,15 +48,15 @@ class MemberOrder:
                 self._next += 1
                 if self._is_candidate(name):
                     return name
-            self._tidy()
+            self._prune()
             self._rng.shuffle(self._names)
             self._next = 0
         return None
 
-    def _tidy(self) -> None:
+    def _prune(self) -> None:
         """Remove the members that are no longer candidates, so that the list does not grow without bound."""
-        had_turn = [name for name in self._names[: self._next] if self._is_candidate(name)]
-        to_come = [name for name in self._names[self._next :] if self._is_candidate(name)]
-        self._names, self._next = had_turn + to_come, len(had_turn)
+        visited = [name for name in self._names[: self._next] if self._is_candidate(name)]
+        remaining = [name for name in self._names[self._next :] if self._is_candidate(name)]
+        self._names, self._next = visited + remaining, len(visited)
         self._known = dict.fromkeys(self._names)
-        self._tidy_at = max(MIN_LENGTH_TO_TIDY, 2 * len(self._names))
+        self._prune_at = max(MIN_LENGTH_TO_TIDY, 2 * len(self._names))

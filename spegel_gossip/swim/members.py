@@ -105,7 +105,7 @@ class MemberTable:
         self._entries = {own.name: self.own}
         self._live: list[str] = []
         self._live_at: dict[str, int] = {}
-        self._ex: dict[str, None] = {}
+        self._ex_members: dict[str, None] = {}
         self._by_address: dict[Address, str] = {}
 
     def __iter__(self) -> Iterator[Entry]:
@@ -128,21 +128,21 @@ class MemberTable:
         Members that died or left at least `silent_age` seconds ago are omitted.
         """
         entries = self._entries
-        living = [self.own, *(entries[name] for name in self._live)]
-        return living + [one for one in self.ex_members if now - one.since_at < silent_age]
+        live = [self.own, *(entries[name] for name in self._live)]
+        return live + [entry for entry in self.ex_members if now - entry.since_at < silent_age]
 
     @property
     def ex_members(self) -> list[Entry]:
         """DEAD and LEFT members, oldest first."""
-        return [self._entries[name] for name in self._ex]
+        return [self._entries[name] for name in self._ex_members]
 
     def latest_ex_members(self, count: int) -> list[Entry]:
         """Return the `count` members that died or left most recently, without scanning the table."""
-        return [self._entries[name] for name in islice(reversed(self._ex), count)]
+        return [self._entries[name] for name in islice(reversed(self._ex_members), count)]
 
     @property
     def has_ex_members(self) -> bool:
-        return bool(self._ex)
+        return bool(self._ex_members)
 
     def at_address(self, address: Address) -> Entry | None:
         """Return the live peer with this address."""
@@ -173,7 +173,7 @@ class MemberTable:
                 entry.since_at = since_at
             if entry.member.record.addresses != claim.record.addresses:
                 if entry is self.own:
-                    self._we_moved(claim.record)
+                    self._reselect_addresses(claim.record)
                 entry.address = self.best_address(claim.record.addresses)
                 entry.is_udp_blocked = False
             entry.member, entry.accuser = member, claim.accuser
@@ -211,9 +211,9 @@ class MemberTable:
         return self._reachable(addresses)[0]
 
     def _reachable(self, addresses: Sequence[Address]) -> Sequence[Address]:
-        return [one for one in addresses if _family(one) in self._families] or addresses
+        return [address for address in addresses if _family(address) in self._families] or addresses
 
-    def _we_moved(self, record: MemberRecord) -> None:
+    def _reselect_addresses(self, record: MemberRecord) -> None:
         """Choose peer addresses again after the local address families changed."""
         self._families = _families(record)
         for entry in self._entries.values():
@@ -225,7 +225,7 @@ class MemberTable:
         if entry is self.own:
             return
         if not entry.member.is_live:
-            self._ex[name] = None
+            self._ex_members[name] = None
             return
         self._live_at[name] = len(self._live)
         self._live.append(name)
@@ -234,7 +234,7 @@ class MemberTable:
 
     def _unindex(self, entry: Entry) -> None:
         name = entry.name
-        self._ex.pop(name, None)
+        self._ex_members.pop(name, None)
         at = self._live_at.pop(name, None)
         if at is None:
             return

@@ -176,10 +176,10 @@ class Prober:
             self._round_at += now - probe.indirect_at
         elif self._round_at <= now:
             return False
-        self._ask_others(probe, now)
+        self._probe_indirectly(probe, now)
         return True
 
-    def _ask_others(self, probe: _Probe, now: float) -> None:
+    def _probe_indirectly(self, probe: _Probe, now: float) -> None:
         probe.indirect_at = None
         target = self._view.table.get(probe.target)
         if target is None or not target.member.is_live:
@@ -238,6 +238,6 @@ class Prober:
         if not rest or self._ex_member_turn % 2:
             return self._rng.choice(recent)
         rest.sort(key=lambda entry: entry.name)
-        entry = next((one for one in rest if one.name > self._ex_member_cursor), rest[0])
+        entry = next((candidate for candidate in rest if candidate.name > self._ex_member_cursor), rest[0])
         self._ex_member_cursor = entry.name
         return entry

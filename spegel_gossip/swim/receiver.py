@@ -41,11 +41,11 @@ class Receiver:
         finally:
             # Process claims first, so that the ack can carry our refutation and a new sender is known before
             # we reply.
-            heard = [self._view.hear(claim, now) for claim in messages if isinstance(claim, Claim)]
-            corrections = [claim for claim in heard if claim is not None]
+            replies = [self._view.hear(claim, now) for claim in messages if isinstance(claim, Claim)]
+            corrections = [claim for claim in replies if claim is not None]
             self._courier.correct(corrections, to=sender, target=sender_name)
             for message in messages:
-                self._answer(message, sender, sender_name, now)
+                self._dispatch(message, sender, sender_name, now)
 
     def receive_from_namesake(self, data: bytes, now: float) -> None:
         """Process a datagram sent under our own name, which may reveal a name conflict."""
@@ -53,13 +53,13 @@ class Receiver:
             if isinstance(message, Claim):
                 self._view.hear_namesake(message, now)
 
-    def _answer(self, message: Message, sender: Address, sender_name: str, now: float) -> None:
+    def _dispatch(self, message: Message, sender: Address, sender_name: str, now: float) -> None:
         match message:
             case Ping(seq, incarnation, note):
-                self._heard_directly(sender_name, incarnation, note, sender, now)
+                self._handle_direct_contact(sender_name, incarnation, note, sender, now)
                 self._courier.ack(seq, to=sender, target=sender_name, now=now)
             case Ack(seq, incarnation, note, time_ms):
-                self._heard_directly(sender_name, incarnation, note, sender, now)
+                self._handle_direct_contact(sender_name, incarnation, note, sender, now)
                 self._prober.acked(seq, sender_name, time_ms, now)
                 self._relays.acked(seq, sender_name, now)
             case Nack(seq):
@@ -69,7 +69,9 @@ class Receiver:
             case Claim():
                 pass  # claims were processed first
 
-    def _heard_directly(self, name: str, incarnation: int, note: bytes, address: Address, now: float) -> None:
+    def _handle_direct_contact(
+        self, name: str, incarnation: int, note: bytes, address: Address, now: float
+    ) -> None:
         entry = self._view.table.get(name)
         if entry is None or entry.state is MemberState.DEAD or entry.member.incarnation != incarnation:
             # Our entry for the sender is out of date, so other entries may be too.

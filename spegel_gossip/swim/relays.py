@@ -17,9 +17,9 @@ NACK_FRACTION = 0.8
 
 @dataclass(slots=True)
 class _Relay:
-    asker: str
-    asker_address: Address
-    asker_seq: int
+    prober: str
+    prober_address: Address
+    prober_seq: int
     target: str
     nack_at: float | None
     expires_at: float
@@ -57,12 +57,12 @@ class Relays:
         relay = self._relays.get(seq)
         if relay is not None and relay.target == sender_name:
             del self._relays[seq]
-            self._courier.ack(relay.asker_seq, to=relay.asker_address, target=relay.asker, now=now)
+            self._courier.ack(relay.prober_seq, to=relay.prober_address, target=relay.prober, now=now)
 
     def next_timer_at(self) -> float | None:
         """Return when the next nack is due or the next ping-req expires."""
         return min(
-            (one.expires_at if one.nack_at is None else one.nack_at for one in self._relays.values()),
+            (relay.expires_at if relay.nack_at is None else relay.nack_at for relay in self._relays.values()),
             default=None,
         )
 
@@ -71,6 +71,8 @@ class Relays:
         for seq, relay in list(self._relays.items()):
             if relay.nack_at is not None and relay.nack_at <= now:
                 relay.nack_at = None
-                self._courier.send(Nack(relay.asker_seq), to=relay.asker_address, target=relay.asker, now=now)
+                self._courier.send(
+                    Nack(relay.prober_seq), to=relay.prober_address, target=relay.prober, now=now
+                )
             if relay.expires_at <= now:
                 del self._relays[seq]

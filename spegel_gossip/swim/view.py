@@ -71,11 +71,11 @@ class View:
         occasionally misses a member, and without this correction the sender would wrongly declare a death. A
         DEAD claim is never returned, because the member concerned may be about to refute it.
         """
-        held = self.table.get(claim.name)
-        if held is not None and supersedes(held.member, claim):
+        known = self.table.get(claim.name)
+        if known is not None and supersedes(known.member, claim):
             is_accusation = claim.state in {MemberState.SUSPECT, MemberState.DEAD}
-            return held.claim(now) if is_accusation and held.state is not MemberState.DEAD else None
-        self._hear(claim, now, spread=True)
+            return known.claim(now) if is_accusation and known.state is not MemberState.DEAD else None
+        self._merge(claim, now, spread=True)
         return None
 
     def hear_push_pull(self, claim: Claim, peer: str, now: float, *, spread: bool) -> None:
@@ -83,7 +83,7 @@ class View:
 
         A joining member learns the whole table this way, and need not gossip it back to the cluster.
         """
-        self._hear(self._downgrade_death(claim, peer), now, spread=spread)
+        self._merge(self._downgrade_death(claim, peer), now, spread=spread)
 
     def suspect(self, name: str, now: float) -> None:
         """Suspect a member after a failed probe."""
@@ -91,17 +91,17 @@ class View:
         if entry is None or not entry.member.is_live:
             return
         accusation = replace(entry.claim(now), state=MemberState.SUSPECT, accuser=self.name)
-        self._hear(accusation, now, spread=True)
+        self._merge(accusation, now, spread=True)
 
     def leave(self, now: float) -> None:
         """Announce that this member is leaving."""
-        self._speak(replace(self.own.claim(now), state=MemberState.LEFT), now)
+        self._announce(replace(self.own.claim(now), state=MemberState.LEFT), now)
 
     def change_record(self, record: MemberRecord, now: float) -> None:
         """Announce a change to the local record. The incarnation is raised and the boot number is kept."""
         claim = self.own.claim(now)
         record = replace(record, boot=claim.record.boot)
-        self._speak(replace(claim, record=record, incarnation=claim.incarnation + 1), now)
+        self._announce(replace(claim, record=record, incarnation=claim.incarnation + 1), now)
 
     def introduce(self, now: float) -> None:
         """Queue the local member's record and state to be gossiped to the cluster."""
@@ -122,7 +122,7 @@ class View:
         for name in self.suspicions.ended(now):
             self._counters.deaths_declared += 1
             death = replace(self.table[name].claim(now), state=MemberState.DEAD, accuser=self.name)
-            self._hear(death, now, spread=True)
+            self._merge(death, now, spread=True)
         if self._reap_at is not None and self._reap_at <= now:
             for entry in self.table.ex_members:
                 if now - entry.since_at >= self._config.tombstone_drop_age:
@@ -138,9 +138,9 @@ class View:
             return replace(claim, state=MemberState.SUSPECT, accuser=peer, age=0.0)
         return claim
 
-    def _hear(self, claim: Claim, now: float, *, spread: bool) -> None:
+    def _merge(self, claim: Claim, now: float, *, spread: bool) -> None:
         if claim.name == self.name:
-            self._hear_of_ourselves(claim, now)
+            self._handle_claim_about_self(claim, now)
             return
         entry = self.table.get(claim.name)
         if entry is None:
@@ -168,7 +168,7 @@ class View:
             return None
         entry = self.table.put(claim, now)
         self._counters.claims_accepted += 1
-        self._time_suspicion(claim, old, now)
+        self._update_suspicion_timer(claim, old, now)
         for event in _events(old, entry.member, claim.accuser):
             self._outbox.tell(event)
         if entry.member.is_live:
@@ -191,20 +191,20 @@ class View:
         self.queue.discard(oldest.name)
         return True
 
-    def _time_suspicion(self, claim: Claim, old: Member | None, now: float) -> None:
+    def _update_suspicion_timer(self, claim: Claim, old: Member | None, now: float) -> None:
         if claim.state is not MemberState.SUSPECT:
             self.suspicions.end(claim.name)
         elif claim.name not in self.suspicions or old is None or old.incarnation != claim.incarnation:
             self._counters.suspicions += 1
             self.suspicions.begin(claim.name, accuser=claim.accuser, n=self.table.n, now=now)
 
-    def _hear_of_ourselves(self, claim: Claim, now: float) -> None:
+    def _handle_claim_about_self(self, claim: Claim, now: float) -> None:
         if not supersedes(claim, self.own.member):
             return
-        mine = self.own.claim(now)
-        is_foreign = claim.record.boot != mine.record.boot
-        is_elsewhere = not set(claim.record.addresses) & set(mine.record.addresses)
-        if is_foreign and is_elsewhere and claim.state in {MemberState.ALIVE, MemberState.SUSPECT}:
+        local = self.own.claim(now)
+        is_other_boot = claim.record.boot != local.record.boot
+        has_other_addresses = not set(claim.record.addresses) & set(local.record.addresses)
+        if is_other_boot and has_other_addresses and claim.state in {MemberState.ALIVE, MemberState.SUSPECT}:
             # Report the conflict without refuting the claim. We reclaim the name once the other process is
             # gone. See deviation 2 in the package docstring.
             self._report_conflict(claim.record, now)
@@ -212,16 +212,16 @@ class View:
             self._outbox.send(Datagram(codec.encode_packed_claim(self.own.packed, 0.0), address, self.name))
             return
         self._conflicts.ended(claim.record.addresses[0])
-        incarnation = max(claim.incarnation, mine.incarnation) + 1
-        boot = max(mine.record.boot, claim.record.boot + 1) if is_foreign else mine.record.boot
+        incarnation = max(claim.incarnation, local.incarnation) + 1
+        boot = max(local.record.boot, claim.record.boot + 1) if is_other_boot else local.record.boot
         if incarnation >= INCARNATION_LIMIT or boot >= INCARNATION_LIMIT:
             return  # the claim is forged, and peers would reject the higher number needed to refute it
         self._counters.refutations += 1
-        if not is_foreign:
+        if not is_other_boot:
             self.health.change(1)
-        if boot != mine.record.boot:
+        if boot != local.record.boot:
             self._outbox.tell(BootRaised(boot))
-        self._speak(replace(mine, record=replace(mine.record, boot=boot), incarnation=incarnation), now)
+        self._announce(replace(local, record=replace(local.record, boot=boot), incarnation=incarnation), now)
 
     def hear_namesake(self, claim: Claim, now: float) -> None:
         """Handle a claim sent by another process that uses the local member's name.
@@ -229,9 +229,9 @@ class View:
         The older process learns of the conflict by gossip. The newer process can only learn of it from this
         direct message, because other members discard the older process's claims as outdated.
         """
-        mine = self.own.member.record
-        is_elsewhere = not set(claim.record.addresses) & set(mine.addresses)
-        if claim.name == mine.name and claim.record.boot != mine.boot and is_elsewhere:
+        local = self.own.member.record
+        has_other_addresses = not set(claim.record.addresses) & set(local.addresses)
+        if claim.name == local.name and claim.record.boot != local.boot and has_other_addresses:
             self._report_conflict(claim.record, now)
 
     def _report_conflict(self, record: MemberRecord, now: float) -> None:
@@ -241,7 +241,7 @@ class View:
         self._counters.name_conflicts += 1
         self._outbox.tell(NameConflicted(self.name, conflict.address, conflict.boot))
 
-    def _speak(self, claim: Claim, now: float) -> None:
+    def _announce(self, claim: Claim, now: float) -> None:
         self._disseminate(self.table.put(claim, now), now)
 
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 _Content = TypeVar("_Content")
 
 
-def _write_whole(path: Path, content: bytes, *, flags: int = os.O_TRUNC, mode: int = 0o666) -> None:
+def _write_and_sync(path: Path, content: bytes, *, flags: int = os.O_TRUNC, mode: int = 0o666) -> None:
     """Write and fsync a file, and remove it on failure."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | flags, mode)
     try:
@@ -35,7 +35,7 @@ def replace_file(path: Path, content: bytes, *, is_due: Callable[[], bool] = lam
         OSError: the write failed. The old file is unchanged.
     """
     temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
-    _write_whole(temporary, content)
+    _write_and_sync(temporary, content)
     try:
         if is_due():
             temporary.replace(path)
@@ -53,7 +53,7 @@ def write_new_file(path: Path, content: bytes) -> None:
         FileExistsError: the path exists.
         OSError: the write failed. No partial file is left.
     """
-    _write_whole(path, content, flags=os.O_EXCL, mode=0o600)
+    _write_and_sync(path, content, flags=os.O_EXCL, mode=0o600)
 
 
 def sync_directory(path: str | Path) -> None:

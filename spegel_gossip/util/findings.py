@@ -163,10 +163,12 @@ def in_order(findings: Iterable[Finding]) -> list[Finding]:
 
     A check that has a warning or failure keeps no OK finding. Any other check keeps only its first.
     """
-    ordered = sorted(findings, key=lambda one: (_WORST_FIRST.index(one.level), _ORDER.index(one.check)))
+    ordered = sorted(
+        findings, key=lambda finding: (_WORST_FIRST.index(finding.level), _ORDER.index(finding.check))
+    )
     kept: list[Finding] = []
     for finding in ordered:
-        if finding.level is not Level.OK or finding.check not in {one.check for one in kept}:
+        if finding.level is not Level.OK or finding.check not in {earlier.check for earlier in kept}:
             kept.append(finding)
     return kept
 

@@ -90,8 +90,8 @@ class Inotify:
         os.close(self._descriptor)
 
 
-def _checked(result: int, what: str) -> int:
+def _checked(result: int, filename: str) -> int:
     if result < 0:
         number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), what)
+        raise OSError(number, os.strerror(number), filename)
     return int(result)

@@ -54,7 +54,7 @@ class TextFileError(SpegelGossipError, ValueError):
 
 def byte_order_mark(raw: bytes) -> tuple[bytes, str]:
     """Return a file's byte-order mark and its encoding, which defaults to UTF-8."""
-    return next((one for one in _MARKS if raw.startswith(one[0])), (b"", "utf-8"))
+    return next((entry for entry in _MARKS if raw.startswith(entry[0])), (b"", "utf-8"))
 
 
 def decode_text(raw: bytes) -> str:
@@ -82,14 +82,14 @@ def parse_toml(text: str) -> dict[str, Any]:
     Raises:
         TextFileError: the document is invalid, or nested deeply enough to exhaust memory or the stack.
     """
-    _check_shape(text)
+    _check_limits(text)
     try:
         return tomllib.loads(text, parse_float=str)
     except tomllib.TOMLDecodeError as exc:
         raise TextFileError(f"is not TOML ({exc}): correct it") from exc
 
 
-def _check_shape(text: str) -> None:
+def _check_limits(text: str) -> None:
     """Reject TOML that is nested too deeply, or has overlong or non-ASCII text outside quotes.
 
     tomllib has no limits of its own. It recurses into brackets, and stores every prefix of a dotted key.

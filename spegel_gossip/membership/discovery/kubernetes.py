@@ -74,10 +74,10 @@ def configure_in_cluster(configuration: Configuration) -> None:
         ConfigException: no credentials were found, for example outside a pod.
     """
     load_incluster_config(configuration)  # type: ignore[no-untyped-call]  # ships no types
-    use_environments_proxy(configuration)
+    use_proxy_from_environment(configuration)
 
 
-def use_environments_proxy(configuration: Configuration) -> None:
+def use_proxy_from_environment(configuration: Configuration) -> None:
     """Choose the proxy as Go clients do. The Python client ignores CIDR ranges in NO_PROXY."""
     configuration.proxy = Proxies().proxy_of(configuration.host)
     configuration.no_proxy = ""
@@ -152,7 +152,7 @@ class KubernetesSeeds:
         while not self._closing.is_set():
             before = self._known
             try:
-                self._follow()
+                self._list_and_watch()
                 back_off, was_failing = self._first_back_off, False
             except _FAILURES as exc:
                 self._problem = f"cannot query the API server: {_describe(exc)}"
@@ -170,7 +170,7 @@ class KubernetesSeeds:
             self._closing.wait(back_off * self._rng.uniform(0.5, 1.5))
             back_off = min(2 * back_off, LONGEST_BACK_OFF)
 
-    def _follow(self) -> None:
+    def _list_and_watch(self) -> None:
         """List the EndpointSlices, then apply watch events until the watch ends."""
         configuration = Configuration()
         # We retry ourselves. urllib3's retries would triple the time to notice dropped packets.
@@ -261,7 +261,7 @@ class EndpointSlices:
     @property
     def addresses(self) -> tuple[Address, ...]:
         """The unique addresses of all slices."""
-        found = dict.fromkeys(address for each in self._slices.values() for address in each)
+        found = dict.fromkeys(address for addresses in self._slices.values() for address in addresses)
         return tuple(found)[:MAX_ADDRESSES]
 
     def read_list_untrusted(self, body: bytes) -> str:
@@ -337,8 +337,8 @@ def _name_of(item: object) -> str | None:
     return _text(item.get("metadata"), "name") or None
 
 
-def _text(holder: object, key: str) -> str:
-    value = holder.get(key) if isinstance(holder, dict) else None
+def _text(mapping: object, key: str) -> str:
+    value = mapping.get(key) if isinstance(mapping, dict) else None
     return value if isinstance(value, str) else ""
 
 

@@ -125,7 +125,7 @@ class Seeds:
             async with trio.open_nursery() as nursery:
                 for source in self._sources:
                     nursery.start_soon(self._query, source, found)
-        addresses = [one for source in self._sources for one in found.get(source.name, ())]
+        addresses = [address for source in self._sources for address in found.get(source.name, ())]
         unique = tuple(dict.fromkeys(addresses))
         SEEDS.set(len(unique))
         return unique

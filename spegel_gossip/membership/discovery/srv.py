@@ -85,6 +85,6 @@ class SrvSeeds:
 
         resolver = Resolver(configure=not self._servers)
         if self._servers:
-            resolver.nameservers = [Do53Nameserver(one.host, one.port) for one in self._servers]
+            resolver.nameservers = [Do53Nameserver(server.host, server.port) for server in self._servers]
         resolver.timeout = SERVER_TIMEOUT
         return resolver

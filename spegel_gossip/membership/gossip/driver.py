@@ -100,7 +100,7 @@ class Gossip:
         self._credentials = credentials
         self._datagrams = datagrams
         self._client = client
-        self._memory = memory
+        self._member_cache = memory
         self._find_seeds = find_seeds
         self._on_event = on_event
         self._clock = clock
@@ -108,25 +108,25 @@ class Gossip:
         self._gc_freezer = GcFreezer()
         self._nursery: trio.Nursery | None = None
         self._seeds: Sequence[Address] = ()
-        self._is_settling = False
+        self._is_flushing = False
         self._sleeps_until = inf
         self._wake = trio.Event()
         self._left = trio.Event()
-        self._streams = Streams(self._engine, client, self._event_log, self._settle)
+        self._streams = Streams(self._engine, client, self._event_log, self._flush)
         self._tcp_watch = TcpWatch(
             self._probe,
             rng=rng,
             peer_of=self._alive_peer,
             on_blocked=self._event_log.tcp_blocked,
-            on_open=self._event_log.tcp_recovered,
+            on_recovered=self._event_log.tcp_recovered,
         )
         self._inbound = InboundCheck(partial(request_connect_back, client), self._sample_peers)
         self._source_hosts: BoundedTable[str, str] = BoundedTable(MAX_WATCHED)
         server.route(CONNECT_BACK_PATH, partial(serve_connect_back, client, self._known_peer))
         client.on_unreachable = self._tcp_watch.request_failed
         datagrams.handle(DatagramKind.GOSSIP, self._receive)
-        server.route(PUSH_PULL_PATH, self._streams.answer_push_pull)
-        server.route(PING_PATH, self._streams.answer_ping)
+        server.route(PUSH_PULL_PATH, self._streams.serve_push_pull)
+        server.route(PING_PATH, self._streams.serve_ping)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled. Reports as started once seed discovery has begun."""
@@ -138,9 +138,9 @@ class Gossip:
                 self._nursery = nursery
                 stack.callback(setattr, self, "_nursery", None)
                 self._engine.start(trio.current_time())
-                self._settle()
+                self._flush()
                 nursery.start_soon(self._event_log.run)
-                nursery.start_soon(self._memory.run, self.addresses_of_others, self._rng)
+                nursery.start_soon(self._member_cache.run, self.addresses_of_others, self._rng)
                 nursery.start_soon(self._tcp_watch.run)
                 nursery.start_soon(self._inbound.run, self._rng)
                 nursery.start_soon(
@@ -148,7 +148,7 @@ class Gossip:
                     self._discover_seeds,
                     self._join,
                     lambda: self._engine.n == 1,
-                    self._memory,
+                    self._member_cache,
                     self._rng,
                     lambda: self._event_log.seeds_unreachable(self.seed_failures()),
                 )
@@ -158,7 +158,7 @@ class Gossip:
     async def leave(self) -> None:
         """Announce our departure, waiting at most `LEAVE_TIMEOUT`. `run` must still be running."""
         self._engine.leave(trio.current_time())
-        self._settle()
+        self._flush()
         with trio.move_on_after(LEAVE_TIMEOUT):
             await self._left.wait()
 
@@ -169,7 +169,7 @@ class Gossip:
     def change_record(self, record: MemberRecord) -> None:
         """Announce a change of this node's addresses, zone or version."""
         self._engine.change_record(record, trio.current_time())
-        self._settle()
+        self._flush()
 
     @property
     def own(self) -> Member:
@@ -244,7 +244,7 @@ class Gossip:
                 self.own.name, self.details(), self._tcp_watch.failures(), self._engine.conflicts
             ),
             *self._inbound.findings(self.own.record.addresses),
-            *rejection_findings(self._credentials.strangers),
+            *rejection_findings(self._credentials.rejected_peers),
         ]
 
     def status(self) -> GossipStatus:
@@ -265,18 +265,18 @@ class Gossip:
             self._engine.set_clock(self._clock(), now)
             self._engine.receive_datagram(body, sender.address, sender.name, now)
         finally:
-            self._settle()
+            self._flush()
 
-    def _settle(self) -> None:
+    def _flush(self) -> None:
         """Process all pending output of the engine, and reschedule the engine's timer."""
-        if self._is_settling:
+        if self._is_flushing:
             return  # re-entered from `on_event`; the outer call drains the effects
-        self._is_settling = True
+        self._is_flushing = True
         try:
             while self._apply_effects():
                 pass
         finally:
-            self._is_settling = False
+            self._is_flushing = False
         next_at = self._engine.next_timer_at()
         if next_at is not None and next_at < self._sleeps_until:
             self._wake.set()
@@ -298,19 +298,19 @@ class Gossip:
         match event:
             case BootRaised(boot):
                 self._credentials.boot = boot
-                self._memory.remember_boot(boot)
+                self._member_cache.save_boot(boot)
             case ClockDiffers(member, seconds):
                 self._client.set_clock_offset(member.name, seconds)
             case MemberJoined(member):
-                self._memory.changed()
+                self._member_cache.changed()
                 self._gc_freezer.grown_to(self._engine.n)
                 self._tcp_watch.joined(member.name)
                 self._inbound.has_joined.set()
-                self._credentials.strangers.joined(member.name)
+                self._credentials.rejected_peers.joined(member.name)
             case MemberUpdated(member):
                 self._tcp_watch.forget(member.name)  # its addresses may have changed
             case MemberDied(member) | MemberLeft(member):
-                self._memory.changed()
+                self._member_cache.changed()
                 self._tcp_watch.forget(member.name)
             case _:
                 pass
@@ -325,7 +325,7 @@ class Gossip:
             with trio.move_on_at(self._sleeps_until):
                 await self._wake.wait()
             self._engine.handle_timer(trio.current_time())
-            self._settle()
+            self._flush()
 
     async def _discover_seeds(self) -> Sequence[Address]:
         self._seeds = await self._find_seeds()
@@ -333,7 +333,7 @@ class Gossip:
 
     def _join(self, seeds: Sequence[Address]) -> None:
         self._engine.join(seeds, trio.current_time())
-        self._settle()
+        self._flush()
 
     async def _probe(self, peer: Peer) -> TcpFailure | None:
         failure = await probe_tcp(self._client, peer)
@@ -343,7 +343,7 @@ class Gossip:
         return replace(failure, source_host=source)
 
     def _sample_peers(self, count: int) -> list[Peer]:
-        alive = [one.name for one in self.members() if one.state is MemberState.ALIVE]
+        alive = [member.name for member in self.members() if member.state is MemberState.ALIVE]
         names = [name for name in alive if name != self._credentials.name]
         return list(filter(None, map(self._alive_peer, self._rng.sample(names, min(count, len(names))))))
 

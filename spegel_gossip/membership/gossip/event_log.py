@@ -145,7 +145,7 @@ class EventLog:
 
     def seeds_unreachable(self, failures: Sequence[SeedFailure]) -> None:
         """Warn that no seed is reachable. The warning is repeated only if the errors change."""
-        reasons = {one.seed: one.reason for one in failures[:MAX_NAMED]}
+        reasons = {failure.seed: failure.reason for failure in failures[:MAX_NAMED]}
         if reasons and reasons != self._unreached:
             log.warning(
                 "no seed is reachable; running alone and retrying",
@@ -156,7 +156,9 @@ class EventLog:
 
     def push_pull_failed(self, peer: str, addresses: Sequence[Address], reason: str) -> None:
         """Log a failed table exchange at debug level, because it repeats often while a seed is down."""
-        log.debug("push-pull failed", peer=peer, addresses=[str(one) for one in addresses], reason=reason)
+        log.debug(
+            "push-pull failed", peer=peer, addresses=[str(address) for address in addresses], reason=reason
+        )
 
     async def run(self) -> None:
         """Write the batched log lines periodically, until cancelled."""

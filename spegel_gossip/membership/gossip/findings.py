@@ -7,7 +7,7 @@ from itertools import islice
 from statistics import median, median_high, median_low
 
 from spegel_gossip.membership.gossip.tcp_watch import TcpFailure, TcpFault
-from spegel_gossip.net.wire.credentials import Mismatch, Strangers
+from spegel_gossip.net.wire.credentials import Mismatch, RejectedPeers
 from spegel_gossip.swim.introspection import MemberDetail, NameConflict
 from spegel_gossip.swim.member import MemberState
 from spegel_gossip.swim.prober import UDP_BLOCKED_AFTER
@@ -35,22 +35,22 @@ def membership_findings(
     conflicts: Sequence[NameConflict],
 ) -> Iterator[Finding]:
     others = [detail for detail in details if detail.member.name != own_name]
-    living = [detail for detail in others if detail.member.is_live]
-    if living:
-        yield from _over_tcp(living, failures)
-        yield _over_udp(living)
-    yield _dead(died(details), living)
+    live = [detail for detail in others if detail.member.is_live]
+    if live:
+        yield from _over_tcp(live, failures)
+        yield _over_udp(live)
+    yield _dead(died(details), live)
     yield _name_conflicts(own_name, conflicts)
-    yield _clocks(living)
+    yield _clocks(live)
 
 
-def rejection_findings(strangers: Strangers) -> Iterator[Finding]:
+def rejection_findings(rejected_peers: RejectedPeers) -> Iterator[Finding]:
     """Report recently rejected peers, grouped by the reason."""
-    recent = strangers.recent(REJECTION_INTERVAL)
+    recent = rejected_peers.recent(REJECTION_INTERVAL)
     if not recent:
         yield Check.CLUSTER_KEY.ok("no peer was rejected for its cluster key or cluster name")
     for mismatch in Mismatch:
-        names = [stranger.name for stranger in recent if stranger.mismatch is mismatch]
+        names = [peer.name for peer in recent if peer.mismatch is mismatch]
         if names:
             # Only a warning, because unauthenticated traffic can trigger it.
             differs = str(mismatch) if len(names) == 1 else mismatch.replace("has", "have", 1)
@@ -61,28 +61,30 @@ def rejection_findings(strangers: Strangers) -> Iterator[Finding]:
             )
 
 
-def _over_tcp(living: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> Iterator[Finding]:
+def _over_tcp(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> Iterator[Finding]:
     if not failures:
-        yield Check.PEER_TCP.ok(_ok_summary(living, "respond over TCP"))
-    mute = {detail.member.name for detail in living if detail.missed_acks >= UDP_BLOCKED_AFTER}
+        yield Check.PEER_TCP.ok(_ok_summary(live, "respond over TCP"))
+    udp_silent = {detail.member.name for detail in live if detail.missed_acks >= UDP_BLOCKED_AFTER}
     by_symptom: dict[str, list[TcpFailure]] = {}
-    for failure in sorted(failures, key=lambda one: (list(TcpFault).index(one.fault), one.member)):
+    for failure in sorted(
+        failures, key=lambda failure: (list(TcpFault).index(failure.fault), failure.member)
+    ):
         by_symptom.setdefault(failure.symptom, []).append(failure)
     for symptom, failing in islice(by_symptom.items(), MAX_TCP_FINDINGS):
         first, names = failing[0], some_of([failure.member for failure in failing])
         if len(failing) > 1:
             summary = f"{names} respond over UDP but not TCP"
-        elif first.member in mute:
+        elif first.member in udp_silent:
             summary = f"{names} is alive but responds over neither UDP nor TCP at {first.address}"
         else:
             summary = f"{names} is unreachable over TCP at {first.address}"
         yield Check.PEER_TCP.fail(f"{summary}: {symptom}", first.remedy(names))
 
 
-def _over_udp(living: Sequence[MemberDetail]) -> Finding:
-    blocked = [detail for detail in living if detail.is_udp_blocked]
+def _over_udp(live: Sequence[MemberDetail]) -> Finding:
+    blocked = [detail for detail in live if detail.is_udp_blocked]
     if not blocked:
-        return Check.PEER_UDP.ok(_ok_summary(living, "respond over UDP"))
+        return Check.PEER_UDP.ok(_ok_summary(live, "respond over UDP"))
     names, address = some_of(_names(blocked)), blocked[0].address
     where = (
         f"responds over TCP but not UDP at {address}" if len(blocked) == 1 else "respond over TCP but not UDP"
@@ -95,30 +97,32 @@ def _over_udp(living: Sequence[MemberDetail]) -> Finding:
 
 def died(details: Sequence[MemberDetail]) -> list[MemberDetail]:
     """Return the dead members, except those whose address a live member now uses."""
-    in_use = {one.address for one in details if one.member.is_live}
-    return [one for one in details if one.member.state is MemberState.DEAD and one.address not in in_use]
+    in_use = {detail.address for detail in details if detail.member.is_live}
+    return [
+        detail
+        for detail in details
+        if detail.member.state is MemberState.DEAD and detail.address not in in_use
+    ]
 
 
-def _dead(dead: Sequence[MemberDetail], living: Sequence[MemberDetail]) -> Finding:
+def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding:
     if not dead:
-        return Check.MEMBERS.ok(_ok_summary(living, "are alive"))
+        return Check.MEMBERS.ok(_ok_summary(live, "are alive"))
     latest = min(dead, key=lambda detail: detail.state_age)
     # Much older failures are unrelated to the latest one.
-    together = [one for one in dead if one.state_age - latest.state_age < DEATH_WARNING_INTERVAL]
-    if len(together) > 1 and not living:
+    related = [detail for detail in dead if detail.state_age - latest.state_age < DEATH_WARNING_INTERVAL]
+    if len(related) > 1 and not live:
         # It is more likely that this node is isolated than that all others died.
         return Check.MEMBERS.fail(
-            f"no other member responds: {some_of(_names(together))}",
+            f"no other member responds: {some_of(_names(related))}",
             f"open UDP and TCP {latest.address.port} both ways between this node and the others",
             cause="no other member responds",
             age=latest.state_age,
         )
     # With no live peer this node may be the isolated one, so the warning does not expire.
-    recent = _names(detail for detail in dead if detail.state_age < DEATH_WARNING_INTERVAL or not living)
+    recent = _names(detail for detail in dead if detail.state_age < DEATH_WARNING_INTERVAL or not live)
     if not recent:
-        return Check.MEMBERS.ok(
-            f"{_ok_summary(living, 'are alive')}; dead for hours: {some_of(_names(dead))}"
-        )
+        return Check.MEMBERS.ok(f"{_ok_summary(live, 'are alive')}; dead for hours: {some_of(_names(dead))}")
     return Check.MEMBERS.warn(
         f"{some_of(recent)} stopped responding",
         f"check that the node is running, and that UDP and TCP are open to {latest.address}; ignore this if "
@@ -138,10 +142,10 @@ def _name_conflicts(own_name: str, conflicts: Iterable[NameConflict]) -> Finding
     )
 
 
-def _clocks(living: Sequence[MemberDetail]) -> Finding:
-    offsets = {one.member.name: one.clock_offset for one in living if one.clock_offset is not None}
-    off = {name: offset for name, offset in offsets.items() if abs(offset) >= CLOCK_TOLERANCE}
-    if not off:
+def _clocks(live: Sequence[MemberDetail]) -> Finding:
+    offsets = {detail.member.name: detail.clock_offset for detail in live if detail.clock_offset is not None}
+    skewed = {name: offset for name, offset in offsets.items() if abs(offset) >= CLOCK_TOLERANCE}
+    if not skewed:
         return Check.CLOCK.ok("no clock skew with other nodes was detected")
     # With an interpolated median, the two correct nodes out of three would blame themselves.
     low, high = median_low(offsets.values()), median_high(offsets.values())
@@ -152,11 +156,11 @@ def _clocks(living: Sequence[MemberDetail]) -> Finding:
             "synchronise this node's clock with NTP",
             cause="the node's clock differs from the other nodes' clocks",
         )
-    name, offset = next(iter(off.items()))
-    also = "" if len(off) == 1 else f" (other nodes with clock skew: {len(off) - 1})"
+    name, offset = next(iter(skewed.items()))
+    also = "" if len(skewed) == 1 else f" (other nodes with clock skew: {len(skewed) - 1})"
     return Check.CLOCK.warn(
         f"the clock of {name} is {_offset(offset)} this node's{also}",
-        f"synchronise the clocks of {some_of(list(off))} and this node with NTP",
+        f"synchronise the clocks of {some_of(list(skewed))} and this node with NTP",
         cause=f"clock skew with {name}",
     )
 
@@ -174,5 +178,5 @@ def _names(members: Iterable[MemberDetail]) -> list[str]:
     return sorted(detail.member.name for detail in members)
 
 
-def _ok_summary(living: Sequence[MemberDetail], what: str) -> str:
-    return f"all peers {what}: {some_of(_names(living))}" if living else "there is no other member"
+def _ok_summary(live: Sequence[MemberDetail], predicate: str) -> str:
+    return f"all peers {predicate}: {some_of(_names(live))}" if live else "there is no other member"

@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.membership.gossip.tcp_watch import VERDICT_TIMEOUT, TcpFailure, TcpFault, probe_tcp
+from spegel_gossip.membership.gossip.tcp_watch import CHECK_TIMEOUT, TcpFailure, TcpFault, probe_tcp
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
@@ -75,7 +75,7 @@ class InboundCheck:
             if (result := await self._request(peer)) is not None:
                 results.append(result)
 
-        with trio.move_on_after(VERDICT_TIMEOUT):
+        with trio.move_on_after(CHECK_TIMEOUT):
             for group in (peers[:1], peers[1:] or peers):
                 async with trio.open_nursery() as nursery:
                     for peer in group:
@@ -92,7 +92,7 @@ class InboundCheck:
         source = self._failures[0].source_host
         if source in {address.host for address in advertised}:
             source = ""
-        names = some_of(sorted({one.member for one in self._failures}))
+        names = some_of(sorted({result.member for result in self._failures}))
         failure = TcpFailure("this node", advertised[0], fault, "", source)
         # An unconfirmed failure may be the fault of that one peer.
         report = Check.PEER_TCP.fail if len(self._failures) > 1 else Check.PEER_TCP.warn
@@ -109,7 +109,7 @@ async def request_connect_back(client: PeerClient, peer: Peer) -> ConnectBack | 
     Return None if the peer is unreachable, does not know this node yet, or runs an older release.
     """
     try:
-        response = await client.call(peer, "POST", CONNECT_BACK_PATH, body=b"", timeout=VERDICT_TIMEOUT)
+        response = await client.call(peer, "POST", CONNECT_BACK_PATH, body=b"", timeout=CHECK_TIMEOUT)
     except WireError:
         return None
     match response.status, response.body[:256].decode(errors="replace").split():

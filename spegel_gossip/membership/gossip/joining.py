@@ -24,12 +24,12 @@ from spegel_gossip.util.durable import Memory
 
 log = structlog.get_logger(__name__)
 
-MEMORY_FILE = "members.json"
+CACHE_FILE = "members.json"
 
-MAX_REMEMBERED = 256
+MAX_CACHED_ADDRESSES = 256
 """Maximum number of cached member addresses. This is enough to rejoin a cluster of any size."""
 
-MAX_MEMORY_BYTES = 256 * 1024
+MAX_CACHE_BYTES = 256 * 1024
 
 SEEDS_INTERVAL = (15.0, 60.0)
 """Minimum and maximum seconds between seed lookups. Lookups continue after joining, to heal partitions."""
@@ -37,13 +37,13 @@ SEEDS_INTERVAL = (15.0, 60.0)
 ISOLATED_SEEDS_INTERVAL = (1.0, 15.0)
 """Initial and maximum seconds between seed lookups while this node has no peers."""
 
-REMEMBERED_SEEDS = 16
+CACHED_SEEDS = 16
 """Number of cached addresses that are tried along with the seeds while this node has no peers."""
 
-REMEMBER_DELAY = 2.0
+SAVE_DELAY = 2.0
 """Seconds between a membership change and saving the cache, so that a burst of joins causes one write."""
 
-REMEMBER_INTERVAL = 30.0
+SAVE_INTERVAL = 30.0
 """Minimum seconds between writes of the cache."""
 
 ATTEMPTS_BEFORE_WARNING = 3
@@ -57,8 +57,8 @@ class MemberCache:
 
     def __init__(self, state_dir: Path) -> None:
         self._file = Memory(
-            state_dir / MEMORY_FILE,
-            max_bytes=MAX_MEMORY_BYTES,
+            state_dir / CACHE_FILE,
+            max_bytes=MAX_CACHE_BYTES,
             loss="after a restart, this node can find its peers only through its seeds",
         )
         # The event loop and a worker thread write through the same temporary file.
@@ -71,17 +71,17 @@ class MemberCache:
 
         `now` is the Unix time in seconds. The result is always higher than the previously saved number.
         """
-        self.remember_boot(max(round(now * 1000), self.boot + 1))
+        self.save_boot(max(round(now * 1000), self.boot + 1))
         return self.boot
 
-    def remember_boot(self, boot: int) -> None:
+    def save_boot(self, boot: int) -> None:
         """Save this run's boot number, so that the next run's is higher even if the clock moves back."""
         self.boot = boot
         self._write()
 
-    def remember(self, addresses: Sequence[Address]) -> None:
+    def save_addresses(self, addresses: Sequence[Address]) -> None:
         """Save member addresses to the cache file. This blocks on disk I/O."""
-        self.addresses = tuple(addresses[:MAX_REMEMBERED])
+        self.addresses = tuple(addresses[:MAX_CACHED_ADDRESSES])
         self._write()
 
     def changed(self) -> None:
@@ -92,19 +92,22 @@ class MemberCache:
         """Save a sample of the members' addresses after each change, until cancelled."""
         while True:
             await self._has_changed.wait()
-            await trio.sleep(REMEMBER_DELAY)
+            await trio.sleep(SAVE_DELAY)
             self._has_changed = trio.Event()
             known = addresses()
             if not known:
                 continue  # stale addresses are better than none
-            chosen = rng.sample(known, min(MAX_REMEMBERED, len(known)))
-            await trio.to_thread.run_sync(self.remember, chosen)
-            await trio.sleep(REMEMBER_INTERVAL)
+            chosen = rng.sample(known, min(MAX_CACHED_ADDRESSES, len(known)))
+            await trio.to_thread.run_sync(self.save_addresses, chosen)
+            await trio.sleep(SAVE_INTERVAL)
 
     def _write(self) -> None:
         with self._writing:
             # Read under the lock, so that the last writer saves the newest values.
-            content = {"boot": self.boot, "addresses": [[one.host, one.port] for one in self.addresses]}
+            content = {
+                "boot": self.boot,
+                "addresses": [[address.host, address.port] for address in self.addresses],
+            }
             self._file.write(json.dumps(content).encode())
 
 
@@ -117,7 +120,9 @@ def _parse_untrusted(data: bytes) -> tuple[int, tuple[Address, ...]]:
     try:
         content = json.loads(data)
         boot = content["boot"]
-        addresses = tuple(Address.make(host, port) for host, port in content["addresses"][:MAX_REMEMBERED])
+        addresses = tuple(
+            Address.make(host, port) for host, port in content["addresses"][:MAX_CACHED_ADDRESSES]
+        )
     except (KeyError, TypeError, AttributeError, RecursionError, ConfigError) as exc:
         raise ValueError(f"invalid member cache: {exc!r}") from exc
     if not isinstance(boot, int) or not 0 <= boot < INCARNATION_LIMIT - 1:
@@ -129,7 +134,7 @@ async def run_joining(
     find_seeds: FindSeeds,
     join: Callable[[Sequence[Address]], None],
     is_alone: Callable[[], bool],
-    memory: MemberCache,
+    cache: MemberCache,
     rng: random.Random,
     on_isolated: Callable[[], None] = lambda: None,
 ) -> None:
@@ -142,16 +147,16 @@ async def run_joining(
     backoff = shortest
     attempts = 0
     # A restarted node must not wait for DNS.
-    remembered = _sample(memory, rng)
-    join(remembered)
+    cached = _sample(cache, rng)
+    join(cached)
     while True:
         seeds = await find_seeds()
         attempts = attempts + 1 if is_alone() else 0
         if attempts >= ATTEMPTS_BEFORE_WARNING:
             on_isolated()
-        join([*seeds, *remembered] if is_alone() else seeds)
+        join([*seeds, *cached] if is_alone() else seeds)
         # Resample, because the previous addresses may all be stale.
-        remembered = _sample(memory, rng)
+        cached = _sample(cache, rng)
         if is_alone():
             await trio.sleep(backoff * rng.uniform(0.75, 1.25))
             backoff = min(longest, 2 * backoff)
@@ -160,8 +165,8 @@ async def run_joining(
             await trio.sleep(rng.uniform(*SEEDS_INTERVAL))
 
 
-def _sample(memory: MemberCache, rng: random.Random) -> list[Address]:
-    return rng.sample(memory.addresses, min(REMEMBERED_SEEDS, len(memory.addresses)))
+def _sample(cache: MemberCache, rng: random.Random) -> list[Address]:
+    return rng.sample(cache.addresses, min(CACHED_SEEDS, len(cache.addresses)))
 
 
 @dataclass(frozen=True, slots=True)

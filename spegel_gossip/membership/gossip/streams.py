@@ -30,7 +30,7 @@ PUSH_PULL_PATH = "/gossip/push-pull"
 PUSH_PULL_TIMEOUT = 10.0
 """Timeout in seconds for each of the two requests of a push-pull (memberlist's TCPTimeout)."""
 
-MAX_ANSWERS = 16
+MAX_SERVED_PUSH_PULLS = 16
 """Maximum number of push-pull requests served concurrently.
 
 At 5,000 members a response can reach 500 kB, and thousands of nodes contact the same seed when a cluster
@@ -47,13 +47,13 @@ class Streams:
     """Runs the TCP exchanges that the engine requests, and serves the exchanges that peers start."""
 
     def __init__(
-        self, engine: Swim, client: PeerClient, event_log: EventLog, settle: Callable[[], None]
+        self, engine: Swim, client: PeerClient, event_log: EventLog, flush: Callable[[], None]
     ) -> None:
         self._engine = engine
         self._client = client
         self._event_log = event_log
-        self._settle = settle
-        self._answering = trio.CapacityLimiter(MAX_ANSWERS)
+        self._flush = flush
+        self._serving = trio.CapacityLimiter(MAX_SERVED_PUSH_PULLS)
         self._log_failed = RateLimitedLog("unhandled exception in a membership table exchange")
         self.seed_failures: BoundedTable[Address, SeedFailure] = BoundedTable(MAX_SEED_FAILURES)
         self.open_count = 0
@@ -64,16 +64,18 @@ class Streams:
         self.open_count += 1
         nursery.start_soon(self._run, stream)
 
-    async def answer_push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
+    async def serve_push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Serve the first or second request of a peer's membership table exchange."""
         if request.method != "POST":
             await exchange.answer(405, headers={"Allow": "POST"})
             return
-        async with self._answering:
-            body = await self._in_turns(self._engine.answer_push_pull_in_turns(request.body, request.sender))
+        async with self._serving:
+            body = await self._run_in_steps(
+                self._engine.answer_push_pull_in_turns(request.body, request.sender)
+            )
             await exchange.answer(200, body=body, sealed=True)
 
-    async def answer_ping(self, request: PeerRequest, exchange: PeerExchange) -> None:
+    async def serve_ping(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Respond to a ping over TCP. The response is padded on request, to test large packets."""
         wanted = request.query.get("bytes", "")
         padding = PADDING if wanted == str(PADDING) else 0
@@ -88,14 +90,14 @@ class Streams:
                     await self._tcp_ping(stream)
         finally:
             self.open_count -= 1
-            self._settle()
+            self._flush()
 
     async def _push_pull(self, exchange: PushPull) -> None:
         engine = self._engine
         peer = Peer(exchange.peer, "", exchange.addresses)
         try:
-            answer = await self._post(peer, engine.push_pull_hashes(trio.current_time()))
-            claims = await self._in_turns(engine.push_pull_claims_in_turns(answer, exchange))
+            response = await self._post(peer, engine.push_pull_hashes(trio.current_time()))
+            claims = await self._run_in_steps(engine.push_pull_claims_in_turns(response, exchange))
             if claims is not None:
                 await self._post(peer, claims)
         except Exception as exc:  # noqa: BLE001 - a bug triggered by a response must not stop the node
@@ -109,7 +111,7 @@ class Streams:
             self.seed_failures.pop(exchange.addresses[0], None)
             engine.push_pull_done(exchange, trio.current_time())
 
-    async def _in_turns(self, turns: Turns[T]) -> T:
+    async def _run_in_steps(self, turns: Turns[T]) -> T:
         """Process a large body in steps, yielding to the event loop between them."""
         next(turns)
         while True:
@@ -119,20 +121,20 @@ class Streams:
                 result: T = end.value
                 return result
             finally:
-                self._settle()
+                self._flush()
             await trio.lowlevel.checkpoint()
 
     async def _post(self, peer: Peer, body: bytes) -> bytes:
-        answer = await self._client.call(peer, "POST", PUSH_PULL_PATH, body=body, timeout=PUSH_PULL_TIMEOUT)
-        if answer.status != 200:
-            raise DecodeError(f"the membership table exchange failed with HTTP {answer.status}")
-        return answer.body
+        response = await self._client.call(peer, "POST", PUSH_PULL_PATH, body=body, timeout=PUSH_PULL_TIMEOUT)
+        if response.status != 200:
+            raise DecodeError(f"the membership table exchange failed with HTTP {response.status}")
+        return response.body
 
     async def _tcp_ping(self, ping: TcpPing) -> None:
         peer = Peer(ping.peer, "", ping.addresses)
         try:
-            answer = await self._client.call(peer, "GET", PING_PATH)
+            response = await self._client.call(peer, "GET", PING_PATH)
         except WireError:
             return
-        if answer.status == 200:
+        if response.status == 200:
             self._engine.tcp_ping_answered(ping, trio.current_time())

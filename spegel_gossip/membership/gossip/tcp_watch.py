@@ -51,7 +51,7 @@ PADDING = 4096
 MAX_WATCHED = 1024
 """Maximum number of failing members that are tracked. If more fail, the problem is probably local."""
 
-VERDICT_TIMEOUT = 10.0
+CHECK_TIMEOUT = 10.0
 """Timeout in seconds for an on-demand connectivity check."""
 
 MAX_SAMPLE = 30
@@ -137,7 +137,7 @@ class TcpWatch:
     on_blocked: Callable[[TcpFailure], None]
     """Called when a member becomes unreachable, or its fault changes."""
 
-    on_open: Callable[[TcpFailure], None]
+    on_recovered: Callable[[TcpFailure], None]
     """Called with the previous failure when a member recovers."""
 
     def __post_init__(self) -> None:
@@ -190,12 +190,12 @@ class TcpWatch:
 
     async def probe_now(self, names: Iterable[str]) -> None:
         """Probe the named members concurrently, until each has responded or is considered blocked."""
-        with trio.move_on_after(VERDICT_TIMEOUT):
+        with trio.move_on_after(CHECK_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for name in names:
-                    nursery.start_soon(self._probe_until_verdict, name)
+                    nursery.start_soon(self._probe_until_decided, name)
 
-    async def _probe_until_verdict(self, name: str) -> None:
+    async def _probe_until_decided(self, name: str) -> None:
         await self._probe_once(name)
         while name in self._watched and self._watched[name].failure is None:
             await trio.sleep(RETRY_INTERVAL)
@@ -228,7 +228,7 @@ class TcpWatch:
         if failure is None:
             watched = self._watched.pop(name, None)
             if watched is not None and watched.failure is not None:
-                self.on_open(watched.failure)
+                self.on_recovered(watched.failure)
             return
         self.request_failed(name)
         watched = self._watched.get(name)
@@ -247,7 +247,7 @@ async def probe_tcp(client: PeerClient, peer: Peer) -> TcpFailure | None:
     """Send a large ping over a new TCP connection. Return the failure, or None on success."""
     path = f"{PING_PATH}?bytes={PADDING}"
     try:
-        await client.call(peer, "POST", path, body=bytes(PADDING), timeout=PROBE_TIMEOUT, anew=True)
+        await client.call(peer, "POST", path, body=bytes(PADDING), timeout=PROBE_TIMEOUT, bypass_pool=True)
     except PeerNotConnectedError as exc:
         fault, reason = TcpFault.NO_CONNECTION, exc.reason
     except PeerUnreachableError as exc:
@@ -263,7 +263,7 @@ async def probe_tcp(client: PeerClient, peer: Peer) -> TcpFailure | None:
 
 async def _responds_to_small_ping(client: PeerClient, peer: Peer) -> bool:
     try:
-        await client.call(peer, "GET", PING_PATH, timeout=PROBE_TIMEOUT, anew=True)
+        await client.call(peer, "GET", PING_PATH, timeout=PROBE_TIMEOUT, bypass_pool=True)
     except WireError:
         return False
     return True

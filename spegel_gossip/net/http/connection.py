@@ -192,12 +192,12 @@ async def send_all(sock: trio.socket.SocketType, data: bytes) -> None:
         rest = rest[await sock.send(rest) :]
 
 
-def without_delay(sock: trio.socket.SocketType) -> None:
+def disable_nagle(sock: trio.socket.SocketType) -> None:
     """Disable Nagle's algorithm. Messages are written whole, so there is nothing to coalesce."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-async def close_gently(sock: trio.socket.SocketType) -> None:
+async def close_gracefully(sock: trio.socket.SocketType) -> None:
     """Close with FIN rather than RST. Takes at most `LINGER_TIMEOUT`, even if cancelled.
 
     Linux sends RST when a socket is closed with unread input, and the receiver then loses its own unread
@@ -223,9 +223,9 @@ class Exchange:
 
     __slots__ = (
         "_connection",
+        "_declared_length",
         "_has_unread_body",
-        "_promised",
-        "is_answered",
+        "has_sent_headers",
         "is_chunked",
         "is_complete",
         "is_last",
@@ -234,7 +234,7 @@ class Exchange:
 
     def __init__(self, connection: Connection, request: Request) -> None:
         self.request = request
-        self.is_answered = False
+        self.has_sent_headers = False
         """Whether the response headers have been sent."""
 
         self.is_complete = False
@@ -248,7 +248,7 @@ class Exchange:
 
         self._connection = connection
         self._has_unread_body = request.content_length != 0
-        self._promised = 0
+        self._declared_length = 0
 
     @property
     def peer(self) -> object:
@@ -308,15 +308,15 @@ class Exchange:
         head = self._head(status, headers, content_length)
         if self.is_chunked:
             head += b"%x\r\n" % content_length
-        self._promised = 0 if self.request.method == "HEAD" else content_length
-        await self._connection.send(head + first if self._promised else head)
+        self._declared_length = 0 if self.request.method == "HEAD" else content_length
+        await self._connection.send(head + first if self._declared_length else head)
         return self._connection.socket
 
-    async def pass_on(self, piece: bytes, *, is_end: bool) -> None:
+    async def forward(self, piece: bytes, *, is_end: bool) -> None:
         """Forward a chunk of another server's raw response, including its headers."""
-        if not self.is_answered:
+        if not self.has_sent_headers:
             self._decide_whether_last()
-            self.is_answered = True
+            self.has_sent_headers = True
             if self.is_last:
                 piece = piece.replace(b"\r\n", b"\r\nConnection: close\r\n", 1)
         await self._connection.send(piece)
@@ -324,10 +324,10 @@ class Exchange:
 
     def finish(self, *, sent: int) -> None:
         """End a streamed response. If `sent` is less than the declared length, the connection is closed."""
-        self.is_complete = sent == self._promised
+        self.is_complete = sent == self._declared_length
 
     def _head(self, status: int, headers: Mapping[str, str], content_length: int, reason: str = "") -> bytes:
-        if self.is_answered:
+        if self.has_sent_headers:
             raise RuntimeError("the response has already been started")
         fields = {"Date": _date(int(time.time())), "Content-Length": str(content_length), **headers}
         if self.is_chunked:
@@ -337,7 +337,7 @@ class Exchange:
         if self.is_last:
             fields["Connection"] = "close"
         head = render_head(status, fields, reason)
-        self.is_answered = True
+        self.has_sent_headers = True
         return head
 
     def _decide_whether_last(self) -> None:

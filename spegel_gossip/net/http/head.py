@@ -42,7 +42,7 @@ class BadRequestError(SpegelGossipError):
         super().__init__(reason)
 
 
-class BadAnswerError(SpegelGossipError):
+class BadResponseError(SpegelGossipError):
     """A response is malformed."""
 
 
@@ -117,14 +117,14 @@ def parse_head_untrusted(data: bytes) -> Request:
     return Request(method.decode().upper(), fields.target.decode("latin-1"), headers, length, keeps_alive)
 
 
-def parse_answer_head_untrusted(data: bytes) -> tuple[int, Mapping[str, str]]:
-    """Parse a response head into status and headers, or raise `BadAnswerError`."""
+def parse_response_head_untrusted(data: bytes) -> tuple[int, Mapping[str, str]]:
+    """Parse a response head into status and headers, or raise `BadResponseError`."""
     fields = _Fields()
     parser = httptools.HttpResponseParser(fields)
     try:
         parser.feed_data(data)
     except (httptools.HttpParserError, httptools.HttpParserUpgrade) as exc:
-        raise BadAnswerError(f"malformed HTTP response: {exc}") from exc
+        raise BadResponseError(f"malformed HTTP response: {exc}") from exc
     return parser.get_status_code(), fields.headers
 
 

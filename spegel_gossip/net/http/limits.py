@@ -107,7 +107,7 @@ class ConnectionLimiter:
             for permit, since in waiting.items():
                 if since + grace > now:
                     break
-                _hang_up(permit, waiting)
+                _close(permit, waiting)
                 return True
         return False
 
@@ -115,7 +115,7 @@ class ConnectionLimiter:
         """Close all connections that have no request in progress."""
         for waiting in (self.unused, self.idle):
             for permit in list(waiting):
-                _hang_up(permit, waiting)
+                _close(permit, waiting)
 
     async def run(self) -> None:
         """Close connections that exceed their idle timeout, until cancelled."""
@@ -127,10 +127,10 @@ class ConnectionLimiter:
                 (self.idle, self._limits.idle_timeout),
             ):
                 for permit in [permit for permit, since in waiting.items() if since + timeout <= now]:
-                    _hang_up(permit, waiting)
+                    _close(permit, waiting)
 
 
-def _hang_up(permit: Permit, waiting: dict[Permit, float]) -> None:
+def _close(permit: Permit, waiting: dict[Permit, float]) -> None:
     # Remove the permit now, so that the next eviction does not pick the connection again while it closes.
     del waiting[permit]
     permit.scope.cancel()

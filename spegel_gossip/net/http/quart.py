@@ -59,34 +59,34 @@ class QuartHandler:
         """
         request = exchange.request
         fields = {"Host": "", "Accept": request.headers.get("accept", "")}
-        asked = render_request(request.method, request.target, fields)
-        answer = _Answer(has_body=request.method != "HEAD")
-        parser = httptools.HttpResponseParser(answer)
+        raw_request = render_request(request.method, request.target, fields)
+        response = _ResponseEnd(has_body=request.method != "HEAD")
+        parser = httptools.HttpResponseParser(response)
         with exchange.while_client_waits() as waiting:
             async with await trio.open_unix_socket(self._address) as stream:
-                await stream.send_all(asked)
-                while not answer.is_whole:
+                await stream.send_all(raw_request)
+                while not response.is_complete:
                     piece = await stream.receive_some()
                     if not piece:
                         return  # the application failed and has logged the error
                     parser.feed_data(piece)
-                    await exchange.pass_on(piece, is_end=answer.is_whole)
+                    await exchange.forward(piece, is_end=response.is_complete)
         if waiting.cancelled_caught:
             raise trio.BrokenResourceError("the client disconnected")
 
 
-class _Answer:
+class _ResponseEnd:
     """httptools callbacks that detect the end of a response."""
 
     def __init__(self, *, has_body: bool) -> None:
-        self.is_whole = False
+        self.is_complete = False
         self._has_body = has_body
 
     def on_headers_complete(self) -> None:
-        self.is_whole = not self._has_body
+        self.is_complete = not self._has_body
 
     def on_message_complete(self) -> None:
-        self.is_whole = True
+        self.is_complete = True
 
 
 def add_probes(app: QuartTrio, health: HealthCheck) -> None:

@@ -16,8 +16,8 @@ from spegel_gossip.net.http.connection import (
     Connection,
     Exchange,
     Handler,
-    close_gently,
-    without_delay,
+    close_gracefully,
+    disable_nagle,
 )
 from spegel_gossip.net.http.head import BadRequestError, render_error, render_refusal
 from spegel_gossip.net.http.limits import ConnectionLimiter, DisconnectWatcher, Limits, Permit
@@ -33,7 +33,7 @@ MAX_REFUSALS: Final = 64
 _FULL = render_refusal(503, "connection limit reached: retry, or use another node")
 """The response sent at the connection limit. It makes containerd try the next host instead of waiting."""
 
-AnswerFailure = Callable[[Exchange, int, str], Awaitable[None]]
+SendError = Callable[[Exchange, int, str], Awaitable[None]]
 """Sends an error response, given its status and message."""
 
 Secure = Callable[[trio.socket.SocketType], Awaitable[trio.socket.SocketType]]
@@ -49,10 +49,10 @@ class Observer:
     def closed(self) -> None:
         """Record that a connection was closed."""
 
-    def displaced(self) -> None:
+    def evicted(self) -> None:
         """Record that an idle connection was evicted to make room for a new one."""
 
-    def refused(self, reason: str, facts: str) -> None:
+    def refused(self, reason: str, detail: str) -> None:
         """Record that a connection or request was rejected. `reason` is suitable as a metric label."""
 
 
@@ -67,12 +67,12 @@ class HttpServer:
         *,
         observer: Observer | None = None,
         secure: Secure | None = None,
-        answer_failure: AnswerFailure | None = None,
+        send_error: SendError | None = None,
     ) -> None:
         """Create a server, which closes `listener` when it stops.
 
         An exception in `handler` affects only its connection. It is reported to the client by
-        `answer_failure`, by default as JSON.
+        `send_error`, by default as JSON.
         """
         self._listener = trio.socket.from_stdlib_socket(listener)
         self._handler = handler
@@ -80,7 +80,7 @@ class HttpServer:
         self._disconnects = DisconnectWatcher()
         self._observer = observer or Observer()
         self._secure = secure
-        self._answer_failure = answer_failure or _answer_failure
+        self._send_error = send_error or _send_error
         self._accepting = trio.CancelScope()
         self._ended = trio.Event()
         self._refusing = 0
@@ -88,15 +88,15 @@ class HttpServer:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve requests until cancelled, or until `drain` completes."""
         try:
-            async with trio.open_nursery() as looking:
-                looking.start_soon(self._limiter.run)
-                looking.start_soon(self._disconnects.run)
+            async with trio.open_nursery() as monitors:
+                monitors.start_soon(self._limiter.run)
+                monitors.start_soon(self._disconnects.run)
                 async with trio.open_nursery() as connections:
                     task_status.started()
                     with self._accepting:
                         await self._accept(connections)
                     self._listener.close()  # otherwise the kernel keeps accepting connections
-                looking.cancel_scope.cancel()
+                monitors.cancel_scope.cancel()
         finally:
             self._listener.close()
             self._ended.set()
@@ -132,7 +132,7 @@ class HttpServer:
             return True
         if not self._limiter.evict():
             return False  # every connection is active
-        self._observer.displaced()
+        self._observer.evicted()
         return True
 
     async def _refuse(self, sock: trio.socket.SocketType) -> None:
@@ -143,7 +143,7 @@ class HttpServer:
         try:
             with suppress(OSError), trio.move_on_after(ACCEPT_BACKOFF):
                 await sock.send(_FULL)
-            await close_gently(sock)
+            await close_gracefully(sock)
         finally:
             self._refusing -= 1
 
@@ -152,11 +152,11 @@ class HttpServer:
         try:
             with permit.scope:
                 if sock.family != socket.AF_UNIX:
-                    without_delay(sock)
+                    disable_nagle(sock)
                 if self._secure is not None:
                     permit.mark_idle()
                     sock = await self._secure(sock)
-                await Connection(sock, peer, permit, self._disconnects, self._is_stopping).serve(self._answer)
+                await Connection(sock, peer, permit, self._disconnects, self._is_stopping).serve(self._handle)
         except BadRequestError as exc:
             self._observer.refused("garbage", f"{peer}: {exc}")
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as exc:
@@ -168,9 +168,9 @@ class HttpServer:
             if permit.is_idle:
                 sock.close()  # no response is in flight, so an RST is harmless
             else:
-                await close_gently(sock)
+                await close_gracefully(sock)
 
-    async def _answer(self, exchange: Exchange) -> None:
+    async def _handle(self, exchange: Exchange) -> None:
         """Run the handler, and turn an unhandled exception into a 500 so that the node survives."""
         failure = 500, "internal error: see the node's log"
         try:
@@ -185,8 +185,8 @@ class HttpServer:
             log.exception(
                 "unhandled exception in request handler", method=request.method, target=request.target
             )
-        if not exchange.is_answered:
-            await self._answer_failure(exchange, *failure)
+        if not exchange.has_sent_headers:
+            await self._send_error(exchange, *failure)
 
     def _is_stopping(self) -> bool:
         return self._accepting.cancel_called
@@ -198,5 +198,5 @@ def _is_disconnect(exc: Exception) -> bool:
     return isinstance(exc, trio.BrokenResourceError | trio.ClosedResourceError)
 
 
-async def _answer_failure(exchange: Exchange, status: int, reason: str) -> None:
+async def _send_error(exchange: Exchange, status: int, reason: str) -> None:
     await exchange.answer(status, {"Content-Type": "application/json"}, render_error(reason))

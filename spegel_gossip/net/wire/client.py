@@ -18,13 +18,13 @@ import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.net.http.connection import send_all, without_delay
+from spegel_gossip.net.http.connection import disable_nagle, send_all
 from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, render_request
 from spegel_gossip.net.wire import metrics, signing
 from spegel_gossip.net.wire.credentials import Credentials, Mismatch
 from spegel_gossip.net.wire.response import (
+    BufferedResponse,
     ConnectionPool,
-    PeerAnswer,
     PeerNotConnectedError,
     PeerProtocolError,
     PeerRefusedError,
@@ -33,7 +33,7 @@ from spegel_gossip.net.wire.response import (
     read_body,
     read_response_head,
 )
-from spegel_gossip.net.wire.signing import BodySealer, answer_context, request_context
+from spegel_gossip.net.wire.signing import BodySealer, request_context, response_context
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
@@ -41,7 +41,7 @@ from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 
-MAX_REMEMBERED = 8192
+MAX_CACHED_PEERS = 8192
 """Maximum number of peers whose clock offset and last working address are cached."""
 
 
@@ -57,7 +57,7 @@ class OutgoingRequest:
     is_sealed: bool
     """Whether to encrypt the request and response bodies when a key is configured."""
 
-    is_anew: bool = False
+    bypass_pool: bool = False
     """Whether to bypass the connection pool."""
 
     @property
@@ -73,14 +73,14 @@ class Signer:
         self._credentials = credentials
         self._sealer = sealer
         self._clock = clock
-        self._offsets: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
+        self._offsets: BoundedTable[str, float] = BoundedTable(MAX_CACHED_PEERS)
 
     def sign(self, request: OutgoingRequest) -> tuple[str, bytes]:
         """Sign and serialise a request. Return its nonce and the bytes to send."""
-        mine = self._credentials
+        credentials = self._credentials
         nonce = secrets.token_hex(16)
         body = request.body
-        is_signed = mine.seals_for(request.peer)
+        is_signed = credentials.seals_for(request.peer)
         is_sealed = request.is_sealed and is_signed
         if is_sealed and body:
             body = self._sealer.seal(body, context=request_context(nonce))
@@ -88,8 +88,8 @@ class Signer:
         headers = {name.lower(): value for name, value in request.headers.items()}
         headers |= {
             "host": signing.encode_name(request.to.name) or "seed",
-            signing.CLUSTER: f"{mine.cluster_hash:016x}",
-            signing.SENDER: signing.encode_name(mine.name),
+            signing.CLUSTER: f"{credentials.cluster_hash:016x}",
+            signing.SENDER: signing.encode_name(credentials.name),
             signing.RECIPIENT: signing.encode_name(request.to.name),
             signing.TIME: str(round(now * 1000)),
             signing.NONCE: nonce,
@@ -99,9 +99,9 @@ class Signer:
         if body:
             headers[signing.BODY_HASH] = sha256(body).hexdigest()
             headers["content-length"] = str(len(body))
-        if mine.keyring is not None and is_signed:
+        if credentials.keyring is not None and is_signed:
             headers[signing.SIGNATURE] = signing.sign_request(
-                mine.keyring.primary, mine.cluster, request.method, request.path, headers
+                credentials.keyring.primary, credentials.cluster, request.method, request.path, headers
             )
         return nonce, render_request(request.method, request.path, headers, body)
 
@@ -114,20 +114,20 @@ class Signer:
 
         Return False, and change nothing, if this node's configuration allows only one of the two modes.
         """
-        mine = self._credentials
-        if mine.keyring is None or not mine.accepts_plaintext:
+        credentials = self._credentials
+        if credentials.keyring is None or not credentials.accepts_plaintext:
             return False
         # Invert the mode that was rejected. The stored mode may have changed in the meantime.
-        mine.heard(request.peer, sealed=not was_signed)
+        credentials.record_peer_mode(request.peer, sealed=not was_signed)
         return True
 
-    def why_refused(self, response: PeerResponse) -> str:
+    def refusal_reason(self, response: PeerResponse) -> str:
         """Return the likely reason for a peer's 401 or 403 response, for use in an error message."""
-        mine = self._credentials
+        credentials = self._credentials
         theirs = response.headers.get(signing.CLUSTER)
-        if theirs is not None and theirs != f"{mine.cluster_hash:016x}":
+        if theirs is not None and theirs != f"{credentials.cluster_hash:016x}":
             return f"the peer {Mismatch.CLUSTER}"
-        if response.status == 401 and mine.keyring is None:
+        if response.status == 401 and credentials.keyring is None:
             return f"the peer {Mismatch.NO_KEY_HERE}"
         if response.status == 401:
             # Older releases omit the cluster header, so the two causes look the same.
@@ -143,12 +143,16 @@ class Signer:
 
         Return False if the response has no validly signed timestamp.
         """
-        mine = self._credentials
+        credentials = self._credentials
         time_ms = response.headers.get(signing.TIME, "")
         signature = response.headers.get(signing.SIGNATURE, "")
-        if mine.keyring is None or not (time_ms.isdecimal() and len(time_ms) <= signing.MAX_TIME_DIGITS):
+        if credentials.keyring is None or not (
+            time_ms.isdecimal() and len(time_ms) <= signing.MAX_TIME_DIGITS
+        ):
             return False
-        if not signing.is_signed_time(mine.keyring, mine.cluster, response.nonce, time_ms, signature):
+        if not signing.is_signed_time(
+            credentials.keyring, credentials.cluster, response.nonce, time_ms, signature
+        ):
             return False
         offset = int(time_ms) / 1000 - self._clock()
         self.set_clock_offset(request.peer, offset)
@@ -184,7 +188,7 @@ class PeerClient:
         self._signer = Signer(credentials, self._sealer, clock)
         self._pool = ConnectionPool()
         self._tls = tls
-        self._working: BoundedTable[str, Address] = BoundedTable(MAX_REMEMBERED)
+        self._working: BoundedTable[str, Address] = BoundedTable(MAX_CACHED_PEERS)
         self.on_unreachable: Callable[[str], None] = lambda _name: None
         """Called with a peer's name after a connection failure or timeout. Must not block."""
 
@@ -197,8 +201,8 @@ class PeerClient:
         headers: Mapping[str, str] = NO_HEADERS,
         body: bytes | None = None,
         timeout: float = CALL_TIMEOUT,  # noqa: ASYNC109 # a timeout is a peer failure, not a cancellation
-        anew: bool = False,
-    ) -> PeerAnswer:
+        bypass_pool: bool = False,
+    ) -> BufferedResponse:
         """Send a request and read the whole response. With a cluster key, both bodies are encrypted.
 
         Args:
@@ -208,14 +212,16 @@ class PeerClient:
             headers: extra headers; those starting with `Spegel-Gossip-` are signed
             body: the request body, if any
             timeout: total seconds, including connecting
-            anew: open a new connection, to test that connecting works
+            bypass_pool: open a new connection, to test that connecting works
 
         Raises:
             PeerUnreachableError: the connection failed or the request timed out.
             PeerRefusedError: the peer rejected our credentials.
             PeerProtocolError: the response is malformed, or unencrypted where it must not be.
         """
-        request = OutgoingRequest(to, method, path, headers, body or b"", is_sealed=True, is_anew=anew)
+        request = OutgoingRequest(
+            to, method, path, headers, body or b"", is_sealed=True, bypass_pool=bypass_pool
+        )
         with self._reporting_failures(to):
             with trio.move_on_after(timeout):
                 response = await self._exchange(request)
@@ -225,7 +231,7 @@ class PeerClient:
                     drained = True
                 finally:
                     response.close(drained=drained)
-                return self._open_answer(request, response, data)
+                return self._decrypt_response(request, response, data)
             raise PeerUnreachableError(request.peer, f"no response within {timeout:g} s")
 
     async def open(
@@ -259,17 +265,19 @@ class PeerClient:
             self.on_unreachable(to.name)
             raise
 
-    def _open_answer(self, request: OutgoingRequest, response: PeerResponse, data: bytes) -> PeerAnswer:
+    def _decrypt_response(
+        self, request: OutgoingRequest, response: PeerResponse, data: bytes
+    ) -> BufferedResponse:
         sender = signing.decode_name(response.headers.get(signing.SENDER, ""))
         if request.to.name and sender != request.to.name:
             raise PeerProtocolError(request.peer, f"the response came from a different node, {sender!r}")
         # A HEAD response has no body to seal.
         has_body = request.method != "HEAD" and response.status not in BODYLESS
         if not self._sealer.has_key or not has_body:
-            return PeerAnswer(response.status, response.headers, data, sender)
+            return BufferedResponse(response.status, response.headers, data, sender)
         if response.headers.get(signing.SEALED) == "1":
             try:
-                context = answer_context(response.nonce, response.status)
+                context = response_context(response.nonce, response.status)
                 data = self._sealer.open_untrusted(data, sender=sender, context=context)
             except DecodeError as exc:
                 raise PeerProtocolError(request.peer, str(exc)) from exc
@@ -278,7 +286,7 @@ class PeerClient:
                 request.peer,
                 f"the peer sent an unencrypted response (HTTP {response.status}), but encryption is required",
             )
-        return PeerAnswer(response.status, response.headers, data, sender)
+        return BufferedResponse(response.status, response.headers, data, sender)
 
     async def _exchange(self, request: OutgoingRequest) -> PeerResponse:
         was_signed = self._signer.signs(request)
@@ -291,13 +299,15 @@ class PeerClient:
                 response = await self._attempt(request)
         if response.status in _REFUSALS:
             response.close(drained=False)
-            raise PeerRefusedError(request.peer, self._signer.why_refused(response), status=response.status)
+            raise PeerRefusedError(
+                request.peer, self._signer.refusal_reason(response), status=response.status
+            )
         return response
 
     async def _attempt(self, request: OutgoingRequest) -> PeerResponse:
         """Send the request on a pooled connection, falling back to a new one."""
         addresses = self._addresses(request)
-        for address in () if request.is_anew else addresses:
+        for address in () if request.bypass_pool else addresses:
             kept = self._pool.take(address)
             if kept is not None:
                 try:
@@ -327,7 +337,7 @@ class PeerClient:
         if response is None:
             raise _StaleConnectionError
         metrics.REQUESTS.labels("sent", f"{response.status // 100}xx").inc()
-        if not request.is_anew:
+        if not request.bypass_pool:
             response.release_to(self._pool, address)
         return response
 
@@ -364,7 +374,7 @@ async def _connect_to(address: Address) -> trio.socket.SocketType:
     connected = False
     try:
         with trio.move_on_after(CONNECT_TIMEOUT):
-            without_delay(sock)
+            disable_nagle(sock)
             await sock.connect((address.host, address.port))
             connected = True
     finally:

@@ -25,10 +25,10 @@ from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 
-MAX_STRANGERS = 64
+MAX_REJECTED_PEERS = 64
 """Maximum number of rejected nodes tracked. Further ones are not logged."""
 
-FORGOTTEN_AFTER = 3600.0
+REJECTION_MAX_AGE = 3600.0
 """Seconds of silence after which a rejected node's entry may be evicted."""
 
 
@@ -54,38 +54,38 @@ class Mismatch(StrEnum):
 
 
 @dataclass(slots=True)
-class Stranger:
+class RejectedPeer:
     """A node that was rejected because of its cluster key or cluster name."""
 
     name: str
     """The name that the node reported. It is not authenticated."""
 
     mismatch: Mismatch
-    heard_at: float
+    rejected_at: float
 
 
-class Strangers:
+class RejectedPeers:
     """Tracks rejected nodes and logs each one once."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._known: dict[str, Stranger] = {}
+        self._known: dict[str, RejectedPeer] = {}
 
-    def turned_away(self, name: str, mismatch: Mismatch) -> None:
+    def record(self, name: str, mismatch: Mismatch) -> None:
         """Record that a node's message was rejected."""
         if not (name and name.isprintable()):
             return  # noise on the port, not a node
         now = self._clock()
         known = self._known.get(name)
         if known is not None:
-            known.heard_at = now
+            known.rejected_at = now
             if mismatch in {known.mismatch, Mismatch.KEY_OR_CLUSTER}:
                 return  # no more specific than the known reason
-        elif len(self._known) >= MAX_STRANGERS:
-            self._known = {one.name: one for one in self.recent(FORGOTTEN_AFTER)}
-            if len(self._known) >= MAX_STRANGERS:
+        elif len(self._known) >= MAX_REJECTED_PEERS:
+            self._known = {peer.name: peer for peer in self.recent(REJECTION_MAX_AGE)}
+            if len(self._known) >= MAX_REJECTED_PEERS:
                 return
-        self._known[name] = Stranger(name, mismatch, now)
+        self._known[name] = RejectedPeer(name, mismatch, now)
         log.warning(
             "rejected a node with a different cluster key or name",
             name=name,
@@ -97,10 +97,10 @@ class Strangers:
         """Remove a node that has since joined the cluster."""
         self._known.pop(name, None)
 
-    def recent(self, seconds: float) -> list[Stranger]:
+    def recent(self, seconds: float) -> list[RejectedPeer]:
         """Return the nodes rejected within the last `seconds`."""
         earliest = self._clock() - seconds
-        return [one for one in self._known.values() if one.heard_at >= earliest]
+        return [peer for peer in self._known.values() if peer.rejected_at >= earliest]
 
 
 MAX_CIPHERS = 16_384
@@ -148,7 +148,7 @@ class Credentials:
     Traffic to a peer is then encrypted only if the peer's last message was encrypted.
     """
 
-    strangers: Strangers = field(init=False, default_factory=Strangers)
+    rejected_peers: RejectedPeers = field(init=False, default_factory=RejectedPeers)
     """Nodes rejected for having a different key or cluster name."""
 
     ciphers: CipherCache = field(init=False)
@@ -161,7 +161,7 @@ class Credentials:
         """Return whether traffic to a peer is encrypted and signed."""
         return self.keyring is not None and (not self.accepts_plaintext or peer in self._sealing)
 
-    def heard(self, peer: str, *, sealed: bool) -> None:
+    def record_peer_mode(self, peer: str, *, sealed: bool) -> None:
         """Record whether a peer encrypts. Only relevant while `accepts_plaintext` is set."""
         if not self.accepts_plaintext:
             return

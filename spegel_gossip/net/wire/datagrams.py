@@ -113,7 +113,7 @@ MAX_DATAGRAM = 1200
 
 PLAINTEXT = 0
 SEALED = 1
-ANYBODY = 0
+ANY_RECIPIENT = 0
 """The target hash that matches any recipient, used for gossip to a seed whose name is unknown."""
 
 TAG_BYTES = 16
@@ -163,19 +163,23 @@ class Envelope:
         """
         if len(body) > self.max_body:
             raise ValueError(f"datagram body of {len(body)} bytes exceeds the limit of {self.max_body}")
-        mine = self._credentials
+        credentials = self._credentials
         self._counter += 1
-        is_sealed = mine.seals_for(target)
+        is_sealed = credentials.seals_for(target)
         version = SEALED if is_sealed else PLAINTEXT
         header = (
-            bytes((version, len(self._name))) + self._name + _BOOT_AND_COUNTER.pack(mine.boot, self._counter)
+            bytes((version, len(self._name)))
+            + self._name
+            + _BOOT_AND_COUNTER.pack(credentials.boot, self._counter)
         )
-        inner = _INNER.pack(mine.cluster_hash, name_hash(target) if target else ANYBODY, kind) + body
-        if mine.keyring is None or not is_sealed:
+        inner = (
+            _INNER.pack(credentials.cluster_hash, name_hash(target) if target else ANY_RECIPIENT, kind) + body
+        )
+        if credentials.keyring is None or not is_sealed:
             return header + inner
-        key = mine.keyring.primary
-        cipher = mine.ciphers.derive(key, name=mine.name, boot=mine.boot)
-        mine.ciphers.keep(cipher, key, name=mine.name, boot=mine.boot)
+        key = credentials.keyring.primary
+        cipher = credentials.ciphers.derive(key, name=credentials.name, boot=credentials.boot)
+        credentials.ciphers.keep(cipher, key, name=credentials.name, boot=credentials.boot)
         return header + cipher.encrypt(_nonce(self._counter), inner, header)
 
     def open_untrusted(self, data: bytes) -> OpenedDatagram:
@@ -189,43 +193,43 @@ class Envelope:
             return self._open_inner_untrusted(data, *header)
         except EnvelopeError as exc:
             if exc.reason in _MISMATCHES:
-                self._credentials.strangers.turned_away(header[1], _MISMATCHES[exc.reason])
+                self._credentials.rejected_peers.record(header[1], _MISMATCHES[exc.reason])
             raise
 
     def _open_inner_untrusted(
         self, data: bytes, version: int, name: str, boot: int, counter: int, inner_at: int
     ) -> OpenedDatagram:
-        mine = self._credentials
+        credentials = self._credentials
         if version == SEALED:
             inner = self._decrypt_untrusted(data, inner_at, name=name, boot=boot, counter=counter)
-        elif mine.keyring is not None and not mine.accepts_plaintext:
+        elif credentials.keyring is not None and not credentials.accepts_plaintext:
             raise EnvelopeError("unsealed")
         else:
             inner = data[inner_at:]
         if len(inner) < _INNER.size:
             raise EnvelopeError("garbage")
         cluster, target, kind = _INNER.unpack_from(inner)
-        if cluster != mine.cluster_hash:
+        if cluster != credentials.cluster_hash:
             raise EnvelopeError("cluster")
-        if target != self._name_hash and not (target == ANYBODY and kind == DatagramKind.GOSSIP):
+        if target != self._name_hash and not (target == ANY_RECIPIENT and kind == DatagramKind.GOSSIP):
             raise EnvelopeError("target")
         # In plaintext mode a window would only help an attacker: one forged counter
         # far ahead would silence the real sender.
         if version == SEALED and not self._replays.accept(name, boot, counter):
             raise EnvelopeError("replay")
-        mine.heard(name, sealed=version == SEALED)
+        credentials.record_peer_mode(name, sealed=version == SEALED)
         return OpenedDatagram(name=name, boot=boot, kind=kind, body=inner[_INNER.size :])
 
     def _decrypt_untrusted(self, data: bytes, inner_at: int, *, name: str, boot: int, counter: int) -> bytes:
-        mine = self._credentials
-        if mine.keyring is None:
+        credentials = self._credentials
+        if credentials.keyring is None:
             raise EnvelopeError("sealed")
         header, sealed = data[:inner_at], data[inner_at:]
-        for key in mine.keyring.keys:
-            cipher = mine.ciphers.derive(key, name=name, boot=boot)
+        for key in credentials.keyring.keys:
+            cipher = credentials.ciphers.derive(key, name=name, boot=boot)
             inner = _try_key(cipher, counter, sealed, header)
             if inner is not None:
-                mine.ciphers.keep(cipher, key, name=name, boot=boot)
+                credentials.ciphers.keep(cipher, key, name=name, boot=boot)
                 return inner
         raise EnvelopeError("key")
 
@@ -344,7 +348,7 @@ class Datagrams:
         try:
             self._sock.sendto(data, (host, to.port))
         except OSError as exc:
-            metrics.UNSENT.labels(_why_unsent(exc)).inc()
+            metrics.UNSENT.labels(_send_failure_reason(exc)).inc()
             self._log_unsent(to=str(to), target=target, reason=str(exc))
             return
         _count(_SENT[kind], data)
@@ -407,7 +411,7 @@ def checked_address(host: str, port: int) -> Address:
     return Address.make(host, port)
 
 
-def _why_unsent(exc: OSError) -> str:
+def _send_failure_reason(exc: OSError) -> str:
     # Sending to an IPv6 address from an IPv4-only socket fails in the resolver, not in the kernel.
     if isinstance(exc, socket.gaierror):
         return "unreachable"

@@ -172,8 +172,8 @@ class KeyringFile:
         """
         self._find(wanted)
         lines = self._lines()
-        chosen = [line for line in lines if _is(line, wanted)]
-        rest = [line for line in lines if not _is(line, wanted)]
+        chosen = [line for line in lines if _has_fingerprint(line, wanted)]
+        rest = [line for line in lines if not _has_fingerprint(line, wanted)]
         first = next((at for at, line in enumerate(rest) if _key_of(line)), len(rest))
         return self._write([*rest[:first], *chosen, *rest[first:]])
 
@@ -188,7 +188,7 @@ class KeyringFile:
             raise KeyringChangeError(
                 "cannot remove the key that encrypts: switch to another with `keyring use` first"
             )
-        return self._write([line for line in self._lines() if not _is(line, wanted)])
+        return self._write([line for line in self._lines() if not _has_fingerprint(line, wanted)])
 
     def _find(self, wanted: str) -> int:
         known = [fingerprint(key) for key in load_keyring(self.path).keys]
@@ -206,10 +206,12 @@ class KeyringFile:
         path = self.path.resolve()
         temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
         try:
-            there = path.stat()
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, stat.S_IMODE(there.st_mode))
+            original = path.stat()
+            descriptor = os.open(
+                temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, stat.S_IMODE(original.st_mode)
+            )
             with os.fdopen(descriptor, "w") as file:
-                os.fchown(descriptor, there.st_uid, there.st_gid)
+                os.fchown(descriptor, original.st_uid, original.st_gid)
                 file.write("".join(f"{line}\n" for line in lines))
                 file.flush()
                 os.fsync(descriptor)
@@ -228,6 +230,6 @@ def _key_of(line: str) -> str:
     return line.partition("#")[0].strip()
 
 
-def _is(line: str, wanted: str) -> bool:
+def _has_fingerprint(line: str, wanted: str) -> bool:
     word = _key_of(line)
     return bool(word) and fingerprint(parse_keyring(word, source="a line").primary) == wanted

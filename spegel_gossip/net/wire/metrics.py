@@ -61,24 +61,24 @@ class RateLimitedLog:
     def __init__(self, event: str) -> None:
         self._event = event
         self._silent_until_at = 0.0
-        self._left_out = 0
+        self._suppressed = 0
 
-    def __call__(self, **facts: object) -> None:
+    def __call__(self, **fields: object) -> None:
         """Log the event at debug level, unless it was logged within the last minute."""
         if self._may_log():
-            log.debug(self._event, left_out=self._left_out, **facts)
-            self._left_out = 0
+            log.debug(self._event, left_out=self._suppressed, **fields)
+            self._suppressed = 0
 
-    def failed(self, bug: Exception, **facts: object) -> None:
+    def failed(self, bug: Exception, **fields: object) -> None:
         """Log an unhandled exception at error level, with its traceback."""
         if self._may_log():
-            log.error(self._event, left_out=self._left_out, exc_info=bug, **facts)
-            self._left_out = 0
+            log.error(self._event, left_out=self._suppressed, exc_info=bug, **fields)
+            self._suppressed = 0
 
     def _may_log(self) -> bool:
         now = trio.current_time()
         if now < self._silent_until_at:
-            self._left_out += 1
+            self._suppressed += 1
             return False
         self._silent_until_at = now + QUIET_INTERVAL
         return True

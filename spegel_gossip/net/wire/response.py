@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import trio
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, BadAnswerError, parse_answer_head_untrusted
+from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, BadResponseError, parse_response_head_untrusted
 from spegel_gossip.swim.address import Address
 
 
@@ -112,7 +112,7 @@ _READ_BYTES = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class PeerAnswer:
+class BufferedResponse:
     """A fully read and decrypted response."""
 
     status: int
@@ -194,8 +194,8 @@ async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: 
                 )
             data += more
         try:
-            status, headers = parse_answer_head_untrusted(data[:end])
-        except BadAnswerError as exc:
+            status, headers = parse_response_head_untrusted(data[:end])
+        except BadResponseError as exc:
             raise PeerProtocolError(peer, str(exc)) from exc
         data = data[end:]
     length = headers.get("content-length", "0" if status in BODYLESS else None)

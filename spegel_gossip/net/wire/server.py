@@ -27,8 +27,8 @@ from spegel_gossip.net.wire.signing import (
     BodySealer,
     RequestRefusedError,
     RequestVerifier,
-    answer_context,
     request_context,
+    response_context,
 )
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.swim.address import Address
@@ -54,12 +54,12 @@ class PeerRequest:
 class PeerExchange:
     """Responds to one request. Call `answer`, or stream a body between `start` and `finish`."""
 
-    def __init__(self, exchange: Exchange, sealer: BodySealer, *, me: str) -> None:
+    def __init__(self, exchange: Exchange, sealer: BodySealer, *, own_name: str) -> None:
         headers = exchange.request.headers
         self._exchange = exchange
         self._sealer = sealer
         self._nonce = headers.get(signing.NONCE, "")
-        self._me = me
+        self._own_name = own_name
         self._wants_sealed = headers.get(signing.SEALED) == "1"
 
     async def answer(
@@ -75,10 +75,10 @@ class PeerExchange:
         With a cluster key, the body is encrypted if the request asked for encryption, as `PeerClient.call`
         does. Set `sealed` to encrypt the body in any case, unless this node accepts plaintext peers.
         """
-        fields = {**headers, signing.SENDER: signing.encode_name(self._me)}
+        fields = {**headers, signing.SENDER: signing.encode_name(self._own_name)}
         wants_sealed = self._wants_sealed or (sealed and not self._sealer.accepts_plaintext)
         if wants_sealed and self._sealer.has_key and status not in BODYLESS:
-            body = self._sealer.seal(body, context=answer_context(self._nonce, status))
+            body = self._sealer.seal(body, context=response_context(self._nonce, status))
             fields[signing.SEALED] = "1"
         _count(status)
         await self._exchange.answer(status, fields, body)
@@ -128,14 +128,14 @@ class PeerServer:
         self._verifier = RequestVerifier(credentials, clock)
         self._sealer = BodySealer(credentials)
         self._routes: dict[str, PeerHandler] = {}
-        self._counting = _ConnectionMetrics()
+        self._metrics = _ConnectionMetrics()
         self._server = HttpServer(
             listener,
             self._serve,
             limits,
-            observer=self._counting,
+            observer=self._metrics,
             secure=None if tls is None else tls.accept,
-            answer_failure=self._answer_failure,
+            send_error=self._send_error,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -159,34 +159,34 @@ class PeerServer:
         request, address = exchange.request, _address_of(exchange.peer)
         if address is None:
             raise BadRequestError(400, "invalid source address")
-        answer = self._answer_of(exchange)
+        responder = self._peer_exchange(exchange)
         try:
             sender = self._verifier.check(request.method, request.target, request.headers)
             body = await self._read_body(exchange, sender)
         except RequestRefusedError as exc:
-            self._counting.refused(exc.reason, str(address))
-            await answer.refuse(exc.status, exc.headers)
+            self._metrics.refused(exc.reason, str(address))
+            await responder.refuse(exc.status, exc.headers)
             return
         path = request.path
         handler = self._handler(path)
         if handler is None:
-            await answer.answer(404)
+            await responder.answer(404)
             return
         peer_request = PeerRequest(
             request.method, path, request.query(), request.headers, body, sender, address
         )
         try:
-            await handler(peer_request, answer)
+            await handler(peer_request, responder)
         except DecodeError as exc:
-            self._counting.refused("body", f"{sender}: {exc}")
-            if not exchange.is_answered:
-                await answer.answer(400)
+            self._metrics.refused("body", f"{sender}: {exc}")
+            if not exchange.has_sent_headers:
+                await responder.answer(400)
 
-    async def _answer_failure(self, exchange: Exchange, status: int, _reason: str) -> None:
-        await self._answer_of(exchange).answer(status)
+    async def _send_error(self, exchange: Exchange, status: int, _reason: str) -> None:
+        await self._peer_exchange(exchange).answer(status)
 
-    def _answer_of(self, exchange: Exchange) -> PeerExchange:
-        return PeerExchange(exchange, self._sealer, me=self._credentials.name)
+    def _peer_exchange(self, exchange: Exchange) -> PeerExchange:
+        return PeerExchange(exchange, self._sealer, own_name=self._credentials.name)
 
     async def _read_body(self, exchange: Exchange, sender: str) -> bytes:
         headers = exchange.request.headers
@@ -206,8 +206,8 @@ class PeerServer:
             raise RequestRefusedError(401, "sealed_body") from exc
 
     def _handler(self, path: str) -> PeerHandler | None:
-        fitting = [prefix for prefix in self._routes if path.startswith(prefix)]
-        return self._routes[max(fitting, key=len)] if fitting else None
+        matching = [prefix for prefix in self._routes if path.startswith(prefix)]
+        return self._routes[max(matching, key=len)] if matching else None
 
 
 def _address_of(name: object) -> Address | None:
@@ -233,9 +233,9 @@ class _ConnectionMetrics(Observer):
     def closed(self) -> None:
         metrics.CONNECTIONS.dec()
 
-    def displaced(self) -> None:
+    def evicted(self) -> None:
         metrics.DISPLACED.inc()
 
-    def refused(self, reason: str, facts: str) -> None:
+    def refused(self, reason: str, detail: str) -> None:
         metrics.REFUSED.labels(reason).inc()
-        self._log_refused(reason=reason, peer=facts)
+        self._log_refused(reason=reason, peer=detail)

@@ -126,14 +126,14 @@ class BodySealer:
 
     def seal(self, body: bytes, *, context: str) -> bytes:
         """Encrypt a body. The same `context` is required to decrypt it."""
-        mine = self._credentials
-        if mine.keyring is None:
+        credentials = self._credentials
+        if credentials.keyring is None:
             raise RuntimeError("cannot encrypt without a cluster key")
         self._counter += 1
-        key = mine.keyring.primary
-        cipher = mine.ciphers.derive(key, name=mine.name, boot=mine.boot, use=USE)
-        mine.ciphers.keep(cipher, key, name=mine.name, boot=mine.boot, use=USE)
-        header = _HEADER.pack(BODY_VERSION, mine.boot, self._counter)
+        key = credentials.keyring.primary
+        cipher = credentials.ciphers.derive(key, name=credentials.name, boot=credentials.boot, use=USE)
+        credentials.ciphers.keep(cipher, key, name=credentials.name, boot=credentials.boot, use=USE)
+        header = _HEADER.pack(BODY_VERSION, credentials.boot, self._counter)
         return header + cipher.encrypt(self._counter.to_bytes(12, "big"), body, header + context.encode())
 
     def open_untrusted(self, data: bytes, *, sender: str, context: str) -> bytes:
@@ -142,20 +142,20 @@ class BodySealer:
         Raises:
             DecodeError: the body is malformed, or its key, sender or context does not match.
         """
-        mine = self._credentials
-        if mine.keyring is None:
+        credentials = self._credentials
+        if credentials.keyring is None:
             raise DecodeError("received an encrypted body, but no cluster key is configured")
         if len(data) < _HEADER.size or data[0] != BODY_VERSION:
             raise DecodeError("malformed encrypted body")
         _, boot, counter = _HEADER.unpack_from(data)
         header, sealed = data[: _HEADER.size], data[_HEADER.size :]
-        for key in mine.keyring.keys:
-            cipher = mine.ciphers.derive(key, name=sender, boot=boot, use=USE)
+        for key in credentials.keyring.keys:
+            cipher = credentials.ciphers.derive(key, name=sender, boot=boot, use=USE)
             try:
                 body = cipher.decrypt(counter.to_bytes(12, "big"), sealed, header + context.encode())
             except InvalidTag:
                 continue
-            mine.ciphers.keep(cipher, key, name=sender, boot=boot, use=USE)
+            credentials.ciphers.keep(cipher, key, name=sender, boot=boot, use=USE)
             return body
         raise DecodeError(f"cannot decrypt the body from {sender}")
 
@@ -165,7 +165,7 @@ def request_context(nonce: str) -> str:
     return f"request {nonce}"
 
 
-def answer_context(nonce: str, status: int) -> str:
+def response_context(nonce: str, status: int) -> str:
     """Return the AES-GCM associated data for a response body."""
     return f"answer {nonce} {status}"
 
@@ -188,11 +188,11 @@ class NonceState(Enum):
 
     NEW = "new"
     SEEN = "seen"
-    NO_ROOM = "no_room"
+    CACHE_FULL = "cache_full"
     """The cache is full. The request must be rejected, because a replay could not be detected."""
 
 
-class NonceMemory:
+class NonceCache:
     """Detects replayed requests by caching each nonce until the request's timestamp has expired.
 
     Nonces are bucketed by the second in which they expire. The timestamp is signed together with the nonce,
@@ -201,7 +201,7 @@ class NonceMemory:
 
     def __init__(self) -> None:
         self._seconds: dict[int, dict[str, str]] = {}
-        self._held: Counter[str] = Counter()
+        self._count_by_sender: Counter[str] = Counter()
         self._count = 0
 
     def __len__(self) -> int:
@@ -212,7 +212,7 @@ class NonceMemory:
 
         Unexpired nonces are never evicted, since that would allow a replay after a flood.
         """
-        for second in [one for one in self._seconds if one < int(now)]:
+        for second in [expiry for expiry in self._seconds if expiry < int(now)]:
             self._forget(second)
         second = int(expires_at)
         if nonce in self._seconds.get(second, ()):
@@ -220,26 +220,26 @@ class NonceMemory:
         if self._count >= MAX_NONCES:
             # If our clock was set back, some entries lie far in the future. Their requests would fail the
             # skew check anyway.
-            for ahead in [one for one in self._seconds if one > int(now) + MAX_NONCE_LIFETIME]:
+            for ahead in [expiry for expiry in self._seconds if expiry > int(now) + MAX_NONCE_LIFETIME]:
                 self._forget(ahead)
-        if self._count >= MAX_NONCES or self._held[sender] >= MAX_NONCES_PER_SENDER:
-            return NonceState.NO_ROOM
+        if self._count >= MAX_NONCES or self._count_by_sender[sender] >= MAX_NONCES_PER_SENDER:
+            return NonceState.CACHE_FULL
         self._seconds.setdefault(second, {})[nonce] = sender
-        self._held[sender] += 1
+        self._count_by_sender[sender] += 1
         self._count += 1
         return NonceState.NEW
 
     def _forget(self, second: int) -> None:
-        gone = self._seconds.pop(second)
-        self._count -= len(gone)
-        self._held.subtract(gone.values())
-        self._held = +self._held
+        expired = self._seconds.pop(second)
+        self._count -= len(expired)
+        self._count_by_sender.subtract(expired.values())
+        self._count_by_sender = +self._count_by_sender
 
 
 SKEW_WINDOW = 30.0
 """Maximum difference in seconds between a request's timestamp and the local clock."""
 
-NAMELESS_PREFIX = "/gossip/"
+JOIN_PATH_PREFIX = "/gossip/"
 """Path prefix under which requests may omit the recipient. A joining node does not know the seed's name."""
 
 _NONCE_DIGITS = 32
@@ -267,7 +267,7 @@ class RequestVerifier:
         """`clock` returns the current Unix time in seconds."""
         self._credentials = credentials
         self._clock = clock
-        self._nonces = NonceMemory()
+        self._nonces = NonceCache()
         self._our_cluster = f"{credentials.cluster_hash:016x}"
 
     def check(self, method: str, target: str, headers: Mapping[str, str]) -> str:
@@ -277,31 +277,31 @@ class RequestVerifier:
             RequestRefusedError: the request is unsigned, misaddressed, expired or replayed, or the nonce
                 cache is full.
         """
-        mine = self._credentials
+        credentials = self._credentials
         is_signed = SIGNATURE in headers
-        if mine.keyring is not None and (is_signed or not mine.accepts_plaintext):
-            self._check_signature(mine.keyring, method, target, headers)
+        if credentials.keyring is not None and (is_signed or not credentials.accepts_plaintext):
+            self._check_signature(credentials.keyring, method, target, headers)
         elif is_signed:
-            mine.strangers.turned_away(_sender(headers), Mismatch.NO_KEY_HERE)
+            credentials.rejected_peers.record(_sender(headers), Mismatch.NO_KEY_HERE)
         if headers.get(CLUSTER) != self._our_cluster:
-            raise self._stranger(403, "cluster", headers, Mismatch.CLUSTER)
+            raise self._mismatch_error(403, "cluster", headers, Mismatch.CLUSTER)
         recipient = decode_name(headers.get(RECIPIENT, ""))
-        if recipient != mine.name and not (recipient == "" and target.startswith(NAMELESS_PREFIX)):
+        if recipient != credentials.name and not (recipient == "" and target.startswith(JOIN_PATH_PREFIX)):
             raise RequestRefusedError(403, "recipient")
         sender = _sender(headers)
         if not 0 < len(sender.encode()) <= MAX_NAME_BYTES:
             raise RequestRefusedError(403, "sender")
-        mine.heard(sender, sealed=is_signed)
+        credentials.record_peer_mode(sender, sealed=is_signed)
         return sender
 
-    def _stranger(
+    def _mismatch_error(
         self, status: int, reason: str, headers: Mapping[str, str], mismatch: Mismatch
     ) -> RequestRefusedError:
         """Record a key or cluster mismatch, and return an error that lets the peer diagnose it too."""
         # The signing key depends on the cluster name, so a different name also fails the signature.
-        is_elsewhere = headers.get(CLUSTER) != self._our_cluster
-        self._credentials.strangers.turned_away(
-            _sender(headers), Mismatch.CLUSTER if is_elsewhere else mismatch
+        is_other_cluster = headers.get(CLUSTER) != self._our_cluster
+        self._credentials.rejected_peers.record(
+            _sender(headers), Mismatch.CLUSTER if is_other_cluster else mismatch
         )
         return RequestRefusedError(status, reason, {CLUSTER: self._our_cluster})
 
@@ -311,9 +311,9 @@ class RequestVerifier:
         cluster = self._credentials.cluster
         key = signing_key_of_request(keyring, cluster, method, target, headers)
         if key is None and SIGNATURE in headers:
-            raise self._stranger(401, "signature", headers, Mismatch.KEY)
+            raise self._mismatch_error(401, "signature", headers, Mismatch.KEY)
         if key is None:
-            raise self._stranger(401, "unsigned", headers, Mismatch.NO_KEY)
+            raise self._mismatch_error(401, "unsigned", headers, Mismatch.NO_KEY)
         nonce, time_ms = headers.get(NONCE, ""), headers.get(TIME, "")
         if len(nonce) != _NONCE_DIGITS or not (time_ms.isdecimal() and len(time_ms) <= MAX_TIME_DIGITS):
             raise RequestRefusedError(401, "form")
@@ -332,7 +332,7 @@ class RequestVerifier:
         verdict = self._nonces.accept(nonce, sender=sender, expires_at=sent_at + SKEW_WINDOW, now=now)
         if verdict is NonceState.SEEN:
             raise RequestRefusedError(401, "replay")
-        if verdict is NonceState.NO_ROOM:
+        if verdict is NonceState.CACHE_FULL:
             raise RequestRefusedError(503, "nonces_full")
 
 

@@ -51,7 +51,7 @@ class TlsFiles:
             OSError: a file is missing.
         """
         stats = [path.stat() for path in (self.certificate, self.key, self.authority)]
-        return tuple((one.st_ino, one.st_size, one.st_mtime_ns) for one in stats)
+        return tuple((stat.st_ino, stat.st_size, stat.st_mtime_ns) for stat in stats)
 
 
 class PeerTls:
@@ -97,23 +97,23 @@ class PeerTls:
             sock.close()
             raise OSError("the node is stopping")
         channel = _Channel(sock, context, server_side=server_side)
-        agreed = False
+        is_established = False
         try:
             with trio.move_on_after(HANDSHAKE_TIMEOUT):
                 await channel.handshake()
-                agreed = True
+                is_established = True
         except ssl.SSLError as exc:
             raise OSError(f"TLS handshake failed: {exc}") from exc
         finally:
-            if not agreed:
+            if not is_established:
                 sock.close()
-        if not agreed:
+        if not is_established:
             raise TimeoutError(f"TLS handshake timed out after {HANDSHAKE_TIMEOUT:g} s")
-        near, far = trio.socket.socketpair()
-        for end in (near, far):
+        caller_end, relay_end = trio.socket.socketpair()
+        for end in (caller_end, relay_end):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHUNK)
-        self._nursery.start_soon(channel.carry, far)
-        return near
+        self._nursery.start_soon(channel.relay, relay_end)
+        return caller_end
 
     async def _reload(self) -> None:
         problem = ""
@@ -171,42 +171,42 @@ class _Channel:
                 raise ConnectionResetError("connection closed during the TLS handshake")
             self._incoming.write(data)
 
-    async def carry(self, far: trio.socket.SocketType) -> None:
+    async def relay(self, relay_end: trio.socket.SocketType) -> None:
         """Relay bytes in both directions until both end or either fails."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._until_broken, self._decrypt, far, nursery.cancel_scope)
-                nursery.start_soon(self._until_broken, self._encrypt, far, nursery.cancel_scope)
+                nursery.start_soon(self._until_broken, self._decrypt, relay_end, nursery.cancel_scope)
+                nursery.start_soon(self._until_broken, self._encrypt, relay_end, nursery.cancel_scope)
         finally:
-            far.close()
+            relay_end.close()
             self._sock.close()
 
     async def _until_broken(
         self,
         copy: Callable[[trio.socket.SocketType], Awaitable[None]],
-        far: trio.socket.SocketType,
+        relay_end: trio.socket.SocketType,
         both: trio.CancelScope,
     ) -> None:
         try:
-            await copy(far)
+            await copy(relay_end)
         except (OSError, trio.ClosedResourceError):  # a TLS error is an OSError too
             both.cancel()
 
-    async def _decrypt(self, far: trio.socket.SocketType) -> None:
+    async def _decrypt(self, relay_end: trio.socket.SocketType) -> None:
         # The first request may have arrived in the same read as the end of the handshake.
-        await self._hand_over(far)
+        await self._forward_plaintext(relay_end)
         while data := await self._sock.recv(CHUNK):
             self._incoming.write(data)
-            await self._hand_over(far)
-        far.shutdown(socket.SHUT_WR)
+            await self._forward_plaintext(relay_end)
+        relay_end.shutdown(socket.SHUT_WR)
 
-    async def _hand_over(self, far: trio.socket.SocketType) -> None:
+    async def _forward_plaintext(self, relay_end: trio.socket.SocketType) -> None:
         plain = self._read()
         await self._flush()  # reading can produce TLS control messages
-        await send_all(far, plain)
+        await send_all(relay_end, plain)
 
-    async def _encrypt(self, far: trio.socket.SocketType) -> None:
-        while data := await far.recv(CHUNK):
+    async def _encrypt(self, relay_end: trio.socket.SocketType) -> None:
+        while data := await relay_end.recv(CHUNK):
             self._tls.write(data)
             await self._flush()
         # No close_notify is needed: Content-Length reveals any truncation.

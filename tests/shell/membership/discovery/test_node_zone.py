@@ -7,7 +7,7 @@ import trio
 from kubernetes.client import Configuration
 
 from shell.membership.discovery import api_server as api
-from spegel_gossip.membership.discovery.kubernetes import read_node_zone, use_environments_proxy
+from spegel_gossip.membership.discovery.kubernetes import read_node_zone, use_proxy_from_environment
 from spegel_gossip.membership.discovery.seeds import DiscoveryError
 
 LABELLED = {"kind": "Node", "metadata": {"labels": {"topology.kubernetes.io/zone": "eu-1a"}}}
@@ -67,7 +67,7 @@ async def test_a_range_in_no_proxy_spares_the_api_server(
 
     def configure(configuration: Configuration) -> None:
         configuration.host = server.url
-        use_environments_proxy(configuration)
+        use_proxy_from_environment(configuration)
 
     with trio.fail_after(10):
         assert await read_node_zone("node-a", configure=configure) == "eu-1a"

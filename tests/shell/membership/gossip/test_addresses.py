@@ -70,8 +70,8 @@ async def test_of_two_addresses_the_one_that_answers_is_found_and_kept(nodes: No
 async def test_the_address_that_answers_is_the_one_remembered(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "REMEMBER_DELAY", 0.0)
-    monkeypatch.setattr(joining, "REMEMBER_INTERVAL", 0.0)
+    monkeypatch.setattr(joining, "SAVE_DELAY", 0.0)
+    monkeypatch.setattr(joining, "SAVE_INTERVAL", 0.0)
     a = await nodes.start("a", hosts=["127.0.0.1", "::1"])
     b = await nodes.start("b", [a.address], hosts=[NOWHERE, "::1"], listens_on="::1")
     await a.until_live("a", "b")

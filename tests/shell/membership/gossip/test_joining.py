@@ -11,8 +11,8 @@ import trio
 import trio.testing
 
 from spegel_gossip.membership.gossip.joining import (
+    CACHED_SEEDS,
     ISOLATED_SEEDS_INTERVAL,
-    REMEMBERED_SEEDS,
     SEEDS_INTERVAL,
     MemberCache,
     run_joining,
@@ -31,7 +31,7 @@ class Node:
     """What the loop asks and tells, with the times."""
 
     def __init__(self, state_dir: Path) -> None:
-        self.memory = MemberCache(state_dir)
+        self.cache = MemberCache(state_dir)
         self.is_alone = True
         self.looked_at: list[float] = []
         self.joined: list[list[Address]] = []
@@ -43,7 +43,7 @@ class Node:
     async def seek(self) -> None:
         await run_joining(
             self.find_seeds, lambda seeds: self.joined.append([*seeds]), lambda: self.is_alone,
-            self.memory, random.Random(1),
+            self.cache, random.Random(1),
         )  # fmt: skip
 
     def gaps(self) -> list[float]:
@@ -81,10 +81,10 @@ async def test_remembered_members_are_tried_at_once_and_while_we_are_alone(
     autojump_clock: trio.testing.MockClock, tmp_path: Path
 ) -> None:
     node = Node(tmp_path)
-    node.memory.remember(others(50))
+    node.cache.save_addresses(others(50))
     with trio.move_on_after(5.0):
         await node.seek()
-    assert len(node.joined[0]) == REMEMBERED_SEEDS
+    assert len(node.joined[0]) == CACHED_SEEDS
     assert set(node.joined[0]) <= set(others(50))
     assert node.joined[1] == [SEED, *node.joined[0]]
     assert set(node.joined[2]) != set(node.joined[1])

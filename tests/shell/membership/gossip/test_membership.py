@@ -196,7 +196,7 @@ async def test_a_node_that_comes_back_under_its_name_is_a_new_life(nodes: Nodes)
 async def test_a_restarted_node_finds_the_others_without_any_seed(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "REMEMBER_DELAY", 0.0)
+    monkeypatch.setattr(joining, "SAVE_DELAY", 0.0)
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await b.until_live("a", "b")
@@ -331,7 +331,7 @@ async def test_push_pulls_beyond_those_answered_at_a_time_wait_in_line(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # memberlist#158: three thousand at once, 7 GB.
-    monkeypatch.setattr(streams, "MAX_ANSWERS", 1)
+    monkeypatch.setattr(streams, "MAX_SERVED_PUSH_PULLS", 1)
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await b.until_live("a", "b")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from spegel_gossip.membership.gossip.joining import MAX_REMEMBERED, MEMORY_FILE, MemberCache
+from spegel_gossip.membership.gossip.joining import CACHE_FILE, MAX_CACHED_ADDRESSES, MemberCache
 from spegel_gossip.swim.address import Address
 
 NOW = 1_800_000_000.0
@@ -16,9 +16,9 @@ ADDRESSES = (Address("10.0.0.1", 29501), Address("fd00::1", 29501))
 
 
 def test_addresses_and_boot_survive_a_restart(tmp_path: Path) -> None:
-    memory = MemberCache(tmp_path)
-    boot = memory.next_boot(NOW)
-    memory.remember(ADDRESSES)
+    cache = MemberCache(tmp_path)
+    boot = cache.next_boot(NOW)
+    cache.save_addresses(ADDRESSES)
 
     again = MemberCache(tmp_path)
 
@@ -37,9 +37,9 @@ def test_each_life_has_a_higher_boot_even_if_the_clock_goes_back(tmp_path: Path)
 
 def test_a_boot_and_addresses_written_at_once_are_both_kept(tmp_path: Path) -> None:
     # The loop writes boots, and a thread the addresses.
-    memory = MemberCache(tmp_path)
-    boots = ((memory.remember_boot, boot) for boot in range(1, 101))
-    members = ((memory.remember, ADDRESSES[: 1 + turn % 2]) for turn in range(100))
+    cache = MemberCache(tmp_path)
+    boots = ((cache.save_boot, boot) for boot in range(1, 101))
+    members = ((cache.save_addresses, ADDRESSES[: 1 + turn % 2]) for turn in range(100))
 
     def write_all(writes: Iterator[tuple[Callable[..., None], object]]) -> None:
         for write, value in writes:
@@ -51,11 +51,11 @@ def test_a_boot_and_addresses_written_at_once_are_both_kept(tmp_path: Path) -> N
     assert lines == []
     again = MemberCache(tmp_path)
     assert (again.boot, again.addresses) == (100, ADDRESSES)
-    assert [path.name for path in tmp_path.iterdir()] == [MEMORY_FILE]
+    assert [path.name for path in tmp_path.iterdir()] == [CACHE_FILE]
 
 
 def test_a_boot_that_was_raised_is_remembered(tmp_path: Path) -> None:
-    MemberCache(tmp_path).remember_boot(2**50)
+    MemberCache(tmp_path).save_boot(2**50)
 
     assert MemberCache(tmp_path).next_boot(NOW) == 2**50 + 1
 
@@ -81,33 +81,33 @@ def test_a_boot_that_was_raised_is_remembered(tmp_path: Path) -> None:
     ids=range(14),
 )
 def test_a_damaged_file_costs_only_what_it_held(tmp_path: Path, content: bytes) -> None:
-    (tmp_path / MEMORY_FILE).write_bytes(content)
+    (tmp_path / CACHE_FILE).write_bytes(content)
 
-    memory = MemberCache(tmp_path)
+    cache = MemberCache(tmp_path)
 
-    assert (memory.boot, memory.addresses) == (0, ())
-    assert memory.next_boot(NOW) == NOW * 1000
-    assert MemberCache(tmp_path).boot == memory.boot
+    assert (cache.boot, cache.addresses) == (0, ())
+    assert cache.next_boot(NOW) == NOW * 1000
+    assert MemberCache(tmp_path).boot == cache.boot
 
 
 def test_a_directory_that_cannot_be_written_costs_nothing_but_memory(tmp_path: Path) -> None:
-    memory = MemberCache(tmp_path / "missing")
+    cache = MemberCache(tmp_path / "missing")
 
-    assert memory.next_boot(NOW) == NOW * 1000
-    memory.remember(ADDRESSES)
-    assert memory.addresses == ADDRESSES
+    assert cache.next_boot(NOW) == NOW * 1000
+    cache.save_addresses(ADDRESSES)
+    assert cache.addresses == ADDRESSES
 
 
 def test_no_half_written_file_is_left(tmp_path: Path) -> None:
-    memory = MemberCache(tmp_path)
-    memory.remember(ADDRESSES)
+    cache = MemberCache(tmp_path)
+    cache.save_addresses(ADDRESSES)
 
-    assert [path.name for path in tmp_path.iterdir()] == [MEMORY_FILE]
-    assert json.loads((tmp_path / MEMORY_FILE).read_bytes())["addresses"][0] == ["10.0.0.1", 29501]
+    assert [path.name for path in tmp_path.iterdir()] == [CACHE_FILE]
+    assert json.loads((tmp_path / CACHE_FILE).read_bytes())["addresses"][0] == ["10.0.0.1", 29501]
 
 
 def test_what_is_remembered_is_bounded(tmp_path: Path) -> None:
-    memory = MemberCache(tmp_path)
-    memory.remember([Address("10.0.0.1", port) for port in range(1, MAX_REMEMBERED + 100)])
+    cache = MemberCache(tmp_path)
+    cache.save_addresses([Address("10.0.0.1", port) for port in range(1, MAX_CACHED_ADDRESSES + 100)])
 
-    assert len(memory.addresses) == len(MemberCache(tmp_path).addresses) == MAX_REMEMBERED
+    assert len(cache.addresses) == len(MemberCache(tmp_path).addresses) == MAX_CACHED_ADDRESSES

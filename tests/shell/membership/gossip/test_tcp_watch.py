@@ -39,7 +39,7 @@ class Cluster:
             rng=random.Random(1),
             peer_of=lambda name: Peer(name, "", (ADDRESS,)) if name in self.alive else None,
             on_blocked=lambda failure: self.told.append((failure.member, failure.fault.name)),
-            on_open=lambda failure: self.told.append((failure.member, "open")),
+            on_recovered=lambda failure: self.told.append((failure.member, "open")),
         )
 
     async def answer(self, peer: Peer) -> TcpFailure | None:

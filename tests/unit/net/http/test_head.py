@@ -1,10 +1,10 @@
 import pytest
 
 from spegel_gossip.net.http.head import (
-    BadAnswerError,
     BadRequestError,
-    parse_answer_head_untrusted,
+    BadResponseError,
     parse_head_untrusted,
+    parse_response_head_untrusted,
     render_head,
     render_request,
 )
@@ -119,7 +119,7 @@ def test_an_answers_head() -> None:
 
 
 def test_an_answer_is_read_as_it_was_written() -> None:
-    status, headers = parse_answer_head_untrusted(render_head(206, {"A": "b", "Content-Length": "5"}))
+    status, headers = parse_response_head_untrusted(render_head(206, {"A": "b", "Content-Length": "5"}))
 
     assert (status, headers) == (206, {"a": "b", "content-length": "5"})
 
@@ -134,8 +134,8 @@ def test_an_answer_is_read_as_it_was_written() -> None:
     ],
 )
 def test_what_is_no_answer_is_refused(data: bytes) -> None:
-    with pytest.raises(BadAnswerError):
-        parse_answer_head_untrusted(data)
+    with pytest.raises(BadResponseError):
+        parse_response_head_untrusted(data)
 
 
 def test_a_request_is_read_as_it_was_written() -> None:

@@ -5,7 +5,7 @@ import pytest
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring
-from spegel_gossip.net.wire.signing import BodySealer, answer_context, request_context
+from spegel_gossip.net.wire.signing import BodySealer, request_context, response_context
 
 OLD, NEW = bytes(range(32)), bytes(range(32, 64))
 
@@ -23,18 +23,18 @@ def test_a_body_opens_for_who_has_one_of_the_keys() -> None:
 @pytest.mark.parametrize(
     ("opener", "sender", "context"),
     [
-        (sealer("b", NEW), "a", answer_context("1", 200)),
-        (sealer("b", OLD, cluster="other"), "a", answer_context("1", 200)),
-        (sealer("b", OLD), "c", answer_context("1", 200)),
-        (sealer("b", OLD), "a", answer_context("2", 200)),
-        (sealer("b", OLD), "a", answer_context("1", 404)),
+        (sealer("b", NEW), "a", response_context("1", 200)),
+        (sealer("b", OLD, cluster="other"), "a", response_context("1", 200)),
+        (sealer("b", OLD), "c", response_context("1", 200)),
+        (sealer("b", OLD), "a", response_context("2", 200)),
+        (sealer("b", OLD), "a", response_context("1", 404)),
         (sealer("b", OLD), "a", request_context("1")),
-        (sealer("b"), "a", answer_context("1", 200)),
+        (sealer("b"), "a", response_context("1", 200)),
     ],
     ids=["key", "cluster", "sender", "nonce", "status", "direction", "no key"],
 )
 def test_a_body_is_bound_to_what_it_belongs_to(opener: BodySealer, sender: str, context: str) -> None:
-    sealed = sealer("a", OLD).seal(b"body", context=answer_context("1", 200))
+    sealed = sealer("a", OLD).seal(b"body", context=response_context("1", 200))
 
     with pytest.raises(DecodeError):
         opener.open_untrusted(sealed, sender=sender, context=context)

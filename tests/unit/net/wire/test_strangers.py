@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from structlog.testing import capture_logs
 
-from spegel_gossip.net.wire.credentials import FORGOTTEN_AFTER, MAX_STRANGERS, Mismatch, Strangers
+from spegel_gossip.net.wire.credentials import MAX_REJECTED_PEERS, REJECTION_MAX_AGE, Mismatch, RejectedPeers
 
 
 @pytest.fixture
@@ -12,28 +12,30 @@ def now() -> list[float]:
 
 
 @pytest.fixture
-def strangers(now: list[float]) -> Strangers:
-    return Strangers(lambda: now[0])
+def rejected_peers(now: list[float]) -> RejectedPeers:
+    return RejectedPeers(lambda: now[0])
 
 
-def test_a_stranger_is_logged_once_and_again_when_more_is_known(strangers: Strangers) -> None:
+def test_a_stranger_is_logged_once_and_again_when_more_is_known(rejected_peers: RejectedPeers) -> None:
     with capture_logs() as lines:
         for mismatch in (Mismatch.KEY_OR_CLUSTER, Mismatch.KEY, Mismatch.KEY_OR_CLUSTER, Mismatch.KEY):
-            strangers.turned_away("node-b", mismatch)
+            rejected_peers.record("node-b", mismatch)
 
     assert [line["problem"] for line in lines] == [Mismatch.KEY_OR_CLUSTER, Mismatch.KEY]
     assert {line["name"] for line in lines} == {"node-b"}
 
 
-def test_a_flood_of_names_is_neither_logged_nor_remembered(strangers: Strangers, now: list[float]) -> None:
+def test_a_flood_of_names_is_neither_logged_nor_remembered(
+    rejected_peers: RejectedPeers, now: list[float]
+) -> None:
     with capture_logs() as lines:
         for number in range(10_000):
-            strangers.turned_away(f"n{number}", Mismatch.KEY)
-        strangers.turned_away("", Mismatch.KEY)
-        strangers.turned_away("\x1b[2J", Mismatch.KEY)
-    assert len(lines) == len(strangers.recent(60.0)) == MAX_STRANGERS
+            rejected_peers.record(f"n{number}", Mismatch.KEY)
+        rejected_peers.record("", Mismatch.KEY)
+        rejected_peers.record("\x1b[2J", Mismatch.KEY)
+    assert len(lines) == len(rejected_peers.recent(60.0)) == MAX_REJECTED_PEERS
 
-    now[0] += FORGOTTEN_AFTER + 1
-    assert strangers.recent(60.0) == []
-    strangers.turned_away("late", Mismatch.KEY)
-    assert [one.name for one in strangers.recent(60.0)] == ["late"]
+    now[0] += REJECTION_MAX_AGE + 1
+    assert rejected_peers.recent(60.0) == []
+    rejected_peers.record("late", Mismatch.KEY)
+    assert [one.name for one in rejected_peers.recent(60.0)] == ["late"]

@@ -15,7 +15,7 @@ from spegel_gossip.net.wire.signing import (
     MAX_NONCES_PER_SENDER,
     SKEW_WINDOW,
     BodySealer,
-    NonceMemory,
+    NonceCache,
     NonceState,
     RequestRefusedError,
     RequestVerifier,
@@ -183,11 +183,11 @@ def test_who_is_turned_away_is_remembered_with_the_reason(
     with contextlib.suppress(RequestRefusedError):
         RequestVerifier(credentials, lambda: NOW).check("GET", TARGET, signed(**theirs))
 
-    assert [(one.name, one.mismatch) for one in credentials.strangers.recent(60.0)] == [("a", mismatch)]
+    assert [(one.name, one.mismatch) for one in credentials.rejected_peers.recent(60.0)] == [("a", mismatch)]
 
 
 def test_a_nonce_is_forgotten_when_its_time_is_over() -> None:
-    nonces = NonceMemory()
+    nonces = NonceCache()
 
     assert nonces.accept("n", sender="a", expires_at=10.0, now=0.0) is NonceState.NEW
     assert nonces.accept("n", sender="a", expires_at=10.0, now=10.0) is NonceState.SEEN
@@ -195,8 +195,8 @@ def test_a_nonce_is_forgotten_when_its_time_is_over() -> None:
     assert len(nonces) == 1
 
 
-def full_of_nonces(*, expires_at: float) -> NonceMemory:
-    nonces = NonceMemory()
+def full_of_nonces(*, expires_at: float) -> NonceCache:
+    nonces = NonceCache()
     for number in range(MAX_NONCES):
         accepted = nonces.accept(
             f"{number}", sender=f"s{number % 7}", expires_at=expires_at, now=expires_at - 30
@@ -208,14 +208,14 @@ def full_of_nonces(*, expires_at: float) -> NonceMemory:
 def test_a_replay_is_refused_however_many_requests_came_in_between() -> None:
     nonces = full_of_nonces(expires_at=30.0)
 
-    assert nonces.accept("one more", sender="b", expires_at=31.0, now=1.0) is NonceState.NO_ROOM
+    assert nonces.accept("one more", sender="b", expires_at=31.0, now=1.0) is NonceState.CACHE_FULL
     assert nonces.accept("0", sender="s0", expires_at=30.0, now=1.0) is NonceState.SEEN
     assert len(nonces) == MAX_NONCES
     assert nonces.accept("later", sender="b", expires_at=61.0, now=31.0) is NonceState.NEW
 
 
 def test_a_member_that_asks_without_end_shuts_only_itself_out() -> None:
-    nonces = NonceMemory()
+    nonces = NonceCache()
     verdicts = [
         nonces.accept(str(number), sender="busy", expires_at=30.0, now=0.0) for number in range(MAX_NONCES)
     ]
