@@ -1,4 +1,4 @@
-"""A cluster of real engines on a simulated network, in one thread and no time."""
+"""A cluster of real SWIM engines on a simulated network, in one thread and in virtual time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EPOCH_MS = 1_700_000_000_000
 """The wall clock when the simulation starts, in unix milliseconds."""
 
 MAX_INBOX = 256
-"""Datagrams that wait for a paused node; a socket buffer drops its tail as well."""
+"""Maximum number of datagrams queued for a paused node. The rest are dropped, as by a socket buffer."""
 
 SETTLE_STEP = 0.1
 
@@ -30,7 +30,7 @@ OnEvent = Callable[[float, str, MembershipEvent], None]
 
 @dataclass(slots=True)
 class SimNode:
-    """One machine: its engine while it runs, and what came in while it was paused."""
+    """A simulated machine, with its engine and the input that arrived while it was paused."""
 
     name: str
     address: Address
@@ -44,7 +44,7 @@ class SimNode:
 
     @property
     def is_awake(self) -> bool:
-        """Whether it takes part at this moment."""
+        """Whether the node is currently processing messages."""
         return self.is_running and not self.is_paused
 
 
@@ -64,12 +64,12 @@ class SimCluster:
         """Start the nodes at time 0.
 
         Args:
-            n: how many
-            seed: of all chance
-            config: the protocol's numbers
-            loss: chance of each datagram to be lost
-            duplication: chance of each to arrive twice
-            on_event: told (when, who noticed, what) in place of `log`, which a thousand nodes would fill
+            n: the number of nodes
+            seed: the random seed
+            config: the SWIM parameters
+            loss: the probability that a datagram is lost
+            duplication: the probability that a datagram arrives twice
+            on_event: receives (time, observer, event) instead of `log`, which is too large for 1,000 nodes
         """
         self._rng = random.Random(seed)
         self._config = config or SwimConfig()
@@ -77,7 +77,7 @@ class SimCluster:
         self.log: list[tuple[float, str, MembershipEvent]] = []
         self._on_event = on_event or self._keep
         self.on_datagram: Callable[[str, Datagram], None] | None = None
-        """Sees (source, datagram) of all that is sent."""
+        """Called with (source, datagram) for every datagram sent."""
         self.nodes: dict[str, SimNode] = {}
         self._by_address: dict[Address, SimNode] = {}
         self._addresses = 0
@@ -97,13 +97,13 @@ class SimCluster:
         return node
 
     def twin(self, name: str, *, seeds: Sequence[str] = ("n0",)) -> SimNode:
-        """Start a second process under the name of a node that goes on; `nodes` shows the first."""
+        """Start a second process with the name of a running node. `nodes` still lists the first."""
         node = self._place(name, self._new_address())
         self._begin(node, seeds)
         return node
 
     def restart(self, name: str, *, seeds: Sequence[str] = ("n0", "n1"), moved: bool = False) -> None:
-        """Start a node again under its name, in a new life, at its old address or a new one."""
+        """Restart a node with a new boot number, at its old address or a new one."""
         node = self.nodes[name]
         if moved:
             del self._by_address[node.address]
@@ -116,19 +116,19 @@ class SimCluster:
         self._begin(node, seeds)
 
     def stop(self, name: str) -> None:
-        """Kill a node: no word to anybody."""
+        """Kill a node without announcing its departure."""
         self.nodes[name].is_running = False
 
     def pause(self, name: str) -> None:
-        """Stop a node's time (SIGSTOP); what is sent to it waits."""
+        """Pause a node, like SIGSTOP. Its incoming messages are queued."""
         self.nodes[name].is_paused = True
 
     def stall(self, name: str) -> None:
-        """Let a node's next send block: it goes on until then, and what comes in waits."""
+        """Make a node block on its next send. Its incoming messages are then queued."""
         self.nodes[name].is_stalling = True
 
     def unstall(self, name: str) -> None:
-        """Let the send that blocks return. Timers ran on: it judges before it hears the defence."""
+        """Unblock a stalled node. Its overdue timers run before it reads the queued refutations."""
         node = self.nodes[name]
         held, node.held = node.held, []
         node.is_stalling = node.is_paused = False
@@ -138,7 +138,7 @@ class SimCluster:
         self.resume(name)
 
     def resume(self, name: str) -> None:
-        """Let a paused node go on: it reads what came in, then sees how late it is."""
+        """Resume a paused node. It reads its queued messages before it runs its overdue timers."""
         node = self.nodes[name]
         node.is_paused = False
         inbox, node.inbox = node.inbox, []
@@ -147,24 +147,22 @@ class SimCluster:
         self._run_timer(node)
 
     def leave(self, name: str) -> None:
-        """Have a node leave, and stop once it has told the others."""
+        """Make a node leave gracefully, and stop it once the announcement is sent."""
         node = self.nodes[name]
         node.engine.leave(self.now)
         self._settle_effects(node)
 
     def run_until(self, when: float) -> None:
-        """Let time pass."""
         self.network.run_until(when)
 
     def run_for(self, seconds: float) -> None:
-        """Let so much time pass."""
         self.run_until(self.now + seconds)
 
     def run_until_true(self, condition: Callable[[], bool], *, within: float) -> float:
-        """Let time pass until something holds; return how long it took.
+        """Advance time until `condition` is true, and return the seconds elapsed.
 
         Raises:
-            TimeoutError: it does not hold within that time.
+            TimeoutError: the condition is still false after `within` seconds.
         """
         began_at = self.now
         while not condition():
@@ -174,11 +172,11 @@ class SimCluster:
         return self.now - began_at
 
     def settle(self, *, within: float = 30.0) -> float:
-        """Let time pass until all running nodes hold each other ALIVE and nothing is left to say."""
+        """Advance time until the cluster has converged, and return the seconds elapsed."""
         return self.run_until_true(self.is_settled, within=within)
 
     def is_settled(self) -> bool:
-        """Whether all running nodes hold exactly each other ALIVE, with nothing left to say."""
+        """Whether each running node sees exactly the running nodes as ALIVE, and has no gossip queued."""
         running = {name for name, node in self.nodes.items() if node.is_running}
         return all(
             self.alive_seen_by(name) == running and self.nodes[name].engine.queue_length == 0
@@ -186,17 +184,17 @@ class SimCluster:
         )
 
     def alive_seen_by(self, name: str) -> set[str]:
-        """Return the members that a node holds ALIVE, itself included."""
+        """Return the members that a node considers ALIVE, including itself."""
         members = self.nodes[name].engine.members()
         return {member.name for member in members if member.state is MemberState.ALIVE}
 
     def state_of(self, name: str, *, seen_by: str) -> MemberState | None:
-        """Return what one node holds of another; None if it does not know it."""
+        """Return the state of `name` in the table of `seen_by`, or None if it is unknown there."""
         member = self.nodes[seen_by].engine.get(name)
         return None if member is None else member.state
 
     def events_of(self, kind: type[MembershipEvent], *, since: float = 0.0) -> list[tuple[float, str, str]]:
-        """Return (when, who noticed, about whom) of all events of a kind."""
+        """Return (time, observer, member) for all events of a kind."""
         return [
             (at, name, _subject(event)) for at, name, event in self.log if type(event) is kind and at >= since
         ]
@@ -224,7 +222,7 @@ class SimCluster:
         self.log.append((at, name, event))
 
     def _settle_effects(self, node: SimNode) -> None:
-        """Do what the engine wants done, and see when it wants to be called."""
+        """Process the engine's pending output, and schedule its next timer."""
         engine = node.engine
         for datagram in engine.datagrams_to_send():
             self._do(node, partial(self._send, node, datagram))
@@ -340,7 +338,7 @@ class SimCluster:
         self, node: SimNode, target: SimNode, answer: Callable[[], bytes],
         then: Callable[[bytes], None], fail: Callable[[], None],
     ) -> None:  # fmt: skip
-        """Carry a request and its answer over a stream."""
+        """Simulate a TCP request and its response."""
         engine = node.engine
 
         def arrive() -> None:

@@ -1,4 +1,4 @@
-"""A network and a clock that exist in memory only, the same for the same seed."""
+"""An in-memory network with a virtual clock. The same seed gives the same run."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ Action = Callable[[], None]
 
 
 def nothing_dropped(_source: str, _target: str) -> bool:
-    """Let everything pass; the default of `SimNetwork.drop`."""
+    """Drop nothing. This is the default of `SimNetwork.drop`."""
     return False
 
 
 @dataclass(slots=True)
 class Traffic:
-    """What one node has sent."""
+    """Counters of the traffic that one node has sent."""
 
     datagrams: int = 0
     datagram_bytes: int = 0
@@ -39,12 +39,12 @@ class SimNetwork:
         self.loss = loss
         self.duplication = duplication
         self.drop: Callable[[str, str], bool] = nothing_dropped
-        """Says of (source, target) whether neither datagrams nor streams pass."""
+        """Returns whether all traffic from source to target is dropped."""
         self.drop_datagrams: Callable[[str, str], bool] = nothing_dropped
-        """The same for datagrams alone: a firewall that knows no UDP."""
+        """Like `drop`, but only for datagrams. It simulates a firewall that blocks UDP."""
         self.traffic: dict[str, Traffic] = {}
         self.events = 0
-        """Things done so far: datagrams and messages that arrived, timers that ran."""
+        """Number of deliveries and timers processed so far."""
         self._rng = rng
         self._delay = delay
         self._stream_timeout = stream_timeout
@@ -52,12 +52,12 @@ class SimNetwork:
         self._count = 0
 
     def at(self, when: float, action: Action) -> None:
-        """Do something at a time; those for the same time in the order of asking."""
+        """Schedule an action. Actions for the same time run in the order in which they were scheduled."""
         self._count += 1
         heapq.heappush(self._queue, (max(when, self.now), self._count, action))
 
     def run_until(self, when: float) -> None:
-        """Let time pass, and do what was asked for on the way."""
+        """Advance the clock to `when`, running the scheduled actions."""
         while self._queue and self._queue[0][0] <= when:
             self.now, _, action = heapq.heappop(self._queue)
             self.events += 1
@@ -65,7 +65,7 @@ class SimNetwork:
         self.now = max(self.now, when)
 
     def carry_datagram(self, source: str, target: str, size: int, deliver: Action) -> None:
-        """Carry one datagram, if fate allows."""
+        """Deliver a datagram, subject to random delay, loss and duplication."""
         sent = self.traffic.setdefault(source, Traffic())
         sent.datagrams += 1
         sent.datagram_bytes += size
@@ -77,12 +77,12 @@ class SimNetwork:
             self.at(self.now + delay, deliver)
 
     def carry_message(self, source: str, target: str, deliver: Action, fail: Action) -> None:
-        """Carry one message of a stream: it arrives, or its sender waits for its timeout."""
+        """Deliver a TCP message, or call `fail` after a timeout if the path is blocked."""
         if self.drop(source, target):
             self.at(self.now + self._stream_timeout, fail)
         else:
             self.at(self.now + self._rng.uniform(*self._delay), deliver)
 
     def wait_for_timeout(self, fail: Action) -> None:
-        """Let a stream run into its timeout: the other end is there, but does not answer."""
+        """Call `fail` after the TCP timeout, to simulate a peer that does not respond."""
         self.at(self.now + self._stream_timeout, fail)

@@ -1,4 +1,4 @@
-"""One engine and a pen: what it sends is read, what it hears is written by the test."""
+"""A single SWIM engine, whose input the test supplies and whose output it inspects."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Sent:
 
 
 class SoloEngine:
-    """The engine of `n0`, its clock, and all that came out of it."""
+    """The engine of member `n0`, with a virtual clock and a record of its output."""
 
     def __init__(
         self,
@@ -53,24 +53,24 @@ class SoloEngine:
             self.forget()
 
     def start(self) -> None:
-        """Begin to probe."""
+        """Start probing."""
         self.engine.start(self.now)
         self.drain()
 
     def hear(self, sender: str, *messages: Message, address: Address | None = None) -> None:
-        """Have a datagram arrive."""
+        """Deliver a datagram with these messages to the engine."""
         data = b"".join(codec.encode(message) for message in messages)
         self.engine.receive_datagram(data, address or address_of(sender), sender, self.now)
         self.drain()
 
     def push_pull(self, peer: str, claims: Sequence[Claim]) -> None:
-        """Have a peer tell claims by push-pull."""
+        """Deliver claims to the engine in a push-pull from `peer`."""
         body = exchange_codec.encode_push_pull(BucketClaims(peer, 0, (), tuple(claims)))
         self.engine.answer_push_pull(body, peer, self.now)
         self.drain()
 
     def run_until(self, when: float) -> None:
-        """Let time pass, each timer handled when it is due."""
+        """Advance time to `when`, running each timer when it is due."""
         while (at := self.engine.next_timer_at()) is not None and at <= when:
             self.now = max(self.now, at)
             self.engine.handle_timer(self.now)
@@ -78,7 +78,7 @@ class SoloEngine:
         self.now = when
 
     def run_until_sent(self, kind: type[T], *, within: float = 60.0) -> tuple[Sent, T]:
-        """Let time pass until the next message of a kind is sent."""
+        """Advance time until the engine sends a message of this kind."""
         limit, seen = self.now + within, len(self.sent)
         while not (found := [one for one in self.sent[seen:] if isinstance(one.message, kind)]):
             at = self.engine.next_timer_at()
@@ -90,7 +90,7 @@ class SoloEngine:
         return found[0], message
 
     def drain(self) -> None:
-        """Take in what the engine wants done."""
+        """Collect the engine's pending output."""
         for datagram in self.engine.datagrams_to_send():
             self.datagrams.append(datagram)
             self.sent.extend(
@@ -101,12 +101,12 @@ class SoloEngine:
         self.events.extend(self.engine.events())
 
     def run_dry(self) -> None:
-        """Let time pass until all that is to be gossiped was sent."""
+        """Advance time until the gossip queue is empty."""
         while self.engine.queue_length:
             self.run_until(self.now + self.config.gossip_interval)
 
     def forget(self) -> None:
-        """Let gossip run dry, and forget what came out so far."""
+        """Empty the gossip queue, and discard the output recorded so far."""
         self.run_dry()
         self.sent, self.datagrams, self.streams, self.events = [], [], [], []
 
@@ -115,12 +115,12 @@ class SoloEngine:
         return [one.message for one in self.sent if one.target == target and isinstance(one.message, kind)]
 
     def table_told(self) -> dict[str, Claim]:
-        """Return the whole table as a push-pull would tell it."""
+        """Return all claims that the engine would send in a push-pull."""
         body = exchange_codec.encode_push_pull(BucketHashes((1,)))
         answer = exchange_codec.decode_push_pull_untrusted(self.engine.answer_push_pull(body, "n1", self.now))
         return {claim.name: claim for claim in answer.claims} if isinstance(answer, BucketClaims) else {}
 
     def state_of(self, name: str) -> MemberState | None:
-        """Return what the engine holds of a member."""
+        """Return a member's state in the engine's table."""
         member = self.engine.get(name)
         return None if member is None else member.state

@@ -1,4 +1,4 @@
-"""Records and claims for tests, all but the interesting part given."""
+"""Builds member records and claims with defaults for tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PORT = 29501
 
 
 def address_of(name: str) -> Address:
-    """Return the address at which a member of that name lives in tests: its last number counts."""
+    """Return a member's test address, which is derived from the number at the end of its name."""
     number = int("".join(filter(str.isdigit, name)) or 0)
     return Address(f"10.1.{number >> 8 & 255}.{number & 255}", PORT)
 
@@ -21,7 +21,6 @@ def address_of(name: str) -> Address:
 def make_record(
     name: str, *, boot: int = BOOT, address: Address | None = None, zone: str = ""
 ) -> MemberRecord:
-    """Return a member record."""
     return MemberRecord(name, boot, (address or address_of(name),), zone)
 
 
@@ -34,5 +33,4 @@ def make_claim(
     age: float = 0.0,
     record: MemberRecord | None = None,
 ) -> Claim:
-    """Return a claim about a member."""
     return Claim(record or make_record(name), incarnation, state, accuser, age)

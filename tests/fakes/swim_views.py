@@ -1,4 +1,4 @@
-"""Parts of the membership engine, put together for a test of one of them."""
+"""Builds parts of the membership engine for testing in isolation."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ from spegel_gossip.swim.view import View
 def make_view(
     record: MemberRecord, config: SwimConfig | None = None, *, outbox: Outbox | None = None
 ) -> View:
-    """Return a view that knows nobody."""
+    """Return a view that contains only the local member."""
     return View(record, config or SwimConfig(), random.Random(1), outbox or Outbox(), SwimCounters())

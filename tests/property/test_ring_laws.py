@@ -1,4 +1,4 @@
-"""The laws of the ring: a function of its member set, and changed only where the change is."""
+"""The ring depends only on its member set, and a membership change moves as few tokens as possible."""
 
 from __future__ import annotations
 
@@ -115,14 +115,14 @@ def test_one_join_among_a_hundred_moves_its_share_and_no_more() -> None:
     assert 0.7 < moved / 5_000 / (OWNERS / 101) < 1.3
 
 
-def test_a_lone_zone_is_not_made_to_own_everything() -> None:
+def test_the_only_member_of_a_zone_does_not_own_everything() -> None:
     members = {f"node-{number}": "ab"[number % 2] for number in range(200)}
     ring = Ring.of({**members, "lone": "c"})
     owned = sum("lone" in ring.preference_list(token) for token in some_tokens(2_000)) / 2_000
     assert owned < 2 * ZONE_WALK / 201
 
 
-def test_a_large_ring_has_half_the_points_and_comes_back() -> None:
+def test_virtual_nodes_halve_in_a_large_ring_and_are_restored_when_it_shrinks() -> None:
     members = {f"node-{number}": "" for number in range(LARGE_CLUSTER)}
     ring = Ring.of(members)
     assert virtual_nodes(LARGE_CLUSTER) == VIRTUAL_NODES

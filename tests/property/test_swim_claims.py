@@ -42,7 +42,7 @@ def test_the_order_and_number_of_gossiped_claims_do_not_matter(heard: list[Claim
 
 
 @given(st.lists(claims, min_size=1, max_size=12))
-def test_the_table_holds_the_greatest_claim_it_heard(heard: list[Claim]) -> None:
+def test_the_table_holds_the_highest_ranking_claim_received(heard: list[Claim]) -> None:
     view = make_view(make_record("me9"), SwimConfig())
     for claim in heard:
         view.hear(claim, 1.0)

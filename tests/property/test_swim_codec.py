@@ -47,13 +47,13 @@ bodies = st.one_of(
 
 
 @given(st.lists(messages, min_size=1, max_size=6))
-def test_datagrams_come_back_as_they_were(row: list[Message]) -> None:
+def test_datagrams_round_trip(row: list[Message]) -> None:
     data = b"".join(codec.encode(message) for message in row)
     assert list(codec.decode_datagram_untrusted(data)) == row
 
 
 @given(bodies)
-def test_push_pull_bodies_come_back_as_they_were(body: exchange_codec.PushPullBody) -> None:
+def test_push_pull_bodies_round_trip(body: exchange_codec.PushPullBody) -> None:
     assert exchange_codec.decode_push_pull_untrusted(exchange_codec.encode_push_pull(body)) == body
 
 
@@ -120,7 +120,7 @@ def test_mutated_real_traffic_is_refused_with_a_decode_error_only(seed: int, cou
     memory = 0
     for number in range(count):
         if number == WARM_UP:
-            memory = peak_memory()  # what is remembered decoded has its size by now
+            memory = peak_memory()  # the decode caches are full by now
         data = mutated(rng.choice(traffic), rng)
         for decode in DECODERS:
             try:
@@ -132,7 +132,7 @@ def test_mutated_real_traffic_is_refused_with_a_decode_error_only(seed: int, cou
 
 
 @pytest.mark.parametrize(("seed", "count"), [(0, 3000), (1, 3000), pytest.param(2, 10**6, marks=LONG)])
-def test_an_engine_that_is_fed_mutated_traffic_goes_on_within_its_bounds(seed: int, count: int) -> None:
+def test_an_engine_survives_mutated_traffic_with_bounded_memory(seed: int, count: int) -> None:
     rng = random.Random(seed)
     traffic = real_traffic()
     config = SwimConfig(max_members=64, max_relays=16)
@@ -164,5 +164,5 @@ def test_an_engine_that_is_fed_mutated_traffic_goes_on_within_its_bounds(seed: i
 
 
 def peak_memory() -> int:
-    """The most that this process ever had resident, in bytes."""
+    """Return this process's peak resident memory in bytes."""
     return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

@@ -1,4 +1,4 @@
-"""The promises of the engine contract, (a) to (e), for any sequence of calls."""
+"""For any sequence of calls, the engine is deterministic, its timers advance and its memory is bounded."""
 
 import random
 from collections.abc import Callable
@@ -59,7 +59,7 @@ class EngineMachine(RuleBasedStateMachine):
         self.both(lambda engine: engine.start(self.now))
 
     def both(self, call: Callable[[Swim], object]) -> object:
-        """Make a call on both engines, and drain both: (b) their outputs are the same, (c) and short."""
+        """Call both engines, and check that their outputs are identical and within the size limit."""
         outputs = []
         for engine in self.engines:
             result: object
@@ -72,7 +72,7 @@ class EngineMachine(RuleBasedStateMachine):
         assert outputs[0] == outputs[1]
         result, (datagrams, streams, _), _ = outputs[0]
         assert all(0 < len(datagram.data) <= CONFIG.max_datagram_bytes for datagram in datagrams)
-        # To our own name only where another process bears it.
+        # A datagram is addressed to our own name only if another process uses that name.
         assert all(datagram.target != OWN or datagram.to != address_of(OWN) for datagram in datagrams)
         self.streams = [*self.streams, *streams][-8:]
         return result
@@ -82,7 +82,7 @@ class EngineMachine(RuleBasedStateMachine):
         self.now += seconds
         self.both(lambda engine: engine.handle_timer(self.now))
         timer_at = self.engines[0].next_timer_at()
-        assert timer_at is None or timer_at > self.now  # (a)
+        assert timer_at is None or timer_at > self.now
 
     @rule(rounds=st.integers(1, 30))
     def timers_run_as_they_fall_due(self, rounds: int) -> None:
@@ -153,7 +153,7 @@ class EngineMachine(RuleBasedStateMachine):
                 self.both(lambda engine: engine.push_pull_failed(stream, self.now))
 
     @invariant()
-    def memory_is_bounded(self) -> None:  # (d)
+    def memory_is_bounded(self) -> None:
         for engine in self.engines:
             assert len(engine.members()) <= CONFIG.max_members
             assert engine.queue_length <= CONFIG.max_members

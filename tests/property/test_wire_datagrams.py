@@ -24,7 +24,7 @@ def _is_encodable(name: str) -> bool:
 
 @st.composite
 def mutations(draw: st.DrawFn, data: bytes) -> bytes:
-    """A real datagram with bytes changed, taken away, or put in."""
+    """Generate a copy of `data` with bytes changed, removed or inserted."""
     mutated = bytearray(data)
     for _ in range(draw(st.integers(1, 4))):
         at = draw(st.integers(0, len(mutated)))
@@ -41,7 +41,7 @@ def mutations(draw: st.DrawFn, data: bytes) -> bytes:
 
 
 @given(keyring=KEYRINGS, name=NAMES, boot=st.integers(0, 2**64 - 1), body=st.binary(max_size=800))
-def test_what_is_sealed_opens(keyring: Keyring | None, name: str, boot: int, body: bytes) -> None:
+def test_sealed_datagrams_round_trip(keyring: Keyring | None, name: str, boot: int, body: bytes) -> None:
     sender = Envelope(Credentials(name, boot, "test", keyring))
     receiver = Envelope(Credentials("b", 1, "test", keyring))
 

@@ -59,7 +59,7 @@ def good() -> dict[str, str]:
 
 
 @given(headers=HEADERS, keyring=st.sampled_from([KEYRING, None]))
-def test_headers_of_any_kind_are_refused_or_served_and_never_a_crash(
+def test_arbitrary_headers_never_crash_the_verifier(
     headers: Mapping[str, str], keyring: Keyring | None
 ) -> None:
     with contextlib.suppress(RequestRefusedError):
@@ -68,7 +68,7 @@ def test_headers_of_any_kind_are_refused_or_served_and_never_a_crash(
 
 
 @given(changes=HEADERS)
-def test_no_change_to_what_is_signed_passes(changes: dict[str, str]) -> None:
+def test_any_change_to_signed_data_is_refused(changes: dict[str, str]) -> None:
     headers = good()
     changed = headers | changes
     counts = {name: value for name, value in changed.items() if name != "host"}

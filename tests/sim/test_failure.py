@@ -30,8 +30,8 @@ def settled(n: int, seed: int, *, loss: float = 0.0, config: SwimConfig | None =
 def test_every_node_suspects_a_silent_member_within_two_rounds(seed: int) -> None:
     cluster = settled(5, seed)
     cluster.network.drop = lambda source, target: "n4" in {source, target}
-    # Round robin: each survivor probes n4 within two rounds of its four peers, and
-    # passes its verdict one interval later.
+    # Round robin: each survivor probes n4 within two rounds of its four peers, and suspects it one interval
+    # later.
     cluster.run_for(2 * 4 * 1.0 + 1.0)
     suspected = cluster.events_of(MemberSuspected)
     assert {accuser for _, accuser, member in suspected if member == "n4"} == {"n0", "n1", "n2", "n3"}
@@ -50,7 +50,7 @@ def test_a_death_is_known_to_all_in_bounded_time(n: int, seed: int) -> None:
             seen for _, seen, member in cluster.events_of(MemberDied, since=died_at) if member == "n1"
         } == (everybody)
 
-    # First probe within two rounds and a verdict, the longest suspicion, and gossip.
+    # The bound covers two rounds until the first failed probe, the longest suspicion, and gossip.
     longest = 4.0 * max(1.0, 1.48) * (6.0 if n > 4 else 1.0)
     assert cluster.run_until_true(is_known, within=2 * n + 1 + longest + 2) <= 2 * n + longest + 3
     assert {member for _, _, member in cluster.events_of(MemberDied)} == {"n1"}
@@ -58,7 +58,7 @@ def test_a_death_is_known_to_all_in_bounded_time(n: int, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_false_suspicion_is_refuted(seed: int) -> None:
-    # n1 alone cannot reach n5, and asks nobody to help.
+    # Only n1 cannot reach n5, and indirect probes are disabled.
     config = SwimConfig(indirect_probes=0)
     cluster = settled(8, seed, config=config)
     cluster.network.drop = lambda source, target: {source, target} == {"n1", "n5"}
@@ -69,7 +69,7 @@ def test_a_false_suspicion_is_refuted(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_relays_keep_a_broken_link_from_mattering(seed: int) -> None:
+def test_indirect_probes_mask_a_broken_link(seed: int) -> None:
     cluster = settled(8, seed)
     cluster.network.drop = lambda source, target: {source, target} == {"n1", "n5"}
     cluster.run_for(60.0)
@@ -77,14 +77,14 @@ def test_relays_keep_a_broken_link_from_mattering(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_loss_of_every_fifth_datagram_kills_nobody(seed: int) -> None:
+def test_20_percent_packet_loss_causes_no_deaths(seed: int) -> None:
     cluster = SimCluster(12, seed=seed, loss=0.2)
     cluster.run_for(120.0)
     assert cluster.events_of(MemberDied) == []
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_where_udp_is_blocked_members_live_by_tcp_and_are_marked(seed: int) -> None:
+def test_members_with_blocked_udp_stay_alive_over_tcp_and_are_marked(seed: int) -> None:
     cluster = settled(2, seed)
     cluster.network.drop_datagrams = lambda _source, _target: True
     cluster.run_for(60.0)
@@ -105,8 +105,8 @@ def test_where_udp_is_blocked_members_live_by_tcp_and_are_marked(seed: int) -> N
 def test_a_graceful_leave_is_seen_by_all_and_is_no_death(n: int, seed: int) -> None:
     cluster = settled(n, seed)
     cluster.leave("n1")
-    # One or two seconds; who misses it, as gossip leaves one out now and then, suspects
-    # a silent member and is put right.
+    # This usually takes one or two seconds. A member that gossip misses suspects the departed member, and
+    # then receives a correction.
     assert cluster.settle() <= 40.0
     cluster.run_for(60.0)
     assert len(cluster.events_of(MemberLeft)) == n - 1
@@ -116,7 +116,7 @@ def test_a_graceful_leave_is_seen_by_all_and_is_no_death(n: int, seed: int) -> N
 
 @pytest.mark.parametrize("after", [0.1, 3.0, 40.0])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_crashed_node_returns_under_its_name_in_a_new_life(seed: int, after: float) -> None:
+def test_a_crashed_node_rejoins_with_a_new_boot(seed: int, after: float) -> None:
     cluster = settled(8, seed)
     cluster.stop("n3")
     cluster.run_for(after)
@@ -144,8 +144,8 @@ def test_half_the_cluster_restarts_at_once_and_all_are_found(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("n", [100, 300])
-def test_half_of_very_many_restart_at_once_and_all_are_found(n: int) -> None:
-    # A log of a million events would be all that the test does.
+def test_half_of_a_large_cluster_restarts_at_once_and_all_are_found(n: int) -> None:
+    # Logging a million events would dominate the run time.
     cluster = SimCluster(n, seed=1, on_event=lambda _at, _name, _event: None)
     cluster.run_for(15.0)
     half = [f"n{number}" for number in range(n // 2, n)]
@@ -160,7 +160,7 @@ def test_half_of_very_many_restart_at_once_and_all_are_found(n: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_paused_node_blames_nobody_when_it_wakes(seed: int) -> None:
+def test_a_paused_node_suspects_no_member_when_it_resumes(seed: int) -> None:
     cluster = settled(8, seed)
     cluster.pause("n2")
     cluster.run_for(120.0)
@@ -224,7 +224,7 @@ def test_an_address_that_another_member_takes_over_answers_under_its_own_name_on
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_processes_under_one_name_are_shown_and_the_others_are_not_disturbed(seed: int) -> None:
+def test_a_name_conflict_is_reported_without_disturbing_other_members(seed: int) -> None:
     cluster = settled(5, seed)
     cluster.run_for(5.0)
     first = cluster.nodes["n3"]
@@ -240,7 +240,7 @@ def test_two_processes_under_one_name_are_shown_and_the_others_are_not_disturbed
 @pytest.mark.parametrize(
     ("n", "seed"), [(16, 0), (16, 1), (16, 2), (16, 3), pytest.param(100, 0, marks=pytest.mark.slow)]
 )
-def test_a_member_whose_sends_are_mostly_lost_takes_nobody_with_it(n: int, seed: int) -> None:
+def test_a_member_with_heavy_outbound_loss_causes_no_other_deaths(n: int, seed: int) -> None:
     # Rapid (ATC'18), figure 9: 80 % of what one member in a hundred sends is lost.
     cluster = settled(n, seed)
     chance = random.Random(seed)
@@ -250,8 +250,9 @@ def test_a_member_whose_sends_are_mostly_lost_takes_nobody_with_it(n: int, seed:
 
 
 @pytest.mark.parametrize(("sick", "seed"), [(1, 0), (1, 1), (2, 2)])
-def test_one_or_two_sick_nodes_take_no_well_node_with_them(sick: int, seed: int) -> None:
-    # consul#1212: members that stall for longer than a suspicion lasts, and judge before they hear.
+def test_overloaded_nodes_do_not_get_healthy_nodes_declared_dead(sick: int, seed: int) -> None:
+    # consul#1212: members stall for longer than a suspicion lasts, and then run their timers before they read
+    # the refutations.
     cluster = settled(20, seed)
     ill = [f"n{number}" for number in range(5, 5 + sick)]
     for _ in range(5):
@@ -277,7 +278,7 @@ def test_one_or_two_sick_nodes_take_no_well_node_with_them(sick: int, seed: int)
     ],
     ids=["Lifeguard", "plain SWIM"],
 )
-def test_members_that_stall_all_at_once_bury_well_ones_without_lifeguard_only(
+def test_simultaneous_stalls_cause_false_deaths_only_without_lifeguard(
     config: SwimConfig, is_well: bool
 ) -> None:
     # Lifeguard's interval experiment, one point of it; the grid is in benchmarks/membership.py.
@@ -295,7 +296,7 @@ def test_members_that_stall_all_at_once_bury_well_ones_without_lifeguard_only(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_link_that_comes_and_goes_one_way_does_not_make_members_flap(seed: int) -> None:
+def test_an_intermittent_one_way_link_does_not_make_members_flap(seed: int) -> None:
     # Rapid (ATC'18), figure 9: every 20 s, what one member sends is lost for 20 s.
     cluster = settled(16, seed)
     cluster.network.drop = lambda source, _target: source == "n5" and int(cluster.now // 20) % 2 == 0
@@ -304,11 +305,11 @@ def test_a_link_that_comes_and_goes_one_way_does_not_make_members_flap(seed: int
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_firewall_between_two_racks_that_knows_no_udp_kills_nobody(seed: int) -> None:
+def test_blocked_udp_between_two_racks_causes_no_deaths(seed: int) -> None:
     cluster = settled(6, seed)
     lost = {"n4", "n5"}
     cluster.network.drop_datagrams = lambda source, target: (source in lost) != (target in lost)
     cluster.run_for(90.0)
-    # Streams still pass: TCP keeps them alive, and everybody says that UDP is blocked.
+    # TCP still works and keeps the members alive. Every member reports that UDP is blocked.
     assert cluster.events_of(MemberDied) == []
     assert {member for _, seen, member in cluster.events_of(UdpBlocked) if seen == "n0"} == lost

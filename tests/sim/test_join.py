@@ -42,7 +42,7 @@ def test_a_seed_that_is_not_up_yet_is_tried_again() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_grows_to_many_though_the_first_dies(seed: int) -> None:
+def test_a_cluster_keeps_growing_after_its_first_node_dies(seed: int) -> None:
     cluster = SimCluster(2, seed=seed)
     cluster.settle()
     cluster.stop("n0")
@@ -53,7 +53,7 @@ def test_one_grows_to_many_though_the_first_dies(seed: int) -> None:
     assert cluster.alive_seen_by("n0") == {"n0", "n1", "n2"}
 
 
-def test_joining_again_where_all_are_known_costs_nothing() -> None:
+def test_joining_known_members_again_sends_nothing() -> None:
     cluster = SimCluster(3, seed=1)
     cluster.settle()
     engine = cluster.nodes["n2"].engine

@@ -22,14 +22,14 @@ def test_two_halves_become_one_cluster_within_a_minute(n: int, seed: int) -> Non
     cluster.network.drop = nothing_dropped
     healed_at = cluster.now
     assert cluster.settle(within=60.0) <= 60.0
-    # Departure 3: nobody who lived is talked off a ring it was on.
+    # Healing must not declare a live member dead (deviation 3 in the `swim` docstring).
     assert cluster.events_of(MemberDied, since=healed_at) == []
     joined = cluster.events_of(MemberJoined, since=healed_at)
     assert all(is_left(seen, n) != is_left(member, n) for _, seen, member in joined)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_partition_shorter_than_a_suspicion_kills_nobody(seed: int) -> None:
+def test_a_partition_shorter_than_a_suspicion_causes_no_deaths(seed: int) -> None:
     cluster = SimCluster(8, seed=seed)
     cluster.settle()
     cluster.network.drop = lambda source, target: is_left(source, 8) != is_left(target, 8)
@@ -66,7 +66,7 @@ def test_ten_parts_become_one_cluster_within_a_minute(seed: int) -> None:
     assert cluster.events_of(MemberDied, since=healed_at) == []
 
 
-def test_a_node_that_was_alone_for_an_hour_is_taken_back() -> None:
+def test_a_node_rejoins_after_an_hour_of_isolation() -> None:
     cluster = SimCluster(4, seed=1)
     cluster.settle()
     cluster.network.drop = lambda source, target: "n3" in {source, target}
@@ -79,8 +79,8 @@ def test_a_node_that_was_alone_for_an_hour_is_taken_back() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_who_missed_a_death_does_not_bring_the_dead_back(seed: int) -> None:
-    # memberlist#312: those who forgot accepted the claim of one who had not heard.
+def test_a_member_that_missed_a_death_does_not_revive_the_dead_member(seed: int) -> None:
+    # memberlist#312: members that had dropped a tombstone accepted a stale ALIVE claim.
     cluster = SimCluster(10, seed=seed)
     cluster.settle()
     cluster.network.drop = lambda source, target: "n9" in {source, target}

@@ -30,7 +30,7 @@ PROXY = "http://proxy.example:3128"
         ("not/a/range,b.example", "https://b.example"),
     ],
 )
-def test_what_no_proxy_names_is_reached_directly(exceptions: str, url: str) -> None:
+def test_hosts_in_no_proxy_are_reached_directly(exceptions: str, url: str) -> None:
     assert Proxies({"http": PROXY, "https": PROXY, "no": exceptions}).proxy_of(url) is None
 
 
@@ -51,7 +51,7 @@ def test_everything_else_goes_through_the_proxy(exceptions: str, url: str) -> No
     assert Proxies({"https": PROXY, "no": exceptions}).proxy_of(url) == PROXY
 
 
-def test_each_scheme_has_its_own_proxy_and_all_is_for_the_rest() -> None:
+def test_each_scheme_has_its_own_proxy_and_falls_back_to_all_proxy() -> None:
     proxies = Proxies({"https": "proxy.example:1", "all": "http://other.example:2"})
 
     assert proxies.proxy_of("https://a.example") == "http://proxy.example:1"
@@ -59,9 +59,7 @@ def test_each_scheme_has_its_own_proxy_and_all_is_for_the_rest() -> None:
 
 
 @pytest.mark.parametrize("is_upper", [True, False])
-def test_names_in_the_environment_count_in_both_cases(
-    monkeypatch: pytest.MonkeyPatch, is_upper: bool
-) -> None:
+def test_upper_and_lower_case_variables_are_read(monkeypatch: pytest.MonkeyPatch, is_upper: bool) -> None:
     for name, value in {"https_proxy": PROXY, "no_proxy": "10.0.0.0/8"}.items():
         monkeypatch.delenv(name.upper(), raising=False)
         monkeypatch.delenv(name, raising=False)

@@ -16,7 +16,7 @@ def hashed(claims: list[Claim]) -> tuple[int, ...]:
 @pytest.mark.parametrize(
     ("members", "count"), [(0, 16), (1, 16), (128, 16), (129, 16), (200, 32), (5000, 1024), (99_999, 1024)]
 )
-def test_a_table_is_cut_into_a_bounded_power_of_two(members: int, count: int) -> None:
+def test_the_bucket_count_is_a_bounded_power_of_two(members: int, count: int) -> None:
     assert bucket_count(members) == count
 
 

@@ -22,12 +22,12 @@ def test_at_one_incarnation_the_more_severe_state_wins(new: MemberState, old: Me
     assert supersedes(make_claim("a", new), make_claim("a", old)) == (new > old)
 
 
-def test_of_two_lives_with_one_incarnation_the_later_boot_wins() -> None:
+def test_at_equal_incarnations_the_later_boot_wins() -> None:
     old, new = make_record("a", boot=1), make_record("a", boot=2)
     assert supersedes(make_claim("a", record=new), make_claim("a", record=old))
     assert not supersedes(make_claim("a", record=old), make_claim("a", record=new))
 
 
-def test_who_says_it_and_how_long_ago_does_not_matter() -> None:
+def test_accuser_and_age_do_not_affect_precedence() -> None:
     claim = make_claim("a", MemberState.DEAD, accuser="b", age=5.0)
     assert not supersedes(replace(claim, accuser="c", age=0.0), claim)

@@ -22,14 +22,14 @@ def ahead(solo: SoloEngine) -> float | None:
     return detail.clock_offset
 
 
-def test_a_clock_that_is_off_is_learned_from_an_ack_and_told_when_it_moves() -> None:
+def test_clock_skew_is_measured_from_acks_and_reported_when_it_changes() -> None:
     solo = started("n1")
     solo.engine.set_clock(UNIX_NOW, solo.now)
     began_at = solo.now
     for offset in (0.5, 2 * DAY, 2 * DAY + 1.0, -2 * DAY, 0.0):
         _, ping = solo.run_until_sent(Ping)
         solo.run_until(solo.now + 0.1)
-        # The ack is 0.1 s under way in all, so its sender looked 0.05 s before now.
+        # The round trip takes 0.1 s, so the peer read its clock 0.05 s ago.
         looked_at = UNIX_NOW + (solo.now - 0.05 - began_at)
         solo.hear("n1", Ack(ping.seq, BOOT, time_ms=round(1000 * (looked_at + offset))))
         assert ahead(solo) == pytest.approx(offset, abs=0.01)
@@ -47,7 +47,7 @@ def test_our_own_clock_may_be_set_between_two_acks() -> None:
     assert ahead(solo) == pytest.approx(DAY, abs=0.01)
 
 
-def test_acks_say_the_time_once_it_is_known() -> None:
+def test_acks_carry_the_time_once_the_clock_is_set() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", Ping(1, BOOT))
     solo.engine.set_clock(UNIX_NOW, solo.now)
@@ -55,7 +55,7 @@ def test_acks_say_the_time_once_it_is_known() -> None:
     assert solo.messages_to("n1", Ack) == [Ack(1, BOOT), Ack(2, BOOT, b"", 1_800_000_000_000)]
 
 
-def test_whoever_says_no_time_or_answers_through_a_relay_teaches_none() -> None:
+def test_relayed_acks_and_acks_without_a_time_give_no_clock_offset() -> None:
     solo = started()
     solo.engine.set_clock(UNIX_NOW, solo.now)
     sent, ping = solo.run_until_sent(Ping)

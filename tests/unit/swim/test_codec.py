@@ -49,20 +49,20 @@ def golden() -> dict[str, str]:
 
 
 @pytest.mark.parametrize("what", MESSAGES)
-def test_messages_are_on_the_wire_as_every_release_wrote_them(what: str, golden: dict[str, str]) -> None:
+def test_messages_match_the_golden_bytes(what: str, golden: dict[str, str]) -> None:
     data = bytes.fromhex(golden[what])
     assert codec.encode(MESSAGES[what]) == data
     assert list(codec.decode_datagram_untrusted(data)) == [MESSAGES[what]]
 
 
 @pytest.mark.parametrize("what", BODIES)
-def test_push_pull_bodies_are_as_every_release_wrote_them(what: str, golden: dict[str, str]) -> None:
+def test_push_pull_bodies_match_the_golden_bytes(what: str, golden: dict[str, str]) -> None:
     data = bytes.fromhex(golden[what])
     assert exchange_codec.encode_push_pull(BODIES[what]) == data
     assert exchange_codec.decode_push_pull_untrusted(data) == BODIES[what]
 
 
-def test_a_datagram_is_a_row_of_messages() -> None:
+def test_a_datagram_is_a_sequence_of_messages() -> None:
     messages: list[Message] = [Ping(1, 2), SUSPECT, DEAD, Nack(2)]
     data = b"".join(codec.encode(message) for message in messages)
     assert list(codec.decode_datagram_untrusted(data)) == messages
@@ -76,7 +76,7 @@ def test_trailing_fields_of_a_later_release_are_skipped() -> None:
 
 
 @pytest.mark.parametrize("appended", [["new", None], [{"a": [1, b"x"]}], [0] * 5])
-def test_what_a_later_release_appends_to_a_claim_is_passed_on_as_it_came(appended: list[object]) -> None:
+def test_unknown_claim_fields_are_forwarded_unchanged(appended: list[object]) -> None:
     data = msgpack.packb([*msgpack.unpackb(codec.encode(SUSPECT)), *appended])
     (claim,) = codec.decode_datagram_untrusted(data)
     assert isinstance(claim, Claim)
@@ -88,7 +88,7 @@ def test_what_a_later_release_appends_to_a_claim_is_passed_on_as_it_came(appende
 
 
 @pytest.mark.parametrize("appended", [["x" * 300], list(range(40))])
-def test_what_is_appended_to_a_claim_is_bounded(appended: list[object]) -> None:
+def test_unknown_claim_fields_are_limited_in_size(appended: list[object]) -> None:
     data = msgpack.packb([*msgpack.unpackb(codec.encode(SUSPECT)), *appended])
     (claim,) = codec.decode_datagram_untrusted(data)
     assert isinstance(claim, Claim)
@@ -194,7 +194,7 @@ def test_a_push_pull_body_beyond_the_limit_is_not_even_parsed() -> None:
         exchange_codec.decode_push_pull_untrusted(bytes(exchange_codec.MAX_PUSH_PULL_BYTES + 1))
 
 
-def test_our_own_record_is_checked_before_anybody_else_refuses_it() -> None:
+def test_the_local_record_is_validated_before_it_is_sent() -> None:
     claim_codec.check_record(RECORD)
     with pytest.raises(ConfigError, match="cannot be sent"):
         claim_codec.check_record(make_record("x" * 254))

@@ -45,7 +45,7 @@ def test_a_claim_is_forgotten_after_its_last_transmit() -> None:
     assert len(queue) == 0
 
 
-def test_a_newer_claim_replaces_the_older_and_starts_afresh() -> None:
+def test_a_newer_claim_replaces_the_older_and_resets_its_transmit_count() -> None:
     queue = queue_of("m1")
     queue.take(SIZE, limit=2)
     add(queue, make_claim("m1", MemberState.SUSPECT))
@@ -55,28 +55,28 @@ def test_a_newer_claim_replaces_the_older_and_starts_afresh() -> None:
 
 
 @pytest.mark.parametrize(("room", "taken"), [(4 * SIZE, 4), (4 * SIZE - 1, 3), (SIZE - 1, 0)])
-def test_as_many_are_taken_as_fit_to_the_byte(room: int, taken: int) -> None:
-    # memberlist's TestTransmitLimited_GetBroadcasts: four messages, room for four or just not.
+def test_claims_fill_the_available_space_exactly(room: int, taken: int) -> None:
+    # memberlist's TestTransmitLimited_GetBroadcasts: four messages that just fit, or just do not.
     assert len(queue_of("m1", "m2", "m3", "m4").take(room, limit=9)) == taken
 
 
-def test_no_more_is_taken_than_there_is_room() -> None:
+def test_claims_never_exceed_the_available_space() -> None:
     queue = queue_of(*(f"m{number}" for number in range(9)))
     for room in range(0, 6 * SIZE, 7):
         assert sum(map(len, queue.take(room, limit=99))) <= room
 
 
-def test_one_that_is_too_long_does_not_hold_up_the_others() -> None:
+def test_a_claim_that_does_not_fit_does_not_block_smaller_claims() -> None:
     queue = queue_of("m1")
     add(queue, make_claim("a-member-with-quite-a-long-name-1"))
     assert names_in(queue.take(SIZE, limit=9)) == ["m1"]
 
 
-def test_one_too_long_for_any_datagram_is_left_to_push_pull() -> None:
+def test_a_claim_too_large_for_any_datagram_is_left_to_push_pull() -> None:
     queue = DisseminationQueue(max_claim_bytes=SIZE)
     add(queue, make_claim("a-member-with-quite-a-long-name-1"))
     assert len(queue) == 0
 
 
-def test_what_the_datagram_says_already_is_not_said_twice() -> None:
+def test_a_claim_already_in_the_datagram_is_not_repeated() -> None:
     assert names_in(queue_of("m1", "m2").take(9 * SIZE, limit=9, omit="m2")) == ["m1"]

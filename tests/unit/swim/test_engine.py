@@ -13,7 +13,7 @@ OTHERS = ("n1", "n2", "n3")
 HOUR = 3600.0
 
 
-def test_alone_it_says_nothing() -> None:
+def test_a_single_member_sends_nothing() -> None:
     solo = SoloEngine()
     solo.start()
     solo.run_until(HOUR)
@@ -22,7 +22,7 @@ def test_alone_it_says_nothing() -> None:
     assert [member.name for member in solo.engine.members()] == ["n0"]
 
 
-def test_who_leaves_tells_all_and_then_is_done() -> None:
+def test_leaving_completes_after_the_announcement_is_sent() -> None:
     solo = SoloEngine(*OTHERS)
     solo.start()
     solo.engine.leave(solo.now)
@@ -36,13 +36,13 @@ def test_who_leaves_tells_all_and_then_is_done() -> None:
     assert {sent.target for sent in solo.sent if sent.message == goodbye} == set(OTHERS)
 
 
-def test_alone_there_is_nobody_to_tell_of_a_leave() -> None:
+def test_a_single_member_leaves_immediately() -> None:
     solo = SoloEngine()
     solo.engine.leave(solo.now)
     assert solo.engine.has_left
 
 
-def test_who_left_probes_and_joins_no_more_but_still_answers_and_says_that_it_left() -> None:
+def test_a_member_that_left_stops_probing_and_joining_but_acks_with_its_left_claim() -> None:
     solo = SoloEngine(*OTHERS)
     solo.start()
     solo.engine.leave(solo.now)
@@ -55,7 +55,7 @@ def test_who_left_probes_and_joins_no_more_but_still_answers_and_says_that_it_le
     assert [sent.message for sent in solo.sent] == [Ack(8, BOOT), goodbye]
 
 
-def test_who_leaves_does_not_refute_its_leave() -> None:
+def test_a_member_does_not_refute_its_own_leave() -> None:
     solo = SoloEngine(*OTHERS)
     solo.engine.leave(solo.now)
     solo.hear("n1", make_claim("n0", MemberState.DEAD), make_claim("n0", MemberState.SUSPECT))
@@ -64,7 +64,7 @@ def test_who_leaves_does_not_refute_its_leave() -> None:
     assert (solo.engine.own.state, solo.engine.own.incarnation) == (MemberState.LEFT, BOOT + 2)
 
 
-def test_one_of_the_dead_is_pinged_every_half_minute_and_told_so() -> None:
+def test_a_dead_member_is_pinged_with_its_dead_claim_every_30_seconds() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", make_claim("n7", MemberState.DEAD), make_claim("n8", MemberState.LEFT))
     solo.forget()
@@ -82,7 +82,7 @@ def test_one_of_the_dead_is_pinged_every_half_minute_and_told_so() -> None:
     assert [sent for sent in solo.sent if sent.target == "n8"] == []
 
 
-def test_of_many_dead_the_recent_and_the_rest_come_in_turn() -> None:
+def test_pings_to_dead_members_alternate_between_recent_and_older_deaths() -> None:
     solo = SoloEngine()
     dead = [f"n{number}" for number in range(1, 41)]
     solo.push_pull("n99", [make_claim(name, MemberState.DEAD, age=10.0 * at) for at, name in enumerate(dead)])
@@ -94,14 +94,14 @@ def test_of_many_dead_the_recent_and_the_rest_come_in_turn() -> None:
     assert set(targets[1::2][:24]) == set(dead[16:])
 
 
-def test_an_ex_member_that_refutes_is_back() -> None:
+def test_an_ex_member_rejoins_by_refuting() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", make_claim("n7", MemberState.DEAD))
     solo.hear("n7", make_claim("n7", incarnation=BOOT + 1))
     assert solo.state_of("n7") is MemberState.ALIVE
 
 
-def test_what_stands_before_the_fault_of_a_datagram_is_taken_in() -> None:
+def test_messages_before_a_decode_error_are_processed() -> None:
     solo = SoloEngine("n1")
     data = codec.encode(make_claim("n7")) + b"\xc1"
     with pytest.raises(DecodeError):
@@ -110,7 +110,7 @@ def test_what_stands_before_the_fault_of_a_datagram_is_taken_in() -> None:
     assert solo.engine.counters.datagrams_malformed == 1
 
 
-def test_a_record_that_others_would_refuse_is_refused_here() -> None:
+def test_an_invalid_local_record_is_rejected() -> None:
     for record in (MemberRecord("n0", BOOT, ()), MemberRecord("", BOOT, (address_of("n0"),))):
         with pytest.raises(ConfigError):
             SoloEngine(record=record)
@@ -123,12 +123,12 @@ def test_a_record_that_others_would_refuse_is_refused_here() -> None:
         {"max_datagram_bytes": 100}, {"tombstone_drop_age": 1.0}, {"max_local_health": 0},
     ],
 )  # fmt: skip
-def test_a_setting_that_cannot_work_is_refused_by_its_name(wrong: dict[str, float]) -> None:
+def test_an_invalid_setting_is_named_in_the_error(wrong: dict[str, float]) -> None:
     with pytest.raises(ConfigError, match=next(iter(wrong))):
         SwimConfig(**wrong)  # type: ignore[arg-type]  # one dict for fields of several types
 
 
-def test_looking_shows_what_is_held() -> None:
+def test_introspection_reflects_the_member_table() -> None:
     solo = SoloEngine(*OTHERS)
     solo.hear("n1", make_claim("n2", MemberState.SUSPECT, accuser="n1"))
     solo.run_until(solo.now + 1.0)
@@ -143,7 +143,7 @@ def test_looking_shows_what_is_held() -> None:
     assert len(solo.engine.details(solo.now)) == 4
 
 
-def test_the_time_in_our_own_state_counts_from_the_start() -> None:
+def test_the_local_state_age_counts_from_the_start() -> None:
     solo = SoloEngine()
     solo.now = 1000.0
     solo.start()

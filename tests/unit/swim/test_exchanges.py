@@ -17,15 +17,15 @@ from spegel_gossip.swim.messages import Ack, BucketClaims, BucketHashes, Ping
 from spegel_gossip.swim.outbox import PushPull
 
 
-def pull(asker: SoloEngine, peer: SoloEngine, exchange: PushPull) -> tuple[BucketClaims, bytes | None]:
-    """Run a push-pull between two engines; return the answer and the second request."""
-    hashes = asker.engine.push_pull_hashes(asker.now)
+def pull(initiator: SoloEngine, peer: SoloEngine, exchange: PushPull) -> tuple[BucketClaims, bytes | None]:
+    """Run a push-pull between two engines, and return the first response and the second request."""
+    hashes = initiator.engine.push_pull_hashes(initiator.now)
     answer = peer.engine.answer_push_pull(hashes, "n0", peer.now)
-    claims = asker.engine.push_pull_claims(answer, exchange, asker.now)
+    claims = initiator.engine.push_pull_claims(answer, exchange, initiator.now)
     if claims is not None:
         assert peer.engine.answer_push_pull(claims, "n0", peer.now) == b""
-    asker.engine.push_pull_done(exchange, asker.now)
-    asker.drain()
+    initiator.engine.push_pull_done(exchange, initiator.now)
+    initiator.drain()
     peer.drain()
     decoded = exchange_codec.decode_push_pull_untrusted(answer)
     assert isinstance(decoded, BucketClaims)
@@ -40,7 +40,7 @@ def test_the_push_pull_interval_grows_with_n(n: int, scale: int) -> None:
     assert push_pull_scale(n) == scale
 
 
-def test_a_seed_is_joined_by_its_address_alone_and_both_know_all() -> None:
+def test_joining_a_seed_by_address_synchronises_both_tables() -> None:
     solo, seed = SoloEngine(), SoloEngine("n2", "n3", record=make_record("n1"))
     solo.start()
     solo.engine.join([address_of("n1")], solo.now)
@@ -73,10 +73,10 @@ def test_only_buckets_that_differ_are_sent() -> None:
     assert one.state_of("n77") is MemberState.ALIVE
 
 
-def test_what_a_joiner_learns_it_need_not_tell() -> None:
+def test_a_joining_member_does_not_gossip_the_table_it_receives() -> None:
     solo = SoloEngine()
     solo.push_pull("n1", [make_claim(f"n{number}") for number in range(1, 20)])
-    # Only itself: those who are told know each other.
+    # Only its own claim is queued, because the other members already know each other.
     assert solo.engine.queue_length == 1
     solo.push_pull("n1", [make_claim("n30")])
     assert solo.engine.queue_length == 2
@@ -101,7 +101,7 @@ def test_seeds_that_fail_are_tried_again_while_we_are_alone() -> None:
     assert gaps[-1] > 3 * gaps[0]
 
 
-def test_a_seed_that_is_away_for_a_day_is_still_tried() -> None:
+def test_a_seed_that_is_down_for_a_day_is_still_retried() -> None:
     solo = SoloEngine()
     solo.start()
     solo.engine.join([address_of("n1")], solo.now)
@@ -148,7 +148,7 @@ def test_seeds_are_bounded() -> None:
     assert len(tried) == 4
 
 
-def test_seeds_of_which_nothing_is_heard_make_room_for_the_others() -> None:
+def test_seeds_that_time_out_make_room_for_other_seeds() -> None:
     solo = SoloEngine()
     solo.start()
     solo.engine.join([address_of(f"n{number}") for number in range(1, 8)], solo.now)
@@ -158,7 +158,7 @@ def test_seeds_of_which_nothing_is_heard_make_room_for_the_others() -> None:
     assert len(solo.streams) == 6
 
 
-def test_a_seed_that_fails_while_we_have_company_is_left_to_the_next_look() -> None:
+def test_a_failed_seed_is_not_retried_after_joining() -> None:
     solo = SoloEngine("n1", config=SwimConfig(probe_interval=1e6, push_pull_interval=1e6))
     solo.start()
     solo.engine.join([address_of("n9")], solo.now)
@@ -181,8 +181,8 @@ def test_our_own_address_and_those_of_live_members_are_not_tried() -> None:
     assert solo.streams == []
 
 
-def test_a_seed_behind_another_address_is_known_once_it_told_its_name() -> None:
-    # A service's address stands for whoever answers there.
+def test_a_seed_at_an_unadvertised_address_is_recognised_by_name() -> None:
+    # A Service address can lead to any member.
     service = Address("10.96.0.1", 29501)
     solo, seed = SoloEngine(), SoloEngine("n2", record=make_record("n1"))
     solo.start()
@@ -196,7 +196,7 @@ def test_a_seed_behind_another_address_is_known_once_it_told_its_name() -> None:
     assert [stream for stream in solo.streams if isinstance(stream, PushPull) and not stream.peer] == []
 
 
-def test_a_seed_that_turns_out_to_be_ourselves_is_company_to_nobody() -> None:
+def test_reaching_ourselves_as_a_seed_does_not_count_as_joining() -> None:
     service = Address("10.96.0.1", 29501)
     solo = SoloEngine()
     solo.start()
@@ -210,7 +210,7 @@ def test_a_seed_that_turns_out_to_be_ourselves_is_company_to_nobody() -> None:
     assert solo.events == []
 
 
-def test_a_push_pull_that_the_driver_forgets_is_given_up() -> None:
+def test_a_push_pull_without_a_reported_result_times_out() -> None:
     # Probes would find n1 dead.
     config = SwimConfig(max_push_pulls=1, push_pull_interval=10.0, probe_interval=1e6)
     solo = SoloEngine("n1", config=config)
@@ -220,7 +220,7 @@ def test_a_push_pull_that_the_driver_forgets_is_given_up() -> None:
     assert 2 <= len(exchanges) <= 4
 
 
-def test_whoever_is_unknown_and_speaks_gets_a_push_pull_but_not_one_for_each_word() -> None:
+def test_an_unknown_sender_triggers_a_rate_limited_push_pull() -> None:
     solo = SoloEngine("n1")
     solo.start()
     for seq in range(5):
@@ -230,7 +230,7 @@ def test_whoever_is_unknown_and_speaks_gets_a_push_pull_but_not_one_for_each_wor
 
 
 @pytest.mark.parametrize("incarnation", [BOOT - 1, BOOT + 1])
-def test_whoever_says_another_incarnation_than_we_hold_gets_a_push_pull(incarnation: int) -> None:
+def test_an_incarnation_mismatch_triggers_a_push_pull(incarnation: int) -> None:
     solo = SoloEngine("n1")
     solo.start()
     solo.hear("n1", Ping(1, incarnation))
@@ -245,7 +245,7 @@ def test_a_difference_that_the_same_datagram_explains_needs_no_push_pull() -> No
     assert solo.streams == []
 
 
-def test_an_answer_that_is_none_is_refused() -> None:
+def test_an_invalid_push_pull_response_is_rejected() -> None:
     solo = SoloEngine("n1")
     exchange = PushPull("n1", (address_of("n1"),))
     hashes = exchange_codec.encode_push_pull(BucketHashes((0,) * 16))
@@ -254,7 +254,7 @@ def test_an_answer_that_is_none_is_refused() -> None:
             solo.engine.push_pull_claims(answer, exchange, solo.now)
 
 
-def test_a_large_table_is_taken_in_and_told_in_turns() -> None:
+def test_a_large_table_is_merged_and_encoded_in_steps() -> None:
     claims = [make_claim(f"m{number}") for number in range(1000)]
     solo = SoloEngine()
     exchange = PushPull("", (address_of("n1"),))
@@ -270,7 +270,7 @@ def test_a_large_table_is_taken_in_and_told_in_turns() -> None:
     assert max(after - before for before, after in pairwise(known)) <= CLAIMS_A_TURN
 
 
-def test_claims_before_a_malformed_one_are_taken_in() -> None:
+def test_claims_before_a_malformed_claim_are_merged() -> None:
     solo = SoloEngine()
     row = claim_codec.pack([1, 2])
     good = codec.encode(make_claim("m1"))
@@ -280,7 +280,7 @@ def test_claims_before_a_malformed_one_are_taken_in() -> None:
     assert solo.state_of("m1") is MemberState.ALIVE
 
 
-def test_a_node_of_the_next_release_lives_with_this_one_and_is_told_on_whole() -> None:
+def test_a_member_of_a_newer_release_joins_and_its_record_is_forwarded_intact() -> None:
     solo = SoloEngine("n1", "n2")
     said = [*msgpack.unpackb(codec.encode(make_claim("n9"))), "what comes next", 7]
     ping = [1, 5, BOOT, b"", "and here"]

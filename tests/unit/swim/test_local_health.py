@@ -11,7 +11,7 @@ def test_the_score_stays_within_its_bounds() -> None:
         assert (health.score, health.multiplier) == (score, score + 1)
 
 
-def test_a_multiplier_of_at_most_one_turns_it_off() -> None:
+def test_a_maximum_multiplier_of_one_disables_local_health() -> None:
     health = LocalHealth(max_multiplier=1)
     health.change(5)
     assert health.multiplier == 1

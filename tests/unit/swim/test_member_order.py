@@ -14,7 +14,7 @@ class Order(MemberOrder):
             self.insert(name)
 
 
-def test_nobody_to_probe_is_no_member() -> None:
+def test_an_empty_order_returns_none() -> None:
     assert Order().next_member() is None
     order = Order("a", "b")
     order.gone |= {"a", "b"}
@@ -22,7 +22,7 @@ def test_nobody_to_probe_is_no_member() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_round_has_everybody_once(seed: int) -> None:
+def test_each_round_visits_every_member_once(seed: int) -> None:
     names = [f"n{number}" for number in range(7)]
     order = Order(*names, seed=seed)
     for _ in range(4):
@@ -39,7 +39,7 @@ def test_two_turns_of_one_member_are_less_than_two_rounds_apart(seed: int) -> No
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_newcomer_makes_nobody_else_wait_or_come_twice(seed: int) -> None:
+def test_an_insertion_neither_skips_nor_repeats_other_members(seed: int) -> None:
     order = Order("a", "b", "c", "d", seed=seed)
     first = [order.next_member() for _ in range(2)]
     order.insert("new")
@@ -48,13 +48,13 @@ def test_a_newcomer_makes_nobody_else_wait_or_come_twice(seed: int) -> None:
     assert len(set(old)) == len(old)
 
 
-def test_a_former_candidate_is_passed_over() -> None:
+def test_a_former_candidate_is_skipped() -> None:
     order = Order("a", "b", "c")
     order.gone.add("b")
     assert {order.next_member() for _ in range(9)} == {"a", "c"}
 
 
-def test_one_that_returns_has_its_turn_again() -> None:
+def test_a_returning_member_is_visited_again() -> None:
     order = Order("a", "b")
     order.gone.add("b")
     for _ in range(4):
@@ -64,7 +64,7 @@ def test_one_that_returns_has_its_turn_again() -> None:
     assert {order.next_member() for _ in range(4)} == {"a", "b"}
 
 
-def test_names_that_come_and_go_between_two_turns_do_not_pile_up() -> None:
+def test_member_churn_does_not_grow_the_list() -> None:
     order = Order("a", "b")
     assert order.next_member() in {"a", "b"}
     for number in range(1000):

@@ -2,7 +2,7 @@ from fakes.swim_values import address_of
 from spegel_gossip.swim.outbox import MAX_DATAGRAMS, Datagram, Outbox
 
 
-def test_datagrams_that_the_driver_does_not_take_are_bounded() -> None:
+def test_the_datagram_queue_is_bounded() -> None:
     outbox = Outbox()
     for _ in range(MAX_DATAGRAMS + 10):
         outbox.send(Datagram(b"x", address_of("n1"), "n1"))

@@ -47,7 +47,7 @@ def test_every_probe_interval_one_member_is_pinged_in_turn() -> None:
     assert gaps == pytest.approx([1.0] * 9)
 
 
-def test_without_an_ack_others_are_asked_and_tcp_is_tried() -> None:
+def test_a_missed_ack_triggers_indirect_and_tcp_probes() -> None:
     solo = started()
     probe, ping = solo.run_until_sent(Ping)
     asked, request = solo.run_until_sent(PingReq)
@@ -59,7 +59,7 @@ def test_without_an_ack_others_are_asked_and_tcp_is_tried() -> None:
     assert solo.streams == [TcpPing(probe.target, (address_of(probe.target),), ping.seq)]
 
 
-def test_the_verdict_falls_at_the_end_of_the_round() -> None:
+def test_the_target_is_suspected_at_the_end_of_the_round() -> None:
     solo = started()
     probe, _ = solo.run_until_sent(Ping)
     solo.run_until(probe.at + 0.99)
@@ -71,7 +71,7 @@ def test_the_verdict_falls_at_the_end_of_the_round() -> None:
 
 
 @pytest.mark.parametrize("held", [0.3, 0.6, 0.99])
-def test_a_member_that_was_held_up_asks_others_before_it_suspects(held: float) -> None:
+def test_a_paused_member_probes_indirectly_before_it_suspects(held: float) -> None:
     solo = started()
     probe, ping = solo.run_until_sent(Ping)
     solo.run_until(probe.at + 0.45)
@@ -90,7 +90,7 @@ def test_a_member_that_was_held_up_asks_others_before_it_suspects(held: float) -
     assert solo.engine.counters.probes_failed == 0
 
 
-def test_those_who_are_asked_late_have_the_same_time_to_answer() -> None:
+def test_late_indirect_probes_get_the_full_timeout() -> None:
     solo = started()
     probe, _ = solo.run_until_sent(Ping)
     solo.now = probe.at + 1.2
@@ -103,7 +103,7 @@ def test_those_who_are_asked_late_have_the_same_time_to_answer() -> None:
     assert [type(event) for event in solo.events] == [MemberSuspected]
 
 
-def test_a_relayed_ack_counts_until_the_verdict() -> None:
+def test_a_relayed_ack_counts_until_the_round_ends() -> None:
     solo = started()
     probe, ping = solo.run_until_sent(Ping)
     asked, _ = solo.run_until_sent(PingReq)
@@ -148,7 +148,7 @@ def test_tcp_alone_three_times_in_a_row_means_that_udp_is_blocked() -> None:
 
 # memberlist's TestMemberList_ProbeNode_Awareness_Degraded, _Improved and _MissedNack.
 @pytest.mark.parametrize(("nacks", "score"), [(3, 0), (2, 1), (0, 3)])
-def test_missing_nacks_tell_of_bad_local_health(nacks: int, score: int) -> None:
+def test_missing_nacks_worsen_local_health(nacks: int, score: int) -> None:
     solo = started()
     probe, ping = solo.run_until_sent(Ping)
     solo.run_until_sent(PingReq)
@@ -159,7 +159,7 @@ def test_missing_nacks_tell_of_bad_local_health(nacks: int, score: int) -> None:
     assert solo.engine.local_health == score
 
 
-def test_who_can_ask_nobody_has_no_proof_of_its_health() -> None:
+def test_a_failed_probe_without_relays_worsens_local_health() -> None:
     solo = started("n1")
     probe, _ = solo.run_until_sent(Ping)
     solo.run_until(probe.at + 1.01)
@@ -180,11 +180,11 @@ def test_bad_local_health_stretches_the_round_but_not_the_wait_for_the_ack() -> 
     assert solo.engine.local_health == 2
 
 
-def test_a_relay_pings_and_passes_the_ack_on_under_the_askers_number() -> None:
+def test_a_relay_forwards_the_ack_with_the_probers_sequence_number() -> None:
     solo = SoloEngine(*OTHERS)
     solo.hear("n1", PingReq(77, "n2", (Address("10.9.9.9", 1),)))
     (ping,) = solo.messages_to("n2", Ping)
-    # It knows better than the asker where n2 is.
+    # The relay prefers the address in its own table to the address in the request.
     assert solo.sent[-1].to == address_of("n2")
     solo.hear("n2", Ack(ping.seq, BOOT))
     assert [ack.seq for ack in solo.messages_to("n1", Ack)] == [77]
@@ -192,7 +192,7 @@ def test_a_relay_pings_and_passes_the_ack_on_under_the_askers_number() -> None:
     assert solo.messages_to("n1", Nack) == []
 
 
-def test_a_relay_says_at_80_percent_of_the_timeout_that_it_has_no_ack_and_passes_a_later_one() -> None:
+def test_a_relay_nacks_at_80_percent_of_the_timeout_and_still_forwards_a_late_ack() -> None:
     solo = SoloEngine(*OTHERS)
     asked_at = solo.now
     solo.hear("n1", PingReq(77, "n2", (address_of("n2"),)))
@@ -203,7 +203,7 @@ def test_a_relay_says_at_80_percent_of_the_timeout_that_it_has_no_ack_and_passes
     assert [ack.seq for ack in solo.messages_to("n1", Ack)] == [77]
 
 
-def test_a_relay_pings_one_that_it_does_not_know_where_the_asker_says() -> None:
+def test_a_relay_pings_an_unknown_target_at_the_requested_address() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", PingReq(1, "n9", (Address("10.9.9.9", 1),)))
     assert [(sent.target, sent.to) for sent in solo.sent] == [("n9", Address("10.9.9.9", 1))]
@@ -215,7 +215,7 @@ def test_a_relay_that_is_itself_the_target_answers() -> None:
     assert solo.messages_to("n1", Ack) == [Ack(5, BOOT)]
 
 
-def test_relays_under_way_are_bounded() -> None:
+def test_concurrent_relays_are_bounded() -> None:
     solo = SoloEngine(*OTHERS, config=SwimConfig(max_relays=2))
     for seq in range(5):
         solo.hear("n1", PingReq(seq, "n2", (address_of("n2"),)))
@@ -226,7 +226,7 @@ def test_relays_under_way_are_bounded() -> None:
     assert len(solo.messages_to("n2", Ping)) == 3
 
 
-def test_whatever_goes_to_a_suspect_tells_it_so_before_any_other_news() -> None:
+def test_datagrams_to_a_suspect_carry_the_suspicion_first() -> None:
     solo = SoloEngine(*OTHERS)
     suspect = make_claim("n1", MemberState.SUSPECT, accuser="n7")
     solo.hear("n7", suspect)
@@ -248,7 +248,7 @@ def test_without_the_buddy_system_the_order_is_the_ordinary_one() -> None:
     assert [sent.message for sent in solo.sent] == [Ack(1, BOOT)]
 
 
-def test_an_ack_brings_the_refutation_of_what_its_ping_accused_us_of() -> None:
+def test_an_ack_refutes_the_suspicion_carried_by_its_ping() -> None:
     solo = SoloEngine(*OTHERS)
     solo.hear("n1", Ping(3, BOOT), make_claim("n0", MemberState.SUSPECT, accuser="n1"))
     ack, refutation = (sent.message for sent in solo.sent if sent.target == "n1")
@@ -266,7 +266,7 @@ def test_a_suspect_that_refutes_is_alive_again() -> None:
     assert solo.state_of("n1") is MemberState.ALIVE
 
 
-def test_notes_ride_on_pings_and_acks_to_their_member() -> None:
+def test_notes_are_attached_to_pings_and_acks_for_their_member() -> None:
     solo = started("n1")
     solo.engine.set_note("n1", b"for n1")
     _, ping = solo.run_until_sent(Ping)
@@ -276,14 +276,14 @@ def test_notes_ride_on_pings_and_acks_to_their_member() -> None:
     assert solo.events == [NoteReceived("n1", b"from n1"), NoteReceived("n1", b"more")]
 
 
-def test_a_note_for_nobody_is_dropped_and_a_long_one_is_a_misuse() -> None:
+def test_a_note_for_an_unknown_member_is_ignored_and_an_oversized_note_raises() -> None:
     solo = SoloEngine("n1")
     solo.engine.set_note("stranger", b"x")
     with pytest.raises(ValueError, match="24 bytes"):
         solo.engine.set_note("n1", bytes(25))
 
 
-def test_a_member_is_sent_to_where_it_speaks_from_if_that_is_its_own() -> None:
+def test_a_members_source_address_is_used_only_if_advertised() -> None:
     record = MemberRecord("n1", BOOT, (Address("10.0.0.1", 5), Address("10.0.0.2", 5)))
     solo = SoloEngine()
     solo.push_pull("n1", [make_claim("n1", record=record)])
@@ -294,7 +294,7 @@ def test_a_member_is_sent_to_where_it_speaks_from_if_that_is_its_own() -> None:
     assert solo.engine.details(0.0)[1].address == Address("10.0.0.2", 5)
 
 
-def test_of_two_families_ours_is_used_and_after_two_silences_the_other() -> None:
+def test_the_other_address_family_is_tried_after_two_missed_acks() -> None:
     record = MemberRecord("n1", BOOT, (Address("fd00::1", 5), Address("10.0.0.1", 5)))
     solo = SoloEngine()
     solo.push_pull("n1", [make_claim("n1", record=record)])
@@ -305,7 +305,7 @@ def test_of_two_families_ours_is_used_and_after_two_silences_the_other() -> None
     assert [first.to.host, second.to.host, third.to.host] == ["10.0.0.1", "10.0.0.1", "fd00::1"]
 
 
-def test_a_member_that_was_not_run_for_long_blames_nobody_for_its_silence() -> None:
+def test_a_long_pause_causes_no_suspicions() -> None:
     solo = started()
     solo.hear("n2", make_claim("n1", MemberState.SUSPECT, accuser="n2"))
     probe, _ = solo.run_until_sent(Ping)
@@ -319,7 +319,7 @@ def test_a_member_that_was_not_run_for_long_blames_nobody_for_its_silence() -> N
     assert (solo.engine.counters.late_wakes, solo.engine.local_health) == (1, 1)
 
 
-def test_the_first_gossip_goes_to_members_and_never_about_themselves_to_ourselves() -> None:
+def test_gossip_goes_only_to_other_members() -> None:
     solo = SoloEngine(*OTHERS)
     solo.hear("n1", make_claim("n6"))
     solo.run_until(solo.now + 5.0)
@@ -339,7 +339,7 @@ def test_three_members_get_each_gossip_round() -> None:
     assert [sent.at - heard_at for sent in solo.sent] == pytest.approx([0.2] * 3)
 
 
-def test_who_died_just_now_gets_gossip_for_half_a_minute_so_that_it_can_refute() -> None:
+def test_a_dead_member_gets_gossip_for_30_seconds_so_that_it_can_refute() -> None:
     def targets_of_gossip(after: float) -> set[str]:
         solo = SoloEngine("n1", "n2")
         solo.hear("n1", make_claim("n2", MemberState.DEAD))
@@ -354,14 +354,14 @@ def test_who_died_just_now_gets_gossip_for_half_a_minute_so_that_it_can_refute()
     assert targets_of_gossip(31.0) == {"n1"}
 
 
-def test_a_member_of_the_other_family_only_is_sent_to_there() -> None:
+def test_a_member_with_only_the_other_address_family_is_still_contacted() -> None:
     there = Address("fd00::1", 5)
     solo = SoloEngine()
     solo.push_pull("n1", [make_claim("n1", record=MemberRecord("n1", BOOT, (there,)))])
     assert solo.engine.details(0.0)[1].address == there
 
 
-def test_our_own_datagrams_are_not_heard() -> None:
+def test_our_own_datagrams_are_ignored() -> None:
     solo = SoloEngine("n1")
     solo.hear("n0", make_claim("n0", MemberState.DEAD, record=make_record("n0")))
     assert solo.sent == []
@@ -375,8 +375,8 @@ def test_three_pings_in_one_datagram_are_three_acks() -> None:
     assert [ack.seq for ack in solo.messages_to("n1", Ack)] == [7, 8, 9]
 
 
-def test_an_ack_that_comes_after_the_verdict_or_twice_changes_nothing() -> None:
-    # memberlist's handlers of acks: reaped on timeout, and good for one.
+def test_a_late_or_duplicate_ack_changes_nothing() -> None:
+    # As in memberlist, an ack handler runs at most once and is removed on timeout.
     solo = started("n1")
     _, late = solo.run_until_sent(Ping)
     _, ping = solo.run_until_sent(Ping)
@@ -424,7 +424,7 @@ SIX, OTHER_FOUR = Address("fd00::1", 29501), Address("10.9.0.1", 29501)
     [([SIX], address_of("x")), ([SIX, OTHER_FOUR], OTHER_FOUR)],
     ids=["no other of ours", "another of ours"],
 )
-def test_one_missed_ack_turns_to_no_family_that_this_node_lacks(
+def test_one_missed_ack_does_not_switch_to_a_family_that_this_node_lacks(
     others: list[Address], second: Address
 ) -> None:
     solo = SoloEngine()

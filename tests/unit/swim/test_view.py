@@ -58,7 +58,7 @@ HOUR = 3600.0
         ),
     ],
 )
-def test_each_change_is_told_once(claims: list[Claim], events: list[type[MembershipEvent]]) -> None:
+def test_each_change_emits_one_event(claims: list[Claim], events: list[type[MembershipEvent]]) -> None:
     solo = SoloEngine("n1")
     for claim in claims:
         solo.hear("n1", claim)
@@ -67,7 +67,7 @@ def test_each_change_is_told_once(claims: list[Claim], events: list[type[Members
 
 @pytest.mark.parametrize("state", [DEAD, LEFT])
 @pytest.mark.parametrize("incarnation", [BOOT - 1, BOOT])
-def test_no_old_claim_brings_an_ex_member_back(state: MemberState, incarnation: int) -> None:
+def test_a_stale_claim_does_not_revive_an_ex_member(state: MemberState, incarnation: int) -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", make_claim("x", state))
     solo.hear("n1", make_claim("x", incarnation=incarnation))
@@ -76,15 +76,15 @@ def test_no_old_claim_brings_an_ex_member_back(state: MemberState, incarnation: 
     assert solo.events == []
 
 
-def test_a_death_at_a_higher_incarnation_raises_a_tombstone() -> None:
-    # memberlist's hole (al8n/memberlist#197): alive at 5 would bring back one dead at 10.
+def test_a_death_at_a_higher_incarnation_updates_the_tombstone() -> None:
+    # al8n/memberlist#197: an ALIVE claim at incarnation 5 revived a member that died at 10.
     solo = SoloEngine("n1")
     solo.hear("n1", make_claim("x", DEAD), make_claim("x", DEAD, incarnation=BOOT + 10))
     solo.hear("n1", make_claim("x", incarnation=BOOT + 5))
     assert solo.state_of("x") is DEAD
 
 
-def test_a_death_told_by_push_pull_is_a_suspicion_by_the_peer() -> None:
+def test_push_pull_downgrades_a_death_to_a_suspicion() -> None:
     solo = SoloEngine(*OTHERS)
     solo.push_pull("n2", [make_claim("n1", DEAD, accuser="n5")])
     member = solo.engine.get("n1")
@@ -94,19 +94,19 @@ def test_a_death_told_by_push_pull_is_a_suspicion_by_the_peer() -> None:
     assert [type(event) for event in solo.events] == [MemberSuspected, MemberDied]
 
 
-def test_a_leave_told_by_push_pull_is_a_leave() -> None:
+def test_push_pull_does_not_downgrade_a_leave() -> None:
     solo = SoloEngine(*OTHERS)
     solo.push_pull("n2", [make_claim("n1", LEFT)])
     assert [type(event) for event in solo.events] == [MemberLeft]
 
 
-def test_a_death_of_somebody_unknown_told_by_push_pull_is_a_tombstone() -> None:
+def test_push_pull_stores_an_unknown_dead_member_as_a_tombstone() -> None:
     solo = SoloEngine("n1")
     solo.push_pull("n1", [make_claim("x", DEAD)])
     assert (solo.state_of("x"), solo.events) == (DEAD, [])
 
 
-def test_a_suspicion_ends_in_death_sooner_the_more_confirm_it() -> None:
+def test_confirmations_shorten_the_time_until_death() -> None:
     def died_after(*accusers: str) -> float:
         solo = SoloEngine(*OTHERS)
         began_at = solo.now
@@ -122,7 +122,7 @@ def test_a_suspicion_ends_in_death_sooner_the_more_confirm_it() -> None:
     assert died_after("n2", "n3", "n4", "n5") == pytest.approx(4.0, abs=0.2)
 
 
-def test_a_confirmation_that_comes_too_late_declares_nobody_dead_again() -> None:
+def test_a_late_confirmation_does_not_repeat_the_death() -> None:
     # memberlist's TestSuspicion_Timer: a timer that fired does not fire again.
     solo = SoloEngine(*OTHERS)
     solo.hear("n2", make_claim("n1", SUSPECT, accuser="n2"))
@@ -134,7 +134,7 @@ def test_a_confirmation_that_comes_too_late_declares_nobody_dead_again() -> None
     assert solo.engine.counters.deaths_declared == 1
 
 
-def test_confirmations_that_count_are_passed_on_and_later_ones_are_not() -> None:
+def test_only_confirmations_that_count_are_gossiped() -> None:
     solo = SoloEngine(*OTHERS)
     solo.hear("n2", make_claim("n1", SUSPECT, accuser="n2"))
     passed_on = []
@@ -149,7 +149,7 @@ def test_confirmations_that_count_are_passed_on_and_later_ones_are_not() -> None
     assert detail.suspicion_left is not None
 
 
-def test_who_accuses_a_refuted_incarnation_is_put_right() -> None:
+def test_a_stale_accusation_gets_a_correction() -> None:
     solo = SoloEngine(*OTHERS)
     newer = make_claim("n1", incarnation=BOOT + 1)
     solo.hear("n1", newer)
@@ -158,7 +158,7 @@ def test_who_accuses_a_refuted_incarnation_is_put_right() -> None:
     assert [(sent.target, sent.message) for sent in solo.sent] == [("n2", newer)]
 
 
-def test_who_accuses_our_own_old_incarnation_is_put_right() -> None:
+def test_a_stale_accusation_against_us_gets_a_correction() -> None:
     solo = SoloEngine(*OTHERS)
     solo.hear("n1", make_claim("n0", SUSPECT))
     solo.forget()
@@ -169,7 +169,7 @@ def test_who_accuses_our_own_old_incarnation_is_put_right() -> None:
     assert solo.engine.own.incarnation == BOOT + 1
 
 
-def test_a_death_is_no_answer_to_a_suspicion() -> None:
+def test_a_dead_claim_is_never_sent_as_a_correction() -> None:
     solo = SoloEngine(*OTHERS)
     solo.hear("n1", make_claim("n3", DEAD, incarnation=BOOT + 1))
     solo.forget()
@@ -178,7 +178,7 @@ def test_a_death_is_no_answer_to_a_suspicion() -> None:
 
 
 @pytest.mark.parametrize("state", [SUSPECT, DEAD, LEFT])
-def test_what_is_said_against_us_is_refuted_at_a_higher_incarnation(state: MemberState) -> None:
+def test_an_accusation_is_refuted_at_a_higher_incarnation(state: MemberState) -> None:
     solo = SoloEngine(*OTHERS)
     solo.hear("n1", make_claim("n0", state, incarnation=BOOT + 6))
     assert (solo.engine.own.state, solo.engine.own.incarnation) == (ALIVE, BOOT + 7)
@@ -186,7 +186,7 @@ def test_what_is_said_against_us_is_refuted_at_a_higher_incarnation(state: Membe
     assert make_claim("n0", incarnation=BOOT + 7) in [sent.message for sent in solo.sent]
 
 
-def test_what_others_say_of_our_record_is_put_right() -> None:
+def test_a_wrong_claim_about_our_record_is_refuted() -> None:
     # memberlist's TestMemberList_AliveNode_Refute.
     solo = SoloEngine(*OTHERS)
     solo.hear("n1", make_claim("n0", incarnation=BOOT + 3, record=make_record("n0", zone="elsewhere")))
@@ -194,14 +194,14 @@ def test_what_others_say_of_our_record_is_put_right() -> None:
     assert (solo.engine.own.state, solo.engine.own.incarnation) == (ALIVE, BOOT + 4)
 
 
-def test_a_forged_incarnation_that_nobody_could_outdo_is_left_alone() -> None:
+def test_a_forged_maximum_incarnation_is_ignored() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", make_claim("n0", DEAD, incarnation=INCARNATION_LIMIT - 1))
     assert solo.engine.own.incarnation == BOOT
 
 
-def test_the_boot_is_raised_past_a_later_life_at_our_address() -> None:
-    # The clock went back between two lives.
+def test_the_boot_is_raised_above_a_higher_boot_at_our_address() -> None:
+    # The clock went backwards between two runs.
     solo = SoloEngine("n1")
     earlier = make_record("n0", boot=BOOT + 1000)
     solo.hear("n1", make_claim("n0", incarnation=BOOT + 1003, record=earlier))
@@ -210,7 +210,7 @@ def test_the_boot_is_raised_past_a_later_life_at_our_address() -> None:
     assert solo.events == [BootRaised(BOOT + 1001)]
 
 
-def test_an_earlier_life_that_is_remembered_as_dead_does_not_touch_our_boot() -> None:
+def test_the_tombstone_of_an_earlier_run_does_not_change_our_boot() -> None:
     solo = SoloEngine("n1")
     earlier = make_record("n0", boot=BOOT - 5, address=address_of("n77"))
     solo.hear("n1", make_claim("n0", DEAD, incarnation=BOOT + 2, record=earlier))
@@ -218,7 +218,7 @@ def test_an_earlier_life_that_is_remembered_as_dead_does_not_touch_our_boot() ->
 
 
 @pytest.mark.parametrize("state", [ALIVE, SUSPECT])
-def test_another_process_under_our_name_is_shown_and_not_fought_over(state: MemberState) -> None:
+def test_a_name_conflict_is_reported_and_not_refuted(state: MemberState) -> None:
     solo = SoloEngine("n1")
     elsewhere = Address("10.8.8.8", 7)
     claim = make_claim(
@@ -228,19 +228,19 @@ def test_another_process_under_our_name_is_shown_and_not_fought_over(state: Memb
     assert solo.events == [NameConflicted("n0", elsewhere, BOOT + 9)]
     assert [(one.address, one.boot) for one in solo.engine.conflicts] == [(elsewhere, BOOT + 9)]
     assert solo.engine.own.incarnation == BOOT
-    # Once it is dead or gone, the name is ours.
+    # We reclaim the name once the other process has died or left.
     solo.hear("n1", replace(claim, state=LEFT))
     assert solo.engine.own.incarnation == BOOT + 10
     assert solo.engine.own.record.boot == BOOT + 10
 
 
-def test_two_processes_under_one_name_both_come_to_know_of_it() -> None:
+def test_both_processes_detect_a_name_conflict() -> None:
     older, newer = (
         SoloEngine("n1"),
         SoloEngine("n1", record=make_record("n0", boot=BOOT + 9, address=ELSEWHERE)),
     )
     newer.hear("n1", make_claim("n0"))
-    assert newer.engine.conflicts == ()  # as far as it knows, that was its own former life
+    assert newer.engine.conflicts == ()  # the newer process takes the claim for its own previous run
     older.hear("n1", make_claim("n0", incarnation=BOOT + 9, record=newer.engine.own.record))
     (told,) = [one for one in older.datagrams if one.target == "n0"]
     assert told.to == ELSEWHERE
@@ -254,7 +254,7 @@ def conflicting(number: int, state: MemberState = ALIVE, *, boot: int = BOOT + 9
     return make_claim("n0", state, incarnation=boot, record=record)
 
 
-def test_a_conflict_that_was_mended_is_forgotten() -> None:
+def test_a_resolved_conflict_expires() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", conflicting(1), conflicting(2))
     assert len(solo.engine.conflicts) == 2
@@ -267,14 +267,14 @@ def test_a_conflict_that_was_mended_is_forgotten() -> None:
     assert list(solo.engine.conflicts) == []
 
 
-def test_a_conflict_ends_when_the_other_one_leaves() -> None:
+def test_a_conflict_ends_when_the_other_process_leaves() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", conflicting(1))
     solo.hear("n1", conflicting(1, LEFT))
     assert solo.engine.conflicts == ()
 
 
-def test_a_conflicting_process_that_restarts_is_one_and_told_once() -> None:
+def test_a_conflicting_process_that_restarts_is_reported_once() -> None:
     solo = SoloEngine("n1")
     for boot in range(BOOT + 9, BOOT + 49):
         solo.hear("n1", conflicting(1, boot=boot))
@@ -289,7 +289,7 @@ def test_conflicts_are_bounded() -> None:
     assert len(solo.engine.conflicts) == 16
 
 
-def test_a_tombstone_ages_across_members_and_is_told_for_twelve_hours() -> None:
+def test_a_tombstone_keeps_its_age_and_is_shared_for_twelve_hours() -> None:
     solo = SoloEngine("n1")
     solo.push_pull("n1", [make_claim("x", DEAD, age=11 * HOUR)])
     assert solo.table_told()["x"].age == pytest.approx(11 * HOUR, abs=5)
@@ -300,13 +300,13 @@ def test_a_tombstone_ages_across_members_and_is_told_for_twelve_hours() -> None:
     assert solo.state_of("x") is None
 
 
-def test_an_old_tombstone_of_somebody_unknown_is_not_taken_in() -> None:
+def test_an_old_tombstone_of_an_unknown_member_is_ignored() -> None:
     solo = SoloEngine("n1")
     solo.push_pull("n1", [make_claim("x", DEAD, age=12 * HOUR)])
     assert solo.state_of("x") is None
 
 
-def test_in_a_full_table_the_oldest_ex_member_makes_room_and_the_living_do_not() -> None:
+def test_a_full_table_evicts_the_oldest_ex_member_but_no_live_member() -> None:
     solo = SoloEngine("n1", config=SwimConfig(max_members=4))
     solo.push_pull("n1", [make_claim("x", DEAD, age=50.0), make_claim("y", LEFT, age=90.0)])
     solo.hear("n1", make_claim("z"))
@@ -328,7 +328,7 @@ def test_a_claim_too_long_for_a_datagram_goes_by_push_pull() -> None:
     assert max(len(datagram.data) for datagram in solo.datagrams) <= 256
 
 
-def test_a_changed_record_is_told_at_a_higher_incarnation_and_keeps_the_boot() -> None:
+def test_a_record_change_raises_the_incarnation_and_keeps_the_boot() -> None:
     solo = SoloEngine("n1")
     solo.engine.change_record(make_record("n0", boot=5, zone="z"), solo.now)
     solo.run_until(solo.now + 1.0)
@@ -339,13 +339,13 @@ def test_a_changed_record_is_told_at_a_higher_incarnation_and_keeps_the_boot() -
         solo.engine.change_record(make_record("n5"), solo.now)
 
 
-def test_the_tombstone_of_a_later_life_has_an_age_of_its_own() -> None:
+def test_the_tombstone_of_a_later_run_has_its_own_age() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", make_claim("x", DEAD, incarnation=5))
     solo.now += 23 * HOUR
     solo.hear(
         "n1", make_claim("x", DEAD, incarnation=900, age=60.0)
-    )  # it came back and died, unseen from here
+    )  # the member restarted and died again without this node noticing
 
     assert state_age(solo, "x") == pytest.approx(60.0)
     assert "x" in solo.table_told()
@@ -355,7 +355,7 @@ def test_the_tombstone_of_a_later_life_has_an_age_of_its_own() -> None:
     assert solo.state_of("x") is DEAD, "no zombie of the life in between"
 
 
-def test_a_member_that_restarted_has_been_alive_since_then() -> None:
+def test_a_restart_resets_the_state_age() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", make_claim("x", incarnation=5, record=make_record("x", boot=5)))
     solo.now += HOUR
@@ -371,7 +371,7 @@ def state_age(solo: SoloEngine, name: str) -> float:
     return detail.state_age
 
 
-def test_a_node_that_gets_another_family_reaches_the_others_by_it() -> None:
+def test_peer_addresses_follow_a_change_of_the_local_address_family() -> None:
     solo = SoloEngine("n1")
     six = Address("fd00::9", 29501)
     solo.hear("n1", make_claim("x", record=replace(make_record("x"), addresses=(six, address_of("x")))))
@@ -388,7 +388,7 @@ def address_in_use(solo: SoloEngine, name: str) -> Address:
     return detail.address
 
 
-def test_ten_thousand_names_that_come_and_go_leave_bounded_tables() -> None:
+def test_tables_stay_bounded_when_ten_thousand_members_join_and_leave() -> None:
     # memberlist#253: members that had left were never forgotten, until nobody could join.
     solo = SoloEngine("n1", config=SwimConfig(max_members=256))
     for number in range(10_000):
@@ -400,7 +400,7 @@ def test_ten_thousand_names_that_come_and_go_leave_bounded_tables() -> None:
     assert len(solo.engine.push_pull_hashes(solo.now)) < 1024
 
 
-def test_a_day_after_the_last_of_many_left_nobody_is_remembered() -> None:
+def test_all_tombstones_are_dropped_after_a_day() -> None:
     solo = SoloEngine("n1")
     solo.hear("n1", *(make_claim(f"x{number}", LEFT) for number in range(100)))
     solo.run_dry()

@@ -1,7 +1,7 @@
 from spegel_gossip.util.bounded import BoundedTable
 
 
-def test_one_entry_too_many_pushes_out_the_oldest() -> None:
+def test_exceeding_the_limit_evicts_the_oldest_entry() -> None:
     table: BoundedTable[str, int] = BoundedTable(2)
     table["a"] = 1
     table["b"] = 2
@@ -9,7 +9,7 @@ def test_one_entry_too_many_pushes_out_the_oldest() -> None:
     assert dict(table) == {"b": 2, "c": 3}
 
 
-def test_who_is_set_again_is_the_newest() -> None:
+def test_setting_a_key_again_makes_it_the_newest() -> None:
     table: BoundedTable[str, int] = BoundedTable(2)
     table["a"] = 1
     table["b"] = 2
@@ -18,7 +18,7 @@ def test_who_is_set_again_is_the_newest() -> None:
     assert dict(table) == {"a": 3, "c": 4}
 
 
-def test_defaults_and_updates_keep_the_limit_too() -> None:
+def test_setdefault_and_update_respect_the_limit() -> None:
     table: BoundedTable[int, list[int]] = BoundedTable(3)
     for number in range(9):
         table.setdefault(number, []).append(number)

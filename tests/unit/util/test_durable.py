@@ -9,21 +9,21 @@ import pytest
 from spegel_gossip.util.durable import Memory, replace_file, sync_directory, write_new_file
 
 
-def test_a_file_is_replaced_whole_and_nothing_else_is_left(tmp_path: Path) -> None:
+def test_replacing_a_file_leaves_no_temporary_file(tmp_path: Path) -> None:
     for content in (b"one", b"two"):
         replace_file(tmp_path / "file", content)
         assert (tmp_path / "file").read_bytes() == content
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_what_cannot_be_written_leaves_what_was_there(tmp_path: Path) -> None:
+def test_a_failed_write_keeps_the_old_file(tmp_path: Path) -> None:
     (tmp_path / "file").mkdir()
     with pytest.raises(OSError, match="directory"):
         replace_file(tmp_path / "file", b"content")
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_a_new_file_is_whole_or_not_there(tmp_path: Path) -> None:
+def test_a_new_file_is_complete_or_absent(tmp_path: Path) -> None:
     write_new_file(tmp_path / "file", b"content")
     assert (tmp_path / "file").read_bytes() == b"content"
     assert (tmp_path / "file").stat().st_mode & 0o777 == 0o600
@@ -41,8 +41,8 @@ def test_a_new_file_is_whole_or_not_there(tmp_path: Path) -> None:
     assert not (tmp_path / "long").exists()
 
 
-def test_a_disk_that_syncs_no_directory_is_no_failure() -> None:
-    # As older shares of SMB, and folders of a virtual machine's host.
+def test_unsupported_directory_fsync_is_ignored() -> None:
+    # Older SMB shares and the shared folders of virtual machines behave like this.
     with pytest.raises(OSError, match="Invalid argument"):
         os.fsync(os.open("/proc", os.O_RDONLY))
     sync_directory("/proc")
@@ -52,13 +52,13 @@ def memory(tmp_path: Path) -> Memory:
     return Memory(tmp_path / "file", max_bytes=4, loss="nothing much")
 
 
-def test_what_is_remembered_is_read_again_within_its_bound(tmp_path: Path) -> None:
+def test_a_state_file_is_read_back_up_to_its_size_limit(tmp_path: Path) -> None:
     assert memory(tmp_path).read(bytes) is None
     memory(tmp_path).write(b"12345")
     assert memory(tmp_path).read(int) == 1234
 
 
-def test_a_damaged_or_unwritable_file_is_as_good_as_none(tmp_path: Path) -> None:
+def test_a_damaged_or_unwritable_state_file_raises_no_error(tmp_path: Path) -> None:
     memory(tmp_path).write(b"text")
     assert memory(tmp_path).read(int) is None
     Memory(tmp_path / "missing" / "file", max_bytes=4, loss="").write(b"1")

@@ -7,7 +7,7 @@ def finding(check: Check, level: Level) -> Finding:
     return Finding(check=check, level=level, summary="it is so", remedy="change it")
 
 
-def test_a_diagnosis_has_the_worst_of_all_rooms_first() -> None:
+def test_a_diagnosis_lists_the_most_severe_findings_first() -> None:
     diagnosis = Diagnosis()
     diagnosis.add(lambda: [finding(Check.CONTAINERD, Level.OK), finding(Check.CLOCK, Level.FAIL)])
     diagnosis.add(lambda: [finding(Check.SEEDS, Level.FAIL), finding(Check.SETTINGS, Level.WARN)])
@@ -17,7 +17,7 @@ def test_a_diagnosis_has_the_worst_of_all_rooms_first() -> None:
     assert checks == [Check.SEEDS, Check.CLOCK, Check.SETTINGS, Check.CONTAINERD]
 
 
-def test_a_complaint_without_a_remedy_is_refused() -> None:
+def test_a_problem_without_a_remedy_is_rejected() -> None:
     with pytest.raises(ValueError, match="needs a remedy"):
         Finding(check=Check.CLOCK, level=Level.WARN, summary="the clock is off")
 
@@ -26,5 +26,5 @@ def test_a_complaint_without_a_remedy_is_refused() -> None:
     ("count", "text"),
     [(1, "n1"), (2, "n1 and n2"), (4, "n1, n2, n3 and n4"), (1000, "n1, n2, n3 and 997 more")],
 )
-def test_a_sentence_names_a_few_of_many_nodes(count: int, text: str) -> None:
+def test_a_long_list_of_names_is_abbreviated(count: int, text: str) -> None:
     assert some_of([f"n{number}" for number in range(1, count + 1)]) == text

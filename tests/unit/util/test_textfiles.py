@@ -21,7 +21,7 @@ TEXT = "# für alle\nzone = 'eu-1a'\n"
     ],
     ids=["plain", "marked", "PowerShell", "UTF-16 BE", "UTF-32 LE", "UTF-32 BE", "Windows", "old Mac"],
 )
-def test_a_file_says_the_same_however_it_was_saved(raw: bytes) -> None:
+def test_all_supported_encodings_decode_to_the_same_text(raw: bytes) -> None:
     assert decode_text(raw) == TEXT
 
 
@@ -34,7 +34,7 @@ def test_a_file_says_the_same_however_it_was_saved(raw: bytes) -> None:
         (codecs.BOM_UTF16_LE + b"a", "is damaged UTF-16"),
     ],
 )
-def test_an_encoding_that_is_not_marked_is_named_and_not_guessed(raw: bytes, cause: str) -> None:
+def test_an_unmarked_encoding_is_reported_and_not_guessed(raw: bytes, cause: str) -> None:
     with pytest.raises(TextFileError, match=f"^{cause}.*: save it as UTF-8$"):
         decode_text(raw)
 
@@ -55,7 +55,7 @@ DOTS = "a.[{" * 1000
         ".".join("a" * MAX_DEPTH) + " = 1",
     ],
 )
-def test_only_what_is_nested_counts_as_nested(text: str) -> None:
+def test_only_real_nesting_counts_towards_the_depth_limit(text: str) -> None:
     assert len(parse_toml(text)) <= 1
 
 
@@ -74,10 +74,10 @@ def test_only_what_is_nested_counts_as_nested(text: str) -> None:
         ("a = 1\na = 2\n", "is not TOML .*line 2"),
     ],
 )
-def test_what_no_parser_should_be_given_is_refused_with_its_line(text: str, cause: str) -> None:
+def test_input_beyond_the_limits_is_rejected_with_its_line_number(text: str, cause: str) -> None:
     with pytest.raises(TextFileError, match=f"^{cause}.*: "):
         parse_toml(text)
 
 
-def test_a_number_with_a_point_stays_as_it_was_written() -> None:
+def test_floats_are_kept_as_strings() -> None:
     assert parse_toml("version = 1.10") == {"version": "1.10"}

@@ -1,4 +1,4 @@
-"""A small API server over real HTTP, which says what a test has written for it."""
+"""A minimal Kubernetes API server that sends scripted responses over real HTTP."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Answer = Callable[["Handler"], None]
 
 
 def slice_of(name: str, *addresses: str, version: int = 1, kind: str = "IPv4") -> dict[str, Any]:
-    """One EndpointSlice, ready and not ready endpoints alike."""
+    """Build an EndpointSlice with both ready and unready endpoints."""
     return {
         "metadata": {"name": name, "resourceVersion": str(version)},
         "addressType": kind,
@@ -26,7 +26,7 @@ def slice_of(name: str, *addresses: str, version: int = 1, kind: str = "IPv4") -
 
 
 def listing(*slices: dict[str, Any], version: int = 1) -> Answer:
-    """A list, as an API server answers."""
+    """Respond with an EndpointSliceList."""
     return body(
         {
             "kind": "EndpointSliceList",
@@ -38,12 +38,12 @@ def listing(*slices: dict[str, Any], version: int = 1) -> Answer:
 
 
 def body(document: object, status: int = 200) -> Answer:
-    """Any JSON."""
+    """Respond with a JSON document."""
     return raw(json.dumps(document).encode(), status)
 
 
 def raw(content: bytes, status: int = 200) -> Answer:
-    """Any bytes."""
+    """Respond with raw bytes."""
 
     def answer(handler: Handler) -> None:
         handler.send_response(status)
@@ -56,7 +56,7 @@ def raw(content: bytes, status: int = 200) -> Answer:
 
 
 def changes(*events: tuple[str, dict[str, Any]], then: Answer | None = None) -> Answer:
-    """A watch: these changes, and then its end, or whatever `then` does."""
+    """Respond with these watch events, then end the watch or continue with `then`."""
 
     def answer(handler: Handler) -> None:
         handler.send_response(200)
@@ -74,12 +74,12 @@ def changes(*events: tuple[str, dict[str, Any]], then: Answer | None = None) -> 
 
 
 def hang(handler: Handler) -> None:
-    """Say nothing until the test is over, as behind a policy that drops packets."""
+    """Send nothing until the test ends, as if a network policy dropped the packets."""
     handler.api.over.wait(30)
 
 
 class ApiServer(ThreadingHTTPServer):
-    """Answers lists and watches from two scripts; the last entry of each is for ever."""
+    """Serves list and watch requests from two scripts. The last entry of each script repeats."""
 
     daemon_threads = True
     block_on_close = False
@@ -96,11 +96,10 @@ class ApiServer(ThreadingHTTPServer):
 
     @property
     def url(self) -> str:
-        """Where it listens."""
         return f"http://127.0.0.1:{self.server_port}"
 
     def next(self, kind: str) -> Answer:
-        """The next entry of a script."""
+        """Return the next scripted response for this kind of request."""
         script = self.lists if kind == "list" else self.watches
         with self._lock:
             number = self._counts[kind]
@@ -109,13 +108,10 @@ class ApiServer(ThreadingHTTPServer):
 
 
 class Handler(BaseHTTPRequestHandler):
-    """The requests of one connection."""
-
     protocol_version = "HTTP/1.1"
 
     @property
     def api(self) -> ApiServer:
-        """The server that it came to."""
         assert isinstance(self.server, ApiServer)
         return self.server
 
@@ -129,13 +125,13 @@ class Handler(BaseHTTPRequestHandler):
         self.api.patches.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
         self.do_GET()
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base's name
-        """Say nothing."""
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - named by the base class
+        """Suppress the access log."""
 
 
 @contextmanager
 def running(server: ApiServer) -> Iterator[ApiServer]:
-    """Let it answer until the end of the block."""
+    """Run the server for the duration of the block."""
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     try:

@@ -1,4 +1,4 @@
-"""What every source of seeds must do, whatever it asks: it may be away, and it comes back."""
+"""Conformance tests: every seed source must report an outage and recover from it."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ class Known:
 
 
 class World:
-    """Where the sources ask; `is_up` says whether anything in it answers."""
+    """The servers that the sources query. They respond only while `is_up` is set."""
 
     def __init__(self) -> None:
         self.is_up = False
 
 
 class Resolver(trio.abc.HostnameResolver):
-    """The C library's resolver, which knows one name while its servers are up."""
+    """A fake system resolver, which resolves one name while the servers are up."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -112,7 +112,7 @@ SOURCES: list[Make] = [static, dns, srv, kubernetes]
 
 
 @pytest.mark.parametrize("make", SOURCES)
-async def test_a_source_that_is_away_says_so_and_is_found_again(make: Make) -> None:
+async def test_an_unavailable_source_raises_and_then_recovers(make: Make) -> None:
     world = World()
     async with make(world) as source:
         with trio.fail_after(20), pytest.raises(DiscoveryError) as caught:
@@ -130,7 +130,7 @@ async def test_a_source_that_is_away_says_so_and_is_found_again(make: Make) -> N
 
 
 @pytest.mark.parametrize("make", SOURCES)
-async def test_it_is_named_while_it_fails_and_the_others_are_heard(make: Make) -> None:
+async def test_a_failing_source_is_reported_while_other_sources_still_work(make: Make) -> None:
     world = World()
     async with make(world) as source:
         seeds = Seeds([source, Known()])

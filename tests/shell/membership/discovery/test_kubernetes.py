@@ -59,14 +59,14 @@ async def until(seeds: KubernetesSeeds, expected: Sequence[Address]) -> None:
     found: Sequence[Address] = ()
     with trio.fail_after(10):
         while found != tuple(expected):
-            await trio.sleep(SOON)  # the watch lives in a thread, which no virtual clock sees
+            await trio.sleep(SOON)  # the watch runs in a thread, so a virtual clock cannot be used
             try:
                 found = await seeds.find()
             except DiscoveryError:
                 found = ()
 
 
-async def test_the_endpoints_of_the_service_are_members_ready_or_not(
+async def test_ready_and_unready_endpoints_are_seeds(
     server: api.ApiServer, watch: Callable[..., KubernetesSeeds]
 ) -> None:
     server.lists = [api.listing(SLICE)]
@@ -78,7 +78,7 @@ async def test_the_endpoints_of_the_service_are_members_ready_or_not(
     assert query["labelSelector"] == ["kubernetes.io/service-name=peers"]
 
 
-async def test_what_changes_is_known_without_another_list(
+async def test_watch_events_apply_without_another_list(
     server: api.ApiServer, watch: Callable[..., KubernetesSeeds]
 ) -> None:
     server.lists = [api.listing(SLICE, version=7)]
@@ -119,7 +119,7 @@ async def test_a_version_that_is_too_old_is_followed_by_a_list(
     await until(watch(), [C])
 
 
-async def test_a_server_that_is_away_is_an_error_until_it_has_answered_once(
+async def test_an_unavailable_server_is_an_error_until_the_first_response(
     server: api.ApiServer, watch: Callable[..., KubernetesSeeds]
 ) -> None:
     with socket.socket() as sock:
@@ -131,7 +131,7 @@ async def test_a_server_that_is_away_is_an_error_until_it_has_answered_once(
             await seeds.find()
 
 
-async def test_a_server_that_goes_away_takes_nothing_with_it(
+async def test_known_addresses_survive_a_server_outage(
     server: api.ApiServer, watch: Callable[..., KubernetesSeeds]
 ) -> None:
     server.lists = [api.listing(SLICE), api.body({"kind": "Status"}, 503)]
@@ -146,7 +146,7 @@ async def test_a_server_that_goes_away_takes_nothing_with_it(
     assert await seeds.find() == (A, B)
 
 
-async def test_a_server_that_answers_nothing_holds_nobody_up(
+async def test_a_hanging_server_does_not_block_discovery(
     server: api.ApiServer, watch: Callable[..., KubernetesSeeds]
 ) -> None:
     server.lists = [api.hang]
@@ -156,9 +156,7 @@ async def test_a_server_that_answers_nothing_holds_nobody_up(
         await seeds.find()
 
 
-async def test_a_watch_whose_packets_are_dropped_is_given_up(
-    server: api.ApiServer, watch: Callable[..., KubernetesSeeds]
-) -> None:
+async def test_a_silent_watch_times_out(server: api.ApiServer, watch: Callable[..., KubernetesSeeds]) -> None:
     server.lists = [api.listing(SLICE), api.listing(api.slice_of("peers-x", "10.0.0.3"))]
 
     await until(watch(length=0.05, slack=0.05), [C])
@@ -177,7 +175,7 @@ async def test_a_watch_whose_packets_are_dropped_is_given_up(
     ],
     ids=["forbidden", "pods", "no items", "a list", "a page", "deep", "bytes"],
 )
-async def test_a_lie_is_an_error_that_says_what_it_is_and_the_truth_is_found_after_it(
+async def test_a_bad_response_is_explained_and_discovery_recovers(
     lie: api.Answer, words: str, server: api.ApiServer, watch: Callable[..., KubernetesSeeds]
 ) -> None:
     server.lists = [lie]
@@ -204,24 +202,24 @@ async def test_a_lie_is_an_error_that_says_what_it_is_and_the_truth_is_found_aft
         "slice",
     ],
 )
-async def test_nonsense_among_slices_is_passed_over(
+async def test_malformed_slices_are_skipped(
     nonsense: Any,
     server: api.ApiServer,
     watch: Callable[..., KubernetesSeeds],
 ) -> None:
     server.lists = [api.listing(nonsense, SLICE)]
 
-    # 1 as an address is read as text, "1", and that is none.
+    # The number 1 is read as "1", which is not a valid address.
     assert await watch().find() == (A, B)
 
 
-async def test_an_empty_service_is_an_answer(
+async def test_an_empty_service_is_not_an_error(
     server: api.ApiServer, watch: Callable[..., KubernetesSeeds]
 ) -> None:
     assert await watch().find() == ()
 
 
-async def test_outside_of_a_pod_it_says_what_is_missing() -> None:
+async def test_missing_credentials_are_reported_outside_a_pod() -> None:
     seeds = KubernetesSeeds("mirror/peers", port=PORT, rng=random.Random(1))
 
     with pytest.raises(DiscoveryError, match="cannot query"):
@@ -229,7 +227,7 @@ async def test_outside_of_a_pod_it_says_what_is_missing() -> None:
     seeds.close()
 
 
-def test_the_client_is_not_loaded_where_nobody_chose_it() -> None:
+def test_the_kubernetes_client_is_imported_only_when_needed() -> None:
     code = "import sys, spegel_gossip.node.lifecycle; print('kubernetes' in sys.modules)"
 
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -49,7 +49,7 @@ async def test_the_zone_is_the_nodes_label(server: api.ApiServer, document: obje
         api.raw(b"[" * 100_000),
     ],
 )
-async def test_whatever_else_it_says_is_a_discovery_error_in_time(
+async def test_any_bad_response_is_a_timely_discovery_error(
     server: api.ApiServer, answer: api.Answer
 ) -> None:
     server.lists = [answer]
@@ -58,7 +58,7 @@ async def test_whatever_else_it_says_is_a_discovery_error_in_time(
         await zone_of(server)
 
 
-async def test_a_range_in_no_proxy_spares_the_api_server(
+async def test_a_cidr_range_in_no_proxy_applies_to_the_api_server(
     server: api.ApiServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.lists = [api.body(LABELLED)]

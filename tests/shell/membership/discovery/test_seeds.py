@@ -55,7 +55,7 @@ async def names() -> Names:
 
 
 class Canned:
-    """A source that answers what it is told to."""
+    """A source that returns a scripted result."""
 
     def __init__(self, name: str, addresses: Sequence[Address] | None) -> None:
         self.name = name
@@ -76,7 +76,7 @@ async def test_an_address_needs_no_resolver(host: str) -> None:
     assert await NamedSeeds("--seed", host, PORT).find() == [Address(host, PORT)]
 
 
-async def test_a_name_is_all_its_addresses_of_both_families_once(names: Names) -> None:
+async def test_a_name_resolves_to_its_unique_ipv4_and_ipv6_addresses(names: Names) -> None:
     names.addresses["node-1"] = ["10.0.0.1", "fd00::1", "10.0.0.1", "::ffff:10.0.0.2"]
 
     found = await NamedSeeds("--seed", "node-1", PORT).find()
@@ -100,17 +100,17 @@ async def test_a_name_that_does_not_resolve_is_a_discovery_error(names: Names, h
         await NamedSeeds("--seed-dns", host, PORT).find()
 
 
-async def test_sources_are_put_together_in_their_order_without_repetition() -> None:
+async def test_sources_are_merged_in_order_without_duplicates() -> None:
     seeds = Seeds([Canned("one", [B, A]), Canned("two", [A, C])])
 
     assert await seeds() == (B, A, C)
 
 
-async def test_no_source_is_no_seed() -> None:
+async def test_no_sources_yield_no_seeds() -> None:
     assert await Seeds([])() == ()
 
 
-async def test_a_source_that_fails_does_not_take_the_others_with_it() -> None:
+async def test_a_failing_source_does_not_affect_other_sources() -> None:
     seeds = Seeds([Canned("broken", None), Canned("good", [A])])
 
     assert await seeds() == (A,)
@@ -118,7 +118,7 @@ async def test_a_source_that_fails_does_not_take_the_others_with_it() -> None:
 
 
 class Slow(Canned):
-    """A source that takes its time."""
+    """A source that responds after a delay."""
 
     seconds = 6.0
 
@@ -127,7 +127,7 @@ class Slow(Canned):
         return await super().find()
 
 
-async def test_a_slow_source_does_not_hold_the_others_up_and_is_waited_for_in_the_end(
+async def test_a_slow_source_does_not_block_other_sources_and_gets_a_longer_timeout(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     seeds = Seeds([Slow("slow", [B]), Canned("good", [A])])
@@ -139,11 +139,11 @@ async def test_a_slow_source_does_not_hold_the_others_up_and_is_waited_for_in_th
     await seeds()
     assert await seeds() == (B, A)
     assert seeds.failures == {}
-    # It stays as slow as it is, so the time it is given stays too.
+    # The source is still slow, so it keeps its longer timeout.
     assert await seeds() == (B, A)
 
 
-async def test_a_look_that_is_cut_short_keeps_what_was_found_and_blames_nobody(
+async def test_a_lookup_deadline_keeps_partial_results_and_records_no_failure(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     slow = Slow("slow", [B])
@@ -155,12 +155,12 @@ async def test_a_look_that_is_cut_short_keeps_what_was_found_and_blames_nobody(
     assert trio.current_time() - started_at == 1.0
     assert seeds.failures == {}
 
-    # And nobody is given longer for it.
+    # The skipped lookup did not increase the timeout.
     slow.seconds = FIRST_TIMEOUT + 0.1
     assert await seeds() == (A,)
 
 
-async def test_a_source_that_hangs_is_given_a_bounded_time(autojump_clock: trio.testing.MockClock) -> None:
+async def test_the_timeout_of_a_hanging_source_is_bounded(autojump_clock: trio.testing.MockClock) -> None:
     hanging = Slow("hanging", [B])
     hanging.seconds = math.inf
     seeds = Seeds([hanging, Canned("good", [A])])

@@ -33,7 +33,7 @@ def replying(*targets: tuple[str, int], flags: int = ANSWER) -> Reply:
 
 
 class NameServer:
-    """A name server on loopback, over UDP and TCP on one port; it says what it is told to."""
+    """A scripted name server on loopback, with UDP and TCP on one port."""
 
     def __init__(self, by_datagram: Reply | None, by_stream: Reply | None) -> None:
         self._by_datagram = by_datagram
@@ -52,7 +52,7 @@ class NameServer:
         while True:
             question, sender = await udp.recvfrom(4096)
             if self._by_datagram is not None:
-                # A late answer to another question first, which must not be taken for this one's.
+                # First send a late response to a different query, which the client must ignore.
                 await udp.sendto(b"\0\0" + self._by_datagram(question)[2:], sender)
                 await udp.sendto(self._by_datagram(question), sender)
 
@@ -74,7 +74,7 @@ async def seeds_of(nursery: trio.Nursery, *servers: NameServer) -> SrvSeeds:
     return SrvSeeds(NAME, rng=random.Random(1), servers=addresses)
 
 
-async def test_targets_are_members_each_at_its_own_port(nursery: trio.Nursery) -> None:
+async def test_each_target_is_a_seed_with_its_own_port(nursery: trio.Nursery) -> None:
     server = NameServer(replying(("10.0.0.1", 29501), ("10.0.0.2", 7)), None)
     seeds = await seeds_of(nursery, server)
 
@@ -82,19 +82,19 @@ async def test_targets_are_members_each_at_its_own_port(nursery: trio.Nursery) -
     assert seeds.name == f"--seed-dns {NAME}"
 
 
-async def test_an_answer_too_long_for_a_datagram_is_asked_for_over_tcp(nursery: trio.Nursery) -> None:
+async def test_a_truncated_response_is_retried_over_tcp(nursery: trio.Nursery) -> None:
     many = [(f"10.0.{number}.1", 29501) for number in range(200)]
     server = NameServer(replying(flags=TRUNCATED), replying(*many))
     seeds = await seeds_of(nursery, server)
 
     first, second = await seeds.find(), await seeds.find()
 
-    # Other ones each time, so that no member is everybody's seed.
+    # The sample differs each time, so that joining nodes do not all use the same seeds.
     assert len(first) == len(second) == 16
     assert first != second
 
 
-async def test_a_server_that_hangs_lies_or_refuses_is_followed_by_the_next(
+async def test_a_failing_name_server_falls_back_to_the_next(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     servers = [
@@ -108,7 +108,7 @@ async def test_a_server_that_hangs_lies_or_refuses_is_followed_by_the_next(
     assert trio.current_time() < LIFETIME
 
 
-async def test_a_name_that_is_not_there_is_no_reason_to_ask_others(nursery: trio.Nursery) -> None:
+async def test_nxdomain_does_not_fall_back_to_other_servers(nursery: trio.Nursery) -> None:
     seeds = await seeds_of(nursery, NameServer(replying(flags=NO_SUCH_NAME), None))
 
     with pytest.raises(DiscoveryError, match="no SRV records"):

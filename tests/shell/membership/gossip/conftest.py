@@ -21,5 +21,5 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
 
 @pytest.fixture
 def unused_port() -> int:
-    """A port on which nobody listens."""
+    """Return a port that has no listener."""
     return free_port()

@@ -38,7 +38,7 @@ KEYRING = Keyring((bytes(range(32)),))
 
 @dataclass(eq=False)
 class Node:
-    """One member, and what it was told."""
+    """A running member, and the membership events that it received."""
 
     name: str
     address: Address
@@ -82,17 +82,17 @@ class Node:
         return None if member is None else member.state
 
     def crash(self) -> None:
-        """Stop without a word."""
+        """Stop without announcing the departure."""
         self.scope.cancel()
 
     async def stop(self) -> None:
-        """Stop without a word, and wait for the sockets to be closed."""
+        """Stop without announcing the departure, and wait for the sockets to close."""
         self.crash()
         await self.ended.wait()
 
 
 class Nodes:
-    """Makes nodes, and ends them with the test."""
+    """Starts nodes, and stops them when the test ends."""
 
     def __init__(self, nursery: trio.Nursery, stack: ExitStack, state_dir: Path) -> None:
         self._nursery = nursery
@@ -120,19 +120,19 @@ class Nodes:
         """Start a node.
 
         Args:
-            name: its name
-            seeds: where it looks for the others
+            name: the member name
+            seeds: the addresses to join through
             keyring: None for plaintext
-            accepts_plaintext: whether it understands both
-            cluster: the cluster's name
-            port: 0 for any
-            config: the protocol's numbers
-            seed_hosts: addresses of its own that are seeds too
-            is_deaf: datagrams do not reach it
-            directory: where its state is kept; its name's if empty
-            clock: its idea of unix time
-            hosts: where it says that it is
-            listens_on: where it is
+            accepts_plaintext: whether to accept plaintext despite having a keyring
+            cluster: the cluster name
+            port: the peer port, or 0 for any free port
+            config: the SWIM parameters
+            seed_hosts: the node's own hosts, to use as additional seeds
+            is_deaf: whether the node receives no datagrams
+            directory: the state directory, which defaults to the node's name
+            clock: returns the node's Unix time
+            hosts: the addresses to advertise
+            listens_on: the address to bind
         """
         self._made += 1
         sockets = open_peer_sockets(listens_on, port)

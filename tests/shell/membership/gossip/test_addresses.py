@@ -1,4 +1,4 @@
-"""Members at v4 addresses, at v6 addresses, at both, and at an address that somebody else had before."""
+"""Members with IPv4, IPv6, dual-stack and reused addresses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from spegel_gossip.swim.events import MemberDied, UdpBlocked
 from spegel_gossip.swim.member import MemberState
 
 NOWHERE = "127.0.0.77"
-"""Loopback, but nobody is bound there when a node listens on ::1 alone."""
+"""A loopback address that has no listener when a node binds only ::1."""
 
 
 def address_in_use(node: Node, of: str) -> Address:
@@ -32,9 +32,7 @@ async def reach_each_other(*nodes: Node) -> None:
 
 
 @pytest.mark.parametrize("hosts", [["127.0.0.1"], ["::1"], ["127.0.0.1", "::1"], ["::1", "127.0.0.1"]])
-async def test_members_of_either_family_and_of_both_find_each_other(
-    nodes: Nodes, hosts: Sequence[str]
-) -> None:
+async def test_ipv4_ipv6_and_dual_stack_members_find_each_other(nodes: Nodes, hosts: Sequence[str]) -> None:
     a = await nodes.start("a", hosts=hosts)
     b = await nodes.start("b", [a.address], hosts=hosts)
     c = await nodes.start("c", [b.address], hosts=list(reversed(hosts)))
@@ -46,8 +44,8 @@ async def test_members_of_either_family_and_of_both_find_each_other(
     assert a.told(MemberDied) == b.told(MemberDied) == c.told(MemberDied) == []
 
 
-async def test_of_two_addresses_the_one_that_answers_is_found_and_kept(nodes: Nodes) -> None:
-    # A node with both families whose v4 does not lead to it.
+async def test_the_working_address_of_two_is_found_and_kept(nodes: Nodes) -> None:
+    # Simulate a dual-stack node whose IPv4 address is unreachable.
     a = await nodes.start("a", hosts=["127.0.0.1", "::1"])
     b = await nodes.start("b", [a.address], hosts=["::1", NOWHERE], listens_on="::1")
     await a.until_live("a", "b")
@@ -67,9 +65,7 @@ async def test_of_two_addresses_the_one_that_answers_is_found_and_kept(nodes: No
     await reach_each_other(a, b)
 
 
-async def test_the_address_that_answers_is_the_one_remembered(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_working_address_is_cached(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(joining, "SAVE_DELAY", 0.0)
     monkeypatch.setattr(joining, "SAVE_INTERVAL", 0.0)
     a = await nodes.start("a", hosts=["127.0.0.1", "::1"])
@@ -79,7 +75,7 @@ async def test_the_address_that_answers_is_the_one_remembered(
         while address_in_use(a, "b").host != "::1":
             await trio.lowlevel.checkpoint()
 
-    c = await nodes.start("c", [a.address])  # a reason to write
+    c = await nodes.start("c", [a.address])  # triggers a write of the cache
 
     with trio.fail_after(10):
         while {*a.memory.addresses} != {Address("::1", b.address.port), c.address}:
@@ -87,7 +83,7 @@ async def test_the_address_that_answers_is_the_one_remembered(
 
 
 async def test_a_pod_address_reused_across_clusters_does_not_merge_them(nodes: Nodes) -> None:
-    # mimir#6187: pods' addresses went round, and two clusters became one. Both have the same key here.
+    # mimir#6187: reused pod addresses merged two clusters. Both clusters have the same key here.
     a = await nodes.start("a", cluster="one")
     b = await nodes.start("b", [a.address], cluster="one")
     await a.until_live("a", "b")
@@ -103,9 +99,7 @@ async def test_a_pod_address_reused_across_clusters_does_not_merge_them(nodes: N
     assert {member.name for member in y.gossip.members()} == {"x", "y"}
 
 
-async def test_a_seed_that_takes_connections_and_says_nothing_holds_nobody_up(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_hanging_seed_does_not_block_joining(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     # memberlist's Join_DeadNode.
     monkeypatch.setattr("spegel_gossip.membership.gossip.streams.PUSH_PULL_TIMEOUT", 0.2)
     (mute,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -122,7 +116,7 @@ async def test_a_seed_that_takes_connections_and_says_nothing_holds_nobody_up(
     assert b.live() == {"a", "b"}
 
 
-async def test_sixteen_sealed_nodes_find_each_other_and_see_one_go_and_one_return(nodes: Nodes) -> None:
+async def test_sixteen_encrypted_nodes_converge_after_a_member_stops_and_returns(nodes: Nodes) -> None:
     # memberlist's Integ.
     first = await nodes.start("n0")
     others = [await nodes.start(f"n{number}", [first.address]) for number in range(1, 16)]

@@ -24,7 +24,7 @@ def member(name: str) -> Member:
     return Member(MemberRecord(name, 1, (ADDRESS,)), MemberState.ALIVE, 1)
 
 
-def test_a_few_changes_get_a_line_each_before_what_follows_from_them() -> None:
+def test_the_first_few_changes_are_logged_immediately() -> None:
     event_log = EventLog()
 
     with capture_logs() as lines:
@@ -35,7 +35,7 @@ def test_a_few_changes_get_a_line_each_before_what_follows_from_them() -> None:
     assert [line["name"] for line in lines] == ["a", "b", "c", "d"]
 
 
-async def test_a_storm_is_a_few_lines_and_one_with_a_count(
+async def test_a_burst_of_changes_is_summarised(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     event_log = EventLog()
@@ -59,17 +59,17 @@ async def test_a_storm_is_a_few_lines_and_one_with_a_count(
     [NameConflicted("a", ADDRESS, 2), UdpBlocked(member("a")), BootRaised(9)],
     ids=range(3),
 )
-def test_what_an_operator_must_act_on_is_a_warning_at_once(event: MembershipEvent) -> None:
+def test_actionable_problems_are_logged_as_warnings_immediately(event: MembershipEvent) -> None:
     with capture_logs() as lines:
         EventLog().record(event)
 
     assert [line["log_level"] for line in lines] == ["warning"]
 
 
-async def test_clocks_that_are_off_are_a_warning_once_a_minute_however_many(
+async def test_clock_skew_warnings_are_limited_to_one_a_minute(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    # A node whose own clock is off finds another one to be with every ping.
+    # A node whose own clock is wrong sees skew with every member that it pings.
     event_log = EventLog()
     nursery.start_soon(event_log.run)
 

@@ -15,12 +15,12 @@ def frozen() -> Iterator[None]:
 
 
 def is_set_aside(kept: object) -> bool:
-    # How many are set aside says nothing: what other tests left behind is freed at any time.
+    # The freeze count is unreliable, because objects from other tests can be freed at any time.
     return not any(one is kept for one in gc.get_objects())
 
 
 @pytest.mark.usefixtures("frozen")
-def test_a_table_is_set_aside_as_it_grows_and_not_again_when_members_come_and_go() -> None:
+def test_gc_is_frozen_on_growth_but_not_on_churn() -> None:
     long_lived = GcFreezer()
     early = [[0]]
     long_lived.grown_to(FREEZE_STEP - 1)

@@ -1,4 +1,4 @@
-"""How seeds are looked for: for ever, often while alone and with jitter always."""
+"""Seed lookups never stop, always have jitter, and are more frequent while a node has no peers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def others(count: int) -> list[Address]:
 
 
 class Node:
-    """What the loop asks and tells, with the times."""
+    """Records the calls that the join loop makes, and their times."""
 
     def __init__(self, state_dir: Path) -> None:
         self.cache = MemberCache(state_dir)
@@ -50,7 +50,7 @@ class Node:
         return [later - earlier for earlier, later in pairwise(self.looked_at)]
 
 
-async def test_seeds_are_looked_for_for_ever_with_jitter_though_nobody_is_missing(
+async def test_seed_lookups_continue_with_jitter_after_joining(
     autojump_clock: trio.testing.MockClock, tmp_path: Path
 ) -> None:
     node = Node(tmp_path)
@@ -65,7 +65,7 @@ async def test_seeds_are_looked_for_for_ever_with_jitter_though_nobody_is_missin
     assert all(seeds == [SEED] for seeds in node.joined[1:])
 
 
-async def test_a_node_that_is_alone_looks_more_often_and_never_stops(
+async def test_an_isolated_node_looks_up_seeds_more_often(
     autojump_clock: trio.testing.MockClock, tmp_path: Path
 ) -> None:
     node = Node(tmp_path)
@@ -77,7 +77,7 @@ async def test_a_node_that_is_alone_looks_more_often_and_never_stops(
     assert trio.current_time() - node.looked_at[-1] <= 1.25 * longest
 
 
-async def test_remembered_members_are_tried_at_once_and_while_we_are_alone(
+async def test_cached_members_are_tried_at_startup_and_while_isolated(
     autojump_clock: trio.testing.MockClock, tmp_path: Path
 ) -> None:
     node = Node(tmp_path)

@@ -77,7 +77,7 @@ async def test_a_crash_is_seen_by_all(nodes: Nodes) -> None:
     assert a.state_of("c") is MemberState.DEAD
 
 
-async def test_a_departure_is_told_and_not_taken_for_a_death(nodes: Nodes) -> None:
+async def test_a_graceful_leave_is_not_reported_as_a_death(nodes: Nodes) -> None:
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await a.until_told(MemberJoined, "b")
@@ -89,24 +89,24 @@ async def test_a_departure_is_told_and_not_taken_for_a_death(nodes: Nodes) -> No
     assert a.told(MemberDied) == []
 
 
-async def test_a_node_that_was_given_the_right_key_is_complained_of_no_more(nodes: Nodes) -> None:
+async def test_a_rejection_warning_clears_once_the_key_is_fixed(nodes: Nodes) -> None:
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address], keyring=Keyring((bytes(32),)))
 
-    def complaints() -> list[str]:
+    def problems() -> list[str]:
         return [
             one.summary for one in a.gossip.findings()
             if one.check is Check.CLUSTER_KEY and one.level is not Level.OK
         ]  # fmt: skip
 
     with trio.fail_after(5.0):
-        while not complaints():  # noqa: ASYNC110 - nothing tells of it
+        while not problems():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.01)
     await b.stop()
     await nodes.start("b", [a.address])
     await a.until_told(MemberJoined, "b")
 
-    assert complaints() == []
+    assert problems() == []
 
 
 async def test_nodes_without_a_key_find_each_other_too(nodes: Nodes) -> None:
@@ -128,7 +128,7 @@ async def test_a_node_that_is_its_own_seed_is_alone(nodes: Nodes, host: str) -> 
     assert a.live() == {"a"}
     assert not a.gossip.has_reached_seed
     with trio.fail_after(5.0):
-        while not a.gossip.is_only_seed:  # noqa: ASYNC110 - nothing tells of it
+        while not a.gossip.is_only_seed:  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.01)
 
 
@@ -136,22 +136,22 @@ async def test_a_node_that_is_its_own_seed_is_alone(nodes: Nodes, host: str) -> 
     ("theirs", "word"),
     [({"keyring": Keyring((bytes(32),))}, "key"), ({"keyring": None}, "key"), ({"cluster": "other"}, "name")],
 )
-async def test_strangers_stay_strangers_and_both_sides_say_why(
+async def test_mismatched_nodes_do_not_join_and_both_report_why(
     nodes: Nodes, theirs: dict[str, Any], word: str
 ) -> None:
     a = await nodes.start("a")
-    stranger = await nodes.start("s", [a.address], **theirs)
+    outsider = await nodes.start("s", [a.address], **theirs)
     b = await nodes.start("b", [a.address])
 
     await a.until_live("a", "b")
 
-    assert stranger.live() == {"s"}
-    assert not stranger.gossip.has_reached_seed
+    assert outsider.live() == {"s"}
+    assert not outsider.gossip.has_reached_seed
     assert b.live() == {"a", "b"}
     with trio.fail_after(5.0):
-        while not stranger.gossip.seed_failures():  # noqa: ASYNC110 - nothing tells of it
+        while not outsider.gossip.seed_failures():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.01)
-    [failure] = stranger.gossip.seed_failures()
+    [failure] = outsider.gossip.seed_failures()
     assert failure.seed == str(a.address)
     assert f"cluster {word}" in failure.reason
     [finding] = [one for one in a.gossip.findings() if one.check is Check.CLUSTER_KEY]
@@ -161,7 +161,7 @@ async def test_strangers_stay_strangers_and_both_sides_say_why(
 
 
 async def test_two_processes_with_one_name_are_noticed(nodes: Nodes) -> None:
-    # Their boots tell them apart, and those are milliseconds: two starts may well share one.
+    # The boot numbers must differ, and two nodes could start in the same millisecond.
     first = await nodes.start("a", clock=lambda: 1e9)
     second = await nodes.start("a", [first.address], directory="another machine", clock=lambda: 1e9 + 0.001)
 
@@ -179,7 +179,7 @@ async def test_a_seed_that_comes_later_is_found(nodes: Nodes, unused_port: int) 
     await a.until_live("a", "b")
 
 
-async def test_a_node_that_comes_back_under_its_name_is_a_new_life(nodes: Nodes) -> None:
+async def test_a_restarted_node_rejoins_with_a_new_boot(nodes: Nodes) -> None:
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await a.until_told(MemberJoined, "b")
@@ -210,7 +210,7 @@ async def test_a_restarted_node_finds_the_others_without_any_seed(
     await again.until_live("a", "b")
 
 
-async def test_a_note_reaches_its_member_and_nobody_else(nodes: Nodes) -> None:
+async def test_a_note_reaches_only_its_member(nodes: Nodes) -> None:
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     c = await nodes.start("c", [a.address])
@@ -224,7 +224,7 @@ async def test_a_note_reaches_its_member_and_nobody_else(nodes: Nodes) -> None:
     assert c.told(NoteReceived) == []
 
 
-async def test_a_member_that_udp_does_not_reach_is_kept_by_tcp(nodes: Nodes) -> None:
+async def test_tcp_pings_keep_a_member_alive_when_udp_is_blocked(nodes: Nodes) -> None:
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address], is_deaf=True)
 
@@ -240,11 +240,11 @@ async def test_leaving_takes_a_second_at_most(nodes: Nodes, monkeypatch: pytest.
     b = await nodes.start("b", [a.address], config=replace(FAST, gossip_interval=60.0))
     await b.until_live("a", "b")
 
-    with trio.fail_after(5.0):  # a minute without the time-out: nothing is gossiped before
+    with trio.fail_after(5.0):  # without the leave timeout, the next gossip round takes a minute
         await b.gossip.leave()
 
 
-async def test_a_push_pull_of_nonsense_is_refused_and_harmless(nodes: Nodes) -> None:
+async def test_a_malformed_push_pull_is_refused(nodes: Nodes) -> None:
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await b.until_live("a", "b")
@@ -256,11 +256,11 @@ async def test_a_push_pull_of_nonsense_is_refused_and_harmless(nodes: Nodes) -> 
 
 
 NESTED = b"\x91" * 1000 + b"\x00"
-"""What msgpack takes and Python cannot print."""
+"""An array that msgpack decodes, but that is nested too deeply for `repr`."""
 
 
 @pytest.mark.parametrize("keyring", [None, KEYRING], ids=["plaintext", "sealed"])
-async def test_a_ping_of_nested_fields_is_dropped_and_the_node_goes_on(
+async def test_a_deeply_nested_ping_is_dropped_and_the_node_survives(
     nodes: Nodes, keyring: Keyring | None
 ) -> None:
     a = await nodes.start("a", keyring=keyring)
@@ -284,7 +284,7 @@ def dropped(reason: str) -> float:
 
 
 @pytest.mark.parametrize("answer", [b"\x95" + NESTED, b"\x95\x02" + NESTED], ids=["kind", "name"])
-async def test_a_push_pull_answered_with_nested_fields_has_failed_and_the_node_goes_on(
+async def test_a_deeply_nested_push_pull_response_fails_only_that_exchange(
     nodes: Nodes, nursery: trio.Nursery, answer: bytes
 ) -> None:
     sockets = open_peer_sockets("127.0.0.1", 0)
@@ -303,7 +303,7 @@ async def test_a_push_pull_answered_with_nested_fields_has_failed_and_the_node_g
     sockets.close()
 
 
-async def test_a_bug_met_in_a_push_pull_fails_it_and_not_the_node(
+async def test_an_unhandled_exception_fails_only_its_push_pull(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_engine: Swim, _answer: bytes, _exchange: PushPull) -> None:
@@ -327,10 +327,10 @@ async def until_one_failed(node: Node) -> None:
             await trio.lowlevel.checkpoint()
 
 
-async def test_push_pulls_beyond_those_answered_at_a_time_wait_in_line(
+async def test_push_pulls_beyond_the_concurrency_limit_are_queued(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # memberlist#158: three thousand at once, 7 GB.
+    # memberlist#158: 3,000 concurrent push-pulls used 7 GB.
     monkeypatch.setattr(streams, "MAX_SERVED_PUSH_PULLS", 1)
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
@@ -351,7 +351,7 @@ async def test_push_pulls_beyond_those_answered_at_a_time_wait_in_line(
 OUTCOMES = ("_acked", "_acked_by_relay", "_acked_by_tcp", "_failed")
 
 
-async def test_the_numbers_are_exported_while_it_runs(nodes: Nodes) -> None:
+async def test_metrics_are_exported_while_gossip_runs(nodes: Nodes) -> None:
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await a.until_live("a", "b")
@@ -372,7 +372,7 @@ async def test_the_numbers_are_exported_while_it_runs(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("days", [-2, 2])
-async def test_a_clock_two_days_off_is_allowed_for_and_warned_about(nodes: Nodes, days: int) -> None:
+async def test_two_days_of_clock_skew_are_compensated_with_a_warning(nodes: Nodes, days: int) -> None:
     before = corrected()
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address], clock=lambda: time.time() + days * 86_400)
@@ -382,7 +382,7 @@ async def test_a_clock_two_days_off_is_allowed_for_and_warned_about(nodes: Nodes
     assert a.told(MemberDied) == b.told(MemberDied) == []
 
 
-async def test_a_clock_that_jumps_is_followed_by_acks_before_any_request_is_refused(nodes: Nodes) -> None:
+async def test_acks_track_a_clock_jump_before_any_request_is_refused(nodes: Nodes) -> None:
     jumped = [0.0]
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address], clock=lambda: time.time() + jumped[0])
@@ -404,7 +404,7 @@ async def test_a_clock_that_jumps_is_followed_by_acks_before_any_request_is_refu
 
 
 def differs(node: Node, seconds: float) -> bool:
-    """Whether the last that a node was told of the other's clock is this."""
+    """Return whether the node's latest clock skew event reported this offset."""
     told = [event.seconds for event in node.events if isinstance(event, ClockDiffers)]
     return bool(told) and abs(told[-1] - seconds) < 1.0
 
@@ -413,13 +413,13 @@ def corrected() -> float:
     return REGISTRY.get_sample_value("spegel_gossip_wire_clocks_corrected_total") or 0.0
 
 
-async def test_a_clock_that_went_back_between_two_lives_keeps_nobody_out(nodes: Nodes) -> None:
+async def test_a_node_rejoins_after_its_clock_went_backwards(nodes: Nodes) -> None:
     a = await nodes.start("a")
     b = await nodes.start("b", [a.address])
     await a.until_live("a", "b")
     port, boot = b.address.port, b.gossip.own.record.boot
     await b.stop()
-    # Its state is lost as well, so nothing but the others' memory says that it lived later.
+    # The state directory is lost too, so only the other members know of the higher boot number.
     b = await nodes.start("b", [a.address], port=port, directory="anew", clock=lambda: time.time() - 86_400)
     await b.until_live("a", "b")
     await a.until(lambda: (member := a.gossip.get("b")) is not None and member.record.boot > boot)

@@ -1,4 +1,4 @@
-"""Changes of keys and modes, node by node; at every stage the cluster is whole."""
+"""The cluster stays connected while keys and encryption modes change one node at a time."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def until_whole(cluster: dict[str, Node]) -> None:
 
 
 async def until_all_reach_each_other(cluster: dict[str, Node]) -> None:
-    """By stream, both ways, as push-pulls and blobs go; a peer's way is learned by one that is refused."""
+    """Wait until TCP requests succeed between all nodes. A refused request reveals the peer's mode."""
     for asker in cluster.values():
         for peer in cluster.values():
             if asker is not peer:

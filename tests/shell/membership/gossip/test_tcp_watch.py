@@ -1,4 +1,4 @@
-"""A member that is alive and not reached over TCP is found before a pull has to find out."""
+"""A live member that is unreachable over TCP is detected before a pull depends on it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def blocked(name: str, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpFailure:
 
 @dataclass
 class Cluster:
-    """Members as one node sees them: who is alive, and whose TCP port is closed."""
+    """One node's view of which members are alive, and which have a closed TCP port."""
 
     alive: dict[str, None] = field(default_factory=dict)
     faults: dict[str, TcpFault] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class Cluster:
             watch.joined(name)
 
 
-async def test_a_closed_port_is_told_once_and_so_is_that_it_opened(
+async def test_a_blocked_port_and_its_recovery_are_each_reported_once(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     cluster = Cluster(faults={"b": TcpFault.NO_CONNECTION})
@@ -75,7 +75,7 @@ async def test_a_closed_port_is_told_once_and_so_is_that_it_opened(
     assert watch.failure("b") is None
 
 
-async def test_a_blocked_member_is_not_overrun_by_all_who_try_it(
+async def test_a_blocked_member_is_not_flooded_with_probes(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     cluster = Cluster(faults={"b": TcpFault.NO_RESPONSE})
@@ -88,7 +88,7 @@ async def test_a_blocked_member_is_not_overrun_by_all_who_try_it(
     assert len(cluster.tried) <= 600.0 / tcp_watch.BLOCKED_INTERVAL
 
 
-async def test_who_asks_is_told_of_a_port_that_closed_a_moment_ago(autojump_clock: MockClock) -> None:
+async def test_an_on_demand_check_finds_a_port_that_just_closed(autojump_clock: MockClock) -> None:
     cluster = Cluster(alive={"a": None, "b": None}, faults={"b": TcpFault.NO_CONNECTION})
     watch = cluster.watch()
 
@@ -113,7 +113,7 @@ async def test_a_port_that_closes_later_is_found_without_a_request(
     assert cluster.told == [("c", "LARGE_PACKETS_LOST")]
 
 
-async def test_a_request_that_failed_has_its_member_tried_at_once(
+async def test_a_failed_request_triggers_an_immediate_probe(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     cluster = Cluster()
@@ -127,7 +127,7 @@ async def test_a_request_that_failed_has_its_member_tried_at_once(
     assert cluster.told == [("n77", "NO_RESPONSE")]
 
 
-def test_what_failed_in_a_former_life_counts_no_more() -> None:
+def test_a_restart_clears_recorded_failures() -> None:
     cluster = Cluster()
     watch = cluster.watch()
     cluster.join(watch, "a")
@@ -137,7 +137,7 @@ def test_what_failed_in_a_former_life_counts_no_more() -> None:
     assert not watch.fails("a")
 
 
-async def test_nothing_is_said_about_the_port_of_one_that_went_down(
+async def test_a_member_that_is_down_is_not_reported_as_blocked(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     cluster = Cluster()
@@ -181,7 +181,7 @@ async def test_probes_of_many_failing_members_are_rate_limited(nursery, autojump
     assert max(Counter(int(at / 10) for _, at in cluster.tried).values()) <= 10
 
 
-# What a try finds on real sockets.
+# Probes over real sockets.
 
 
 @pytest.fixture
@@ -193,14 +193,14 @@ Way = Callable[[trio.SocketStream, Address], Awaitable[None]]
 
 
 async def through(nursery: trio.Nursery, way: Way, to: Node) -> Peer:
-    """A node as it is reached by a way that does something else than carry all bytes."""
+    """Return a peer that reaches `to` through a faulty proxy."""
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     nursery.start_soon(trio.serve_listeners, lambda stream: way(stream, to.address), listeners)
     return Peer(to.name, "", (Address("127.0.0.1", listeners[0].socket.getsockname()[1]),))
 
 
 async def carrying(stream: trio.SocketStream, to: Address, *, at_most: int) -> None:
-    """Carry so many bytes each way; what comes after them is lost, as large packets are."""
+    """Forward `at_most` bytes in each direction and drop the rest, to simulate an MTU problem."""
 
     async def carry(source: trio.SocketStream, sink: trio.SocketStream) -> None:
         left = at_most
@@ -216,7 +216,7 @@ async def carrying(stream: trio.SocketStream, to: Address, *, at_most: int) -> N
         both.cancel_scope.cancel()
 
 
-async def test_a_sound_way_has_no_trouble(pair: tuple[Node, Node], nursery: trio.Nursery) -> None:
+async def test_a_probe_succeeds_on_a_healthy_path(pair: tuple[Node, Node], nursery: trio.Nursery) -> None:
     a, b = pair
     assert await probe_tcp(a.client, Peer("b", "", (b.address,))) is None
     answer = await a.client.call(Peer("b", "", (b.address,)), "GET", f"/gossip/ping?bytes={PADDING}")
@@ -226,7 +226,7 @@ async def test_a_sound_way_has_no_trouble(pair: tuple[Node, Node], nursery: trio
     assert await probe_tcp(a.client, way) is None
 
 
-async def test_each_fault_is_told_from_the_others(
+async def test_a_probe_identifies_each_kind_of_fault(
     pair: tuple[Node, Node], nursery: trio.Nursery, unused_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tcp_watch, "PROBE_TIMEOUT", 0.5)

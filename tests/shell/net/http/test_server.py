@@ -13,11 +13,11 @@ from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.http.server import HttpServer
 
 LARGE = bytes(16 << 20)
-"""More than all socket buffers hold."""
+"""A body that is larger than all socket buffers together."""
 
 
 class Served:
-    """A server whose answers are the method, the path and the body that it was asked with."""
+    """A server that echoes each request's method, path and body."""
 
     def __init__(self) -> None:
         self.asked, self.may_answer = trio.Semaphore(0), trio.Event()
@@ -55,7 +55,7 @@ class Served:
         return await trio.open_tcp_stream("127.0.0.1", self.port)
 
     async def converse(self, *steps: bytes) -> bytes:
-        """Send piece after piece, each once the server waits for it, then FIN; return all that came."""
+        """Send each chunk once the server waits for input, then send FIN and return all bytes received."""
         async with await self.connect() as stream:
             for step in steps:
                 await stream.send_all(step)
@@ -83,7 +83,7 @@ def bodies(answers: bytes) -> list[bytes]:
     return [answer.partition(b"\r\n\r\n")[2] for answer in answers.split(b"HTTP/1.1 ")[1:]]
 
 
-async def test_requests_sent_ahead_are_answered_in_order(served: Served) -> None:
+async def test_pipelined_requests_are_answered_in_order(served: Served) -> None:
     answers = await served.converse(
         get("/1") + get("/2", method="HEAD") + get("/3") + get("/4")[:9], get("/4")[9:]
     )
@@ -91,7 +91,7 @@ async def test_requests_sent_ahead_are_answered_in_order(served: Served) -> None
     assert bodies(answers) == [b"GET /1 ", b"", b"GET /3 ", b"GET /4 "]
 
 
-async def test_a_head_may_come_in_pieces_and_its_client_close_its_side(served: Served) -> None:
+async def test_a_fragmented_head_and_a_half_close_are_accepted(served: Served) -> None:
     head = get("/slowly")
 
     answers = await served.converse(head[:7], head[7:-2], head[-2:-1], head[-1:])
@@ -99,8 +99,8 @@ async def test_a_head_may_come_in_pieces_and_its_client_close_its_side(served: S
     assert bodies(answers) == [b"GET /slowly "]
 
 
-async def test_empty_lines_before_a_request_are_passed_over(served: Served) -> None:
-    # RFC 9112, section 2.2: clients that end a body with one are old, and not wrong.
+async def test_empty_lines_before_a_request_are_skipped(served: Served) -> None:
+    # RFC 9112, section 2.2: some old clients send an empty line after a body.
     answers = await served.converse(b"\r\n" + get("/1") + b"\r\n", b"\r", b"\n" + get("/2"), b"\r\n")
 
     assert bodies(answers) == [b"GET /1 ", b"GET /2 "]
@@ -124,7 +124,7 @@ async def test_a_request_typed_by_hand_is_answered(served: Served) -> None:
         (get("/bug"), 500),
     ],
 )
-async def test_what_cannot_be_served_hears_why_and_that_this_is_the_end(
+async def test_a_bad_request_gets_a_reason_and_connection_close(
     served: Served, sent: bytes, status: int
 ) -> None:
     answer = await served.converse(sent)
@@ -135,13 +135,13 @@ async def test_what_cannot_be_served_hears_why_and_that_this_is_the_end(
     assert statuses(await served.converse(get("/"))) == [200]
 
 
-async def test_a_body_is_asked_for_where_the_client_waits_for_that(served: Served) -> None:
+async def test_expect_100_continue_is_honoured(served: Served) -> None:
     head = get("/", "Content-Length: 2", "Expect: 100-Continue", method="POST")
 
     assert statuses(await served.converse(head, b"ab" + get("/"))) == [100, 200, 200]
 
 
-async def test_who_was_not_asked_for_the_body_cannot_go_on(served: Served) -> None:
+async def test_an_unread_body_closes_the_connection(served: Served) -> None:
     answer = await served.converse(get("/unread", "Content-Length: 2") + b"ab" + get("/"))
 
     assert bodies(answer) == [b"GET /unread "]
@@ -149,10 +149,8 @@ async def test_who_was_not_asked_for_the_body_cannot_go_on(served: Served) -> No
 
 
 @pytest.mark.parametrize("path", ["/short", "/short-at-once"])
-async def test_a_body_that_ends_short_ends_with_fin_whatever_was_sent_ahead(
-    served: Served, path: str
-) -> None:
-    # A reset would take from the client what it did not read yet.
+async def test_a_short_body_ends_with_fin_despite_pipelined_input(served: Served, path: str) -> None:
+    # A reset would discard the data that the client has not read yet.
     async with await served.connect() as stream:
         await stream.send_all(get(path) + get("/never-read") * 2_000)
         answer = b"".join([piece async for piece in stream])
@@ -161,15 +159,15 @@ async def test_a_body_that_ends_short_ends_with_fin_whatever_was_sent_ahead(
     assert b"Content-Length: 5\r\n" in answer
 
 
-async def test_a_connection_carries_as_many_requests_as_there_are(served: Served) -> None:
-    # nginx, for one, closes after a thousand.
+async def test_requests_per_connection_are_unlimited(served: Served) -> None:
+    # nginx, for example, closes a connection after 1,000 requests.
     async with await served.connect() as stream:
         for _ in range(1_500):
             await stream.send_all(get("/"))
             assert bodies(await stream.receive_some()) == [b"GET / "]
 
 
-async def test_who_offers_http_2_is_answered_in_http_1(served: Served) -> None:
+async def test_an_http_2_upgrade_is_ignored(served: Served) -> None:
     offer = get("/", "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: ")
 
     assert bodies(await served.converse(offer + get("/next"))) == [b"GET / ", b"GET /next "]
@@ -190,14 +188,14 @@ async def fill(
 
 
 @pytest.mark.parametrize("says", [b"", b"GET / HTT", get("/")], ids=["nothing", "half a head", "once"])
-async def test_who_asks_nothing_keeps_nobody_out(served: Served, says: bytes) -> None:
+async def test_idle_connections_do_not_lock_out_new_clients(served: Served, says: bytes) -> None:
     async with AsyncExitStack() as stack:
         await fill(served, stack, 20, says)
 
         assert statuses(await served.converse(get("/"))) == [200]
 
 
-async def test_one_who_is_served_keeps_the_place_and_one_too_many_hears_so(served: Served) -> None:
+async def test_active_connections_are_kept_and_an_excess_client_is_refused(served: Served) -> None:
     async with AsyncExitStack() as stack:
         busy = await fill(served, stack, 4, get("/slow"))
         for _ in busy:
@@ -210,7 +208,7 @@ async def test_one_who_is_served_keeps_the_place_and_one_too_many_hears_so(serve
             assert statuses(await stream.receive_some()) == [200]
 
 
-async def test_who_does_not_send_the_body_gives_the_place_to_another(
+async def test_a_client_that_stalls_its_body_is_evicted(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "STALL_GRACE", 0.0)
@@ -221,26 +219,26 @@ async def test_who_does_not_send_the_body_gives_the_place_to_another(
         assert statuses(await served.converse(get("/"))) == [200]
 
 
-async def test_who_does_not_read_gives_the_place_to_another(
+async def test_a_client_that_stops_reading_is_evicted(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "STALL_GRACE", 0.0)
     async with AsyncExitStack() as stack:
         for stream in await fill(served, stack, 4, get("/endless")):
-            await stream.receive_some(1)  # it is being sent to
+            await stream.receive_some(1)  # the response has started
         await trio.testing.wait_all_tasks_blocked(0.01)
 
         assert statuses(await served.converse(get("/"))) == [200]
 
 
-async def test_who_says_nothing_is_hung_up_on(served: Served) -> None:
+async def test_a_silent_connection_times_out(served: Served) -> None:
     async with await served.connect() as stream:
         await stream.send_all(b"GET / HTT")
         with trio.fail_after(10):
             assert await stream.receive_some() == b""
 
 
-async def test_a_drained_server_answers_what_was_asked_and_takes_no_more(served: Served) -> None:
+async def test_draining_finishes_active_requests_and_accepts_no_more(served: Served) -> None:
     async with AsyncExitStack() as stack:
         [busy] = await fill(served, stack, 1, get("/slow"))
         [idle] = await fill(served, stack, 1, get("/"))
@@ -259,7 +257,7 @@ async def test_a_drained_server_answers_what_was_asked_and_takes_no_more(served:
             await served.connect()
 
 
-async def test_a_drained_server_waits_for_an_answer_that_had_begun_and_not_for_another_request(
+async def test_draining_waits_for_a_started_response_but_not_for_another_request(
     served: Served,
 ) -> None:
     async with await served.connect() as stream:
@@ -273,7 +271,7 @@ async def test_a_drained_server_waits_for_an_answer_that_had_begun_and_not_for_a
         assert (answer + rest).partition(b"\r\n\r\n")[2] == LARGE
 
 
-async def test_what_outlasts_the_drain_is_ended_by_fin(nursery: trio.Nursery) -> None:
+async def test_a_response_that_outlasts_the_drain_ends_with_fin(nursery: trio.Nursery) -> None:
     served = Served()
     with trio.CancelScope() as life:
         async with trio.open_nursery() as serving:

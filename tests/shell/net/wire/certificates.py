@@ -1,4 +1,4 @@
-"""Certificates of a test's own authority."""
+"""A certificate authority for tests."""
 
 import datetime
 from ipaddress import ip_address
@@ -26,7 +26,7 @@ class Authority:
         self.path.write_bytes(_pem(certificate.sign(self._key, hashes.SHA256())))
 
     def issue(self, name: str) -> TlsFiles:
-        """Make a key and a certificate; the files of a name issued before are replaced."""
+        """Create a key and a certificate, replacing any earlier files for `name`."""
         key = ec.generate_private_key(ec.SECP256R1())
         loopback = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
         builder = _builder(_name(name), self._name, key.public_key())

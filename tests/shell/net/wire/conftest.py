@@ -26,5 +26,5 @@ def keyring(request: pytest.FixtureRequest) -> Keyring | None:
 
 @pytest.fixture
 def unused_port() -> int:
-    """A port on which nobody listens."""
+    """Return a port that has no listener."""
     return free_port()

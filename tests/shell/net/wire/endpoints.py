@@ -1,4 +1,4 @@
-"""Nodes on loopback that have both peer sockets and nothing above them."""
+"""Loopback nodes that have the peer UDP and TCP sockets, but no membership or routing."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Endpoints:
         return endpoint
 
     async def stop(self, endpoint: Endpoint) -> None:
-        """Stop it; returns when both sockets are closed."""
+        """Stop an endpoint, and wait until both of its sockets are closed."""
         endpoint.scope.cancel()
         await endpoint.ended.wait()
 

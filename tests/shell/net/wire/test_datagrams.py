@@ -17,7 +17,7 @@ from spegel_gossip.swim.address import Address
 
 
 class Inbox:
-    """What an endpoint received, to be waited for."""
+    """Collects the datagrams that an endpoint receives, so that a test can wait for them."""
 
     def __init__(self, endpoint: Endpoint, kind: DatagramKind = DatagramKind.GOSSIP) -> None:
         self._send, self._receive = trio.open_memory_channel[tuple[bytes, Sender]](1000)
@@ -30,7 +30,7 @@ class Inbox:
 
 @contextlib.contextmanager
 def counted(metric: str, **labels: str) -> Iterator[list[float]]:
-    """Collect by how much a counter grew inside."""
+    """Measure how much a counter increases during the block."""
     before = REGISTRY.get_sample_value(metric, labels) or 0.0
     grown: list[float] = []
     yield grown
@@ -75,7 +75,7 @@ async def test_kinds_go_to_their_own_handlers(endpoints: Endpoints, keyring: Key
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-async def test_a_dual_stack_socket_calls_v4_by_its_own_name(endpoints: Endpoints, host: str) -> None:
+async def test_a_dual_stack_socket_reports_plain_ipv4_addresses(endpoints: Endpoints, host: str) -> None:
     keyring = make_keyring()
     dual = await endpoints.make("dual", keyring, host="::")
     other = await endpoints.make("other", keyring, host=host)
@@ -109,16 +109,16 @@ async def test_more_than_a_burst_arrives(endpoints: Endpoints, keyring: Keyring 
     ],
     ids=["another key", "no key", "another cluster"],
 )
-async def test_strangers_are_dropped_and_counted(
+async def test_datagrams_from_mismatched_nodes_are_dropped_and_counted(
     endpoints: Endpoints, sender: dict[str, Keyring | str | None], reason: str
 ) -> None:
     keyring = make_keyring()
     settings = {"keyring": keyring, "cluster": "test"} | sender
-    stranger = await endpoints.make("s", settings["keyring"], cluster=settings["cluster"])  # type: ignore[arg-type] # the table's values differ in type
+    outsider = await endpoints.make("s", settings["keyring"], cluster=settings["cluster"])  # type: ignore[arg-type] # the table's values differ in type
     friend, b = await endpoints.make("f", keyring), await endpoints.make("b", keyring)
     inbox, before = Inbox(b), dropped(reason)
 
-    stranger.datagrams.send(DatagramKind.GOSSIP, b"no", to=b.address, target="b")
+    outsider.datagrams.send(DatagramKind.GOSSIP, b"no", to=b.address, target="b")
     await until_dropped(reason, before)
     friend.datagrams.send(DatagramKind.GOSSIP, b"yes", to=b.address, target="b")
 
@@ -128,7 +128,7 @@ async def test_strangers_are_dropped_and_counted(
 @pytest.mark.parametrize(
     "data", [b"", b"\x01", b"GET / HTTP/1.1\r\n\r\n", bytes(MAX_DATAGRAM), bytes(60_000)]
 )
-async def test_garbage_is_dropped_and_the_socket_goes_on(
+async def test_garbage_is_dropped_and_receiving_continues(
     endpoints: Endpoints, keyring: Keyring | None, data: bytes
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
@@ -140,7 +140,7 @@ async def test_garbage_is_dropped_and_the_socket_goes_on(
     assert (await inbox.get())[0] == b"still here"
 
 
-async def test_a_bug_in_a_handler_costs_its_datagram_and_not_the_node(
+async def test_a_handler_exception_drops_only_its_datagram(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
@@ -160,7 +160,7 @@ async def test_a_bug_in_a_handler_costs_its_datagram_and_not_the_node(
     assert [line["log_level"] for line in lines] == ["error"]
 
 
-async def test_a_recorded_datagram_counts_once(endpoints: Endpoints) -> None:
+async def test_a_replayed_datagram_is_dropped(endpoints: Endpoints) -> None:
     keyring = make_keyring()
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     inbox, before = Inbox(b), dropped("replay")
@@ -177,9 +177,7 @@ async def test_a_recorded_datagram_counts_once(endpoints: Endpoints) -> None:
     assert (await inbox.get())[0] == b"x"
 
 
-async def test_a_handler_that_cannot_decode_costs_that_datagram_only(
-    endpoints: Endpoints, keyring: Keyring | None
-) -> None:
+async def test_a_decode_error_drops_only_its_datagram(endpoints: Endpoints, keyring: Keyring | None) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     before = dropped("body")
 
@@ -195,7 +193,7 @@ async def test_a_handler_that_cannot_decode_costs_that_datagram_only(
     assert (await inbox.get())[0] == b"y"
 
 
-async def test_a_kind_nobody_handles_is_dropped(endpoints: Endpoints, keyring: Keyring | None) -> None:
+async def test_a_kind_without_a_handler_is_dropped(endpoints: Endpoints, keyring: Keyring | None) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     before = dropped("kind")
 
@@ -204,7 +202,7 @@ async def test_a_kind_nobody_handles_is_dropped(endpoints: Endpoints, keyring: K
     await until_dropped("kind", before)
 
 
-async def test_what_cannot_be_sent_is_counted_and_never_raised(
+async def test_send_failures_are_counted_and_not_raised(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a = await endpoints.make("a", keyring)

@@ -10,7 +10,7 @@ from spegel_gossip.net.wire.response import PeerUnreachableError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 
 
-async def test_a_drained_server_answers_what_was_asked_and_takes_no_more(
+async def test_draining_finishes_active_requests_and_accepts_no_more(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)

@@ -12,7 +12,7 @@ PAYLOAD = bytes(range(256)) * 4096
 
 
 def serve(payload: bytes, *, send: int | None = None) -> PeerHandler:
-    """Send the body through the socket itself; `send` bytes of it only, if given."""
+    """Return a handler that writes the body directly to the socket, truncated to `send` bytes if given."""
 
     async def handler(request: PeerRequest, exchange: PeerExchange) -> None:
         sock = await exchange.start(200, headers={"Content-Type": "x/y"}, content_length=len(payload))
@@ -29,7 +29,7 @@ def serve(payload: bytes, *, send: int | None = None) -> PeerHandler:
 
 
 async def read(response: PeerResponse) -> bytes:
-    """Read the head's bytes and then the raw socket's, to the end or to Content-Length."""
+    """Read a streamed body until Content-Length is reached or the connection closes."""
     body = response.head
     while len(body) < response.content_length:
         data = await response.socket.recv(min(65536, response.content_length - len(body)))
@@ -54,7 +54,7 @@ async def test_a_body_goes_from_socket_to_socket(
     await response.aclose(drained=True)
 
 
-async def test_the_connection_goes_on_after_a_handed_over_body(
+async def test_the_connection_is_reused_after_a_streamed_body(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
@@ -77,7 +77,7 @@ async def test_a_short_body_ends_with_fin(endpoints: Endpoints, keyring: Keyring
 
     response = await a.client.open(b.peer, "GET", "/blobs/x", headers={})
 
-    # A reset would raise here, and could take bytes with it that were sent before.
+    # A reset would raise here, and could discard bytes that were already sent.
     assert await read(response) == PAYLOAD[:300_000]
     await response.aclose(drained=False)
 
@@ -95,7 +95,7 @@ async def test_a_short_body_ends_with_fin_even_with_input_unread(
     await response.aclose(drained=False)
 
 
-async def test_a_reader_that_goes_away_ends_that_connection_only(
+async def test_a_client_disconnect_ends_only_its_connection(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)

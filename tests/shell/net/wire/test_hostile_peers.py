@@ -28,7 +28,7 @@ async def echo(request: PeerRequest, exchange: PeerExchange) -> None:
 
 
 async def converse_raw(to: Endpoint, data: bytes) -> bytes:
-    """Send bytes to the peer port and return all that comes until it closes."""
+    """Send bytes to the peer port, and return everything received until the connection closes."""
     with trio.fail_after(5):
         stream = await trio.open_tcp_stream(to.address.host, to.address.port)
         async with stream:
@@ -75,7 +75,7 @@ async def test_garbage_ends_its_connection_and_nothing_else(
     assert await is_alive(a, b)
 
 
-async def test_an_unsigned_request_is_a_401_whatever_it_asks(endpoints: Endpoints) -> None:
+async def test_every_unsigned_request_gets_401(endpoints: Endpoints) -> None:
     b = await endpoints.make("b", make_keyring())
     b.server.route("/", echo)
 
@@ -86,7 +86,7 @@ async def test_an_unsigned_request_is_a_401_whatever_it_asks(endpoints: Endpoint
 
 
 class Tap:
-    """Passes one connection on to a peer and records both directions."""
+    """Proxies one connection to a peer and records both directions."""
 
     def __init__(self, to: Endpoint) -> None:
         self.requests = b""
@@ -116,7 +116,7 @@ class Tap:
 
 
 async def record(a: Endpoint, b: Endpoint, *, body: bytes, headers: dict[str, str] | None = None) -> bytes:
-    """Return the bytes of a good request of `a` to `b`."""
+    """Return the bytes of a valid request from `a` to `b`."""
     tap = Tap(b)
     async with trio.open_nursery() as nursery:
         peer = await nursery.start(tap.run)
@@ -125,7 +125,7 @@ async def record(a: Endpoint, b: Endpoint, *, body: bytes, headers: dict[str, st
     return tap.requests
 
 
-async def test_a_recorded_request_works_once(endpoints: Endpoints) -> None:
+async def test_a_replayed_request_is_refused(endpoints: Endpoints) -> None:
     keyring = make_keyring()
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     b.server.route("/echo", echo)
@@ -135,7 +135,7 @@ async def test_a_recorded_request_works_once(endpoints: Endpoints) -> None:
     assert (await converse_raw(b, recorded)).startswith(b"HTTP/1.1 401")
 
 
-async def test_a_recorded_request_does_not_work_elsewhere(endpoints: Endpoints) -> None:
+async def test_a_request_replayed_to_another_node_is_refused(endpoints: Endpoints) -> None:
     keyring = make_keyring()
     a, b, c = [await endpoints.make(name, keyring) for name in "abc"]
     b.server.route("/echo", echo)
@@ -147,7 +147,7 @@ async def test_a_recorded_request_does_not_work_elsewhere(endpoints: Endpoints) 
 
 
 @pytest.mark.parametrize("part", [b"bytes=0-9", b"POST /echo", b"host"])
-async def test_a_request_that_was_changed_on_the_way_is_refused(endpoints: Endpoints, part: bytes) -> None:
+async def test_a_tampered_request_is_refused(endpoints: Endpoints, part: bytes) -> None:
     keyring = make_keyring()
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     b.server.route("/echo", echo)
@@ -166,7 +166,7 @@ async def test_a_request_that_was_changed_on_the_way_is_refused(endpoints: Endpo
     assert answer.startswith(b"HTTP/1.1 200" if part == b"host" else b"HTTP/1.1 401")
 
 
-async def test_a_body_that_was_changed_on_the_way_is_refused(endpoints: Endpoints) -> None:
+async def test_a_tampered_body_is_refused(endpoints: Endpoints) -> None:
     keyring = make_keyring()
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     b.server.route("/echo", echo)
@@ -185,7 +185,7 @@ async def test_a_body_that_is_too_large_is_refused(endpoints: Endpoints, keyring
 
     try:
         status = (await a.client.call(b.peer, "POST", "/echo", body=bytes(MAX_BODY_BYTES + 1))).status
-    except PeerProtocolError as exc:  # with a key, a refusal in clear is no answer
+    except PeerProtocolError as exc:  # with a key, a plaintext refusal is a protocol error
         assert keyring is not None
         status = 413 if "413" in exc.reason else 0
 
@@ -216,7 +216,7 @@ async def test_connections_that_are_served_are_bounded(endpoints: Endpoints) -> 
     assert await is_alive(a, b)
 
 
-async def test_strangers_who_say_nothing_keep_no_member_out(endpoints: Endpoints) -> None:
+async def test_silent_connections_do_not_lock_out_members(endpoints: Endpoints) -> None:
     keyring = make_keyring()
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring, limits=TWO)
     b.server.route("/", echo)
@@ -230,18 +230,18 @@ async def test_strangers_who_say_nothing_keep_no_member_out(endpoints: Endpoints
         await stream.aclose()
 
 
-async def test_connections_that_members_keep_leave_room_for_more_members(endpoints: Endpoints) -> None:
+async def test_idle_member_connections_make_room_for_other_members(endpoints: Endpoints) -> None:
     keyring = make_keyring()
     b = await endpoints.make("b", keyring, limits=TWO)
     b.server.route("/", echo)
     members = [await endpoints.make(f"m{number}", keyring) for number in range(5)]
 
-    # Twice: who finds its kept connection closed asks over a new one.
+    # Two passes, because a member whose pooled connection was closed must reconnect.
     for member in (*members, *members):
         assert await is_alive(member, b)
 
 
-async def test_a_stranger_makes_room_before_a_member_does(endpoints: Endpoints) -> None:
+async def test_an_unused_connection_is_evicted_before_a_members_connection(endpoints: Endpoints) -> None:
     keyring = make_keyring()
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring, limits=TWO)
     b.server.route("/ports", tell_port)
@@ -257,13 +257,13 @@ async def test_a_stranger_makes_room_before_a_member_does(endpoints: Endpoints) 
 
 
 async def tell_port(request: PeerRequest, exchange: PeerExchange) -> None:
-    """Answer with what tells the connections of one client apart."""
+    """Respond with the client's source port, which identifies the connection."""
     await exchange.answer(200, body=str(request.address.port).encode())
 
 
 @asynccontextmanager
 async def canned(answer: bytes) -> AsyncIterator[Peer]:
-    """A peer that reads a little and gives the same answer to everybody."""
+    """Run a peer that sends the same fixed response on every connection."""
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
 
     async def serve(stream: trio.SocketStream) -> None:
@@ -293,7 +293,7 @@ async def canned(answer: bytes) -> AsyncIterator[Peer]:
     ],
     ids=range(11),
 )
-async def test_nonsense_from_a_server_is_a_protocol_error(
+async def test_a_malformed_response_is_a_protocol_error(
     endpoints: Endpoints, keyring: Keyring | None, answer: bytes
 ) -> None:
     a = await endpoints.make("a", keyring)
@@ -303,7 +303,7 @@ async def test_nonsense_from_a_server_is_a_protocol_error(
             await a.client.call(peer, "GET", "/")
 
 
-async def test_an_answer_in_clear_is_not_believed_where_there_is_a_key(endpoints: Endpoints) -> None:
+async def test_a_plaintext_response_is_rejected_when_a_key_is_set(endpoints: Endpoints) -> None:
     a = await endpoints.make("a", make_keyring())
 
     async with canned(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nSpegel-Gossip-Sender: b\r\n\r\nok") as peer:
@@ -311,7 +311,7 @@ async def test_an_answer_in_clear_is_not_believed_where_there_is_a_key(endpoints
             await a.client.call(peer, "GET", "/")
 
 
-async def test_a_time_that_is_not_signed_moves_no_clock(endpoints: Endpoints) -> None:
+async def test_an_unsigned_time_does_not_change_the_clock_offset(endpoints: Endpoints) -> None:
     a = await endpoints.make("a", make_keyring())
     answer = (
         b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\nSpegel-Gossip-Time: 1000\r\n"
@@ -323,7 +323,7 @@ async def test_a_time_that_is_not_signed_moves_no_clock(endpoints: Endpoints) ->
             await a.client.call(peer, "GET", "/")
 
 
-async def test_a_peer_that_hangs_up_without_a_word_is_unreachable(
+async def test_a_peer_that_closes_without_responding_is_unreachable(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a = await endpoints.make("a", keyring)

@@ -17,7 +17,7 @@ def pair() -> tuple[trio.socket.SocketType, trio.socket.SocketType]:
     return near, far
 
 
-async def test_a_connection_comes_back_once_and_only_for_its_peer() -> None:
+async def test_a_pooled_connection_is_returned_once_and_only_for_its_peer() -> None:
     pool = ConnectionPool()
     near, far = pair()
     pool.put(A, near)
@@ -42,7 +42,7 @@ async def test_the_connection_used_last_is_used_first() -> None:
         far.close()
 
 
-async def test_a_connection_that_was_closed_or_says_something_is_not_given_out() -> None:
+async def test_a_closed_or_readable_connection_is_not_reused() -> None:
     pool = ConnectionPool()
     (closed, far), (talking, talker) = pair(), pair()
     far.close()
@@ -67,7 +67,7 @@ async def test_an_idle_connection_is_closed_after_a_while(autojump_clock: trio.t
     far.close()
 
 
-async def test_what_is_kept_is_bounded_for_each_peer_and_in_all() -> None:
+async def test_the_pool_is_bounded_per_peer_and_in_total() -> None:
     pool = ConnectionPool()
     pairs = [pair() for _ in range(MAX_IDLE + 1 + MAX_IDLE_PER_PEER)]
     for number, (near, _) in enumerate(pairs):

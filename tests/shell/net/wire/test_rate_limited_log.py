@@ -6,7 +6,7 @@ from structlog.testing import capture_logs
 from spegel_gossip.net.wire.metrics import QUIET_INTERVAL, RateLimitedLog
 
 
-async def test_a_flood_is_one_line_a_minute_that_counts_the_rest(
+async def test_a_flood_logs_one_line_a_minute_with_the_suppressed_count(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     quiet = RateLimitedLog("dropped")

@@ -78,7 +78,7 @@ async def test_the_longest_prefix_wins_and_unknown_paths_are_404(
     assert (await b.client.call(a.peer, "GET", "/echo")).status == 404
 
 
-async def test_connections_are_kept_and_used_again(endpoints: Endpoints, keyring: Keyring | None) -> None:
+async def test_connections_are_reused(endpoints: Endpoints, keyring: Keyring | None) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     ports: list[int] = []
 
@@ -94,7 +94,7 @@ async def test_connections_are_kept_and_used_again(endpoints: Endpoints, keyring
     assert len(set(ports)) == 1
 
 
-async def test_a_server_that_came_back_is_reached_through_a_new_connection(
+async def test_a_restarted_server_is_reached_through_a_new_connection(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
@@ -117,7 +117,7 @@ async def test_clocks_two_days_apart_do_not_matter(endpoints: Endpoints, offset:
 
     assert (await a.client.call(b.peer, "POST", "/echo", body=b"x")).body == b"x"
     assert (await b.client.call(a.peer, "POST", "/echo", body=b"y")).body == b"y"
-    # Learned: the next one is right at once, so the kept connection is used.
+    # The clock offset is now known, so the next request succeeds on the pooled connection.
     response = await a.client.open(b.peer, "GET", "/echo", headers={})
     await response.aclose(drained=True)
 
@@ -141,11 +141,11 @@ async def test_a_large_body_survives_the_first_contact_of_skewed_clocks(endpoint
         ("cluster, no key", Mismatch.CLUSTER),
     ],
 )
-async def test_strangers_are_refused_and_told_why(
+async def test_mismatched_nodes_are_refused_with_the_reason(
     endpoints: Endpoints, theirs: str, reason: Mismatch
 ) -> None:
     keyring = None if theirs == "cluster, no key" else make_keyring()
-    stranger = await endpoints.make(
+    outsider = await endpoints.make(
         "a",
         {"key": make_keyring(), "no key": None}.get(theirs, keyring),
         cluster="other" if "cluster" in theirs else "test",
@@ -154,10 +154,10 @@ async def test_strangers_are_refused_and_told_why(
     b.server.route("/echo", echo)
 
     with pytest.raises(PeerRefusedError, match=reason):
-        await stranger.client.call(b.peer, "GET", "/echo")
+        await outsider.client.call(b.peer, "GET", "/echo")
 
 
-async def test_an_address_that_belongs_to_another_member_now_refuses(
+async def test_a_request_to_a_reassigned_address_is_refused(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
@@ -169,7 +169,9 @@ async def test_an_address_that_belongs_to_another_member_now_refuses(
     assert caught.value.status == 403
 
 
-async def test_a_seed_needs_no_name_for_gossip_only(endpoints: Endpoints, keyring: Keyring | None) -> None:
+async def test_only_gossip_requests_may_omit_the_peers_name(
+    endpoints: Endpoints, keyring: Keyring | None
+) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     b.server.route("/", echo)
     seed = Peer("", "", (b.address,))
@@ -197,7 +199,7 @@ async def test_nodes_in_the_middle_of_a_key_change_understand_each_other(endpoin
     assert (await a.client.call(b.peer, "POST", "/echo", body=b"x")).body == b"x"
 
 
-async def test_a_bug_in_a_handler_is_a_500_and_the_connection_goes_on(
+async def test_a_handler_exception_returns_500_and_keeps_the_connection(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
@@ -247,7 +249,7 @@ async def test_a_peer_without_a_listener_is_unreachable(
         await a.client.call(Peer("b", "", ()), "GET", "/")
 
 
-async def test_a_peer_that_says_nothing_is_unreachable_after_the_timeout(
+async def test_a_silent_peer_is_unreachable_after_the_timeout(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)

@@ -34,7 +34,7 @@ def test_an_address_that_is_not_ours_is_a_config_error(host: str) -> None:
         open_peer_sockets(host, 0)
 
 
-def test_a_kernel_without_ipv6_gets_v4_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_binding_falls_back_to_ipv4_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     class Kernel(socket.socket):
         def __init__(self, family: int = socket.AF_INET, type: int = socket.SOCK_STREAM) -> None:  # noqa: A002 # the interface's name
             if family == socket.AF_INET6:
@@ -48,11 +48,11 @@ def test_a_kernel_without_ipv6_gets_v4_alone(monkeypatch: pytest.MonkeyPatch) ->
     opened.close()
 
 
-def test_the_receive_buffer_is_larger_than_the_usual() -> None:
+def test_the_receive_buffer_is_enlarged() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as plain:
         usual = plain.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
     opened = open_peer_sockets("127.0.0.1", 0)
 
-    # The kernel may cut it to what is usual, and never below.
+    # The kernel may cap the buffer at the default size, but never below it.
     assert opened.udp.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) >= usual
     opened.close()

@@ -97,14 +97,14 @@ async def fetch(client: PeerClient, peer: Peer) -> bytes:
     return bytes(received)
 
 
-async def test_a_blob_arrives_over_a_connection_that_is_kept(bench: Bench, authority: Authority) -> None:
+async def test_a_blob_is_transferred_over_a_reused_connection(bench: Bench, authority: Authority) -> None:
     peer = await bench.serve(authority.issue("server"))
     client = await bench.client(authority.issue("client"))
 
     assert [await fetch(client, peer) == BLOB for _ in range(3)] == [True] * 3
 
 
-async def test_a_request_that_comes_in_one_piece_with_the_handshakes_end_is_read(
+async def test_a_request_that_arrives_with_the_end_of_the_handshake_is_read(
     bench: Bench, authority: Authority
 ) -> None:
     node = await bench.tls(authority.issue("server"))
@@ -124,7 +124,7 @@ async def test_a_request_that_comes_in_one_piece_with_the_handshakes_end_is_read
 
 
 async def _handshake(sock: trio.socket.SocketType, files: TlsFiles, *, then: bytes) -> bytes:
-    """Do a client's part of a handshake; return its last words, and what follows them, unsent."""
+    """Run the client side of a handshake. Return its final bytes and any following data without sending."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.load_cert_chain(files.certificate, files.key)
@@ -142,7 +142,7 @@ async def _handshake(sock: trio.socket.SocketType, files: TlsFiles, *, then: byt
             return outgoing.read()
 
 
-async def test_what_travels_is_not_the_blob(bench: Bench, authority: Authority) -> None:
+async def test_a_blob_is_encrypted_in_transit(bench: Bench, authority: Authority) -> None:
     peer = await bench.serve(authority.issue("server"))
     client = await bench.client(authority.issue("client"))
     seen = bytearray()
@@ -158,12 +158,12 @@ async def test_what_travels_is_not_the_blob(bench: Bench, authority: Authority) 
 
 
 @pytest.mark.parametrize("wrong", ["foreign", "none"])
-async def test_who_has_no_certificate_of_the_authority_is_not_served(
+async def test_a_client_without_a_trusted_certificate_is_rejected(
     wrong: str, bench: Bench, authority: Authority, tmp_path: Path
 ) -> None:
     (tmp_path / "foreign").mkdir()
-    stranger = Authority(tmp_path / "foreign").issue("client")
-    files = None if wrong == "none" else TlsFiles(stranger.certificate, stranger.key, authority.path)
+    outsider = Authority(tmp_path / "foreign").issue("client")
+    files = None if wrong == "none" else TlsFiles(outsider.certificate, outsider.key, authority.path)
     peer = await bench.serve(authority.issue("server"))
     client = await bench.client(files)
 
@@ -173,7 +173,7 @@ async def test_who_has_no_certificate_of_the_authority_is_not_served(
     assert await fetch(await bench.client(authority.issue("friend")), peer) == BLOB
 
 
-async def test_strangers_who_begin_no_handshake_keep_no_member_out(
+async def test_connections_without_a_handshake_do_not_lock_out_members(
     bench: Bench, authority: Authority
 ) -> None:
     peer = await bench.serve(authority.issue("server"), Limits(max_connections=2))
@@ -185,12 +185,12 @@ async def test_strangers_who_begin_no_handshake_keep_no_member_out(
         await stream.aclose()
 
 
-async def test_a_server_of_another_authority_is_not_asked(
+async def test_a_server_with_an_untrusted_certificate_is_rejected(
     bench: Bench, authority: Authority, tmp_path: Path
 ) -> None:
     (tmp_path / "foreign").mkdir()
-    stranger = Authority(tmp_path / "foreign").issue("server")
-    peer = await bench.serve(TlsFiles(stranger.certificate, stranger.key, authority.path))
+    outsider = Authority(tmp_path / "foreign").issue("server")
+    peer = await bench.serve(TlsFiles(outsider.certificate, outsider.key, authority.path))
     client = await bench.client(authority.issue("client"))
 
     with pytest.raises(PeerUnreachableError, match="TLS"):
@@ -225,7 +225,7 @@ async def test_renewed_certificates_are_used_and_broken_ones_are_not(
     assert await shown() == second
 
 
-async def test_a_peer_that_never_agrees_is_given_up(
+async def test_a_stalled_handshake_times_out(
     bench: Bench, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tls, "HANDSHAKE_TIMEOUT", 0.2)
@@ -237,7 +237,7 @@ async def test_a_peer_that_never_agrees_is_given_up(
             await fetch(client, peer)
 
 
-def test_files_that_do_not_fit_are_a_wrong_setting(authority: Authority, tmp_path: Path) -> None:
+def test_mismatched_tls_files_are_a_config_error(authority: Authority, tmp_path: Path) -> None:
     good, other = authority.issue("a"), authority.issue("b")
 
     with pytest.raises(ConfigError, match="--peer-tls-key"):

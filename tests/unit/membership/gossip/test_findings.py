@@ -38,94 +38,94 @@ def failure(of: MemberDetail, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpFa
     return TcpFailure(of.member.name, of.address, fault, "timed out")
 
 
-def complaints(
+def problems(
     *others: MemberDetail, failures: tuple[TcpFailure, ...] = (), conflicts: tuple[NameConflict, ...] = ()
 ) -> list[Finding]:
     found = membership_findings("node-a", [SELF, *others], failures, conflicts)
     return [finding for finding in found if finding.level is not Level.OK]
 
 
-def test_a_sound_cluster_and_a_node_alone_have_nothing_to_complain_about() -> None:
-    assert complaints() == []
-    assert complaints(B, C, D) == []
+def test_a_healthy_cluster_and_a_single_node_report_no_problems() -> None:
+    assert problems() == []
+    assert problems(B, C, D) == []
     assert {finding.check for finding in membership_findings("node-a", [SELF, B], (), ())} == {
         Check.PEER_TCP, Check.PEER_UDP, Check.MEMBERS, Check.NODE_NAME, Check.CLOCK,
     }  # fmt: skip
 
 
 def test_a_closed_tcp_port_is_named_with_its_remedy() -> None:
-    [finding] = complaints(B, C, failures=(failure(C),))
+    [finding] = problems(B, C, failures=(failure(C),))
     assert finding.check is Check.PEER_TCP
     assert finding.level is Level.FAIL
     assert finding.summary == "node-c is unreachable over TCP at 10.0.0.99:29501: the connection fails"
     assert finding.remedy == "open TCP 29501 from this node to node-c"
 
 
-def test_members_in_the_same_trouble_share_a_finding_and_others_do_not() -> None:
+def test_members_with_the_same_fault_share_a_finding() -> None:
     many = [member(f"node-{letter}") for letter in "bcdefghijkl"]
     lost = failure(many[0], TcpFault.LARGE_PACKETS_LOST)
-    found = complaints(*many, failures=(lost, *map(failure, many[1:])))
+    found = problems(*many, failures=(lost, *map(failure, many[1:])))
     assert [finding.summary.count("node-") for finding in found] == [3, 1]
     assert "MTU" in found[1].remedy
 
 
-def test_who_is_kept_alive_by_others_alone_answers_neither() -> None:
-    [finding] = complaints(replace(B, missed_acks=3), C, failures=(failure(B),))
+def test_a_member_reachable_only_through_relays_fails_both_protocols() -> None:
+    [finding] = problems(replace(B, missed_acks=3), C, failures=(failure(B),))
     assert "neither UDP nor TCP" in finding.summary
 
 
-def test_blocked_datagrams_are_told_from_blocked_connections() -> None:
-    [finding] = complaints(replace(B, is_udp_blocked=True, missed_acks=5), C)
+def test_blocked_udp_is_distinguished_from_blocked_tcp() -> None:
+    [finding] = problems(replace(B, is_udp_blocked=True, missed_acks=5), C)
     assert finding.check is Check.PEER_UDP
     assert "UDP 29501" in finding.remedy
 
 
-def test_one_that_died_is_told_from_a_node_that_is_cut_off_from_all() -> None:
+def test_a_dead_member_is_distinguished_from_local_isolation() -> None:
     dead = [replace(one, member=member(one.member.name, MemberState.DEAD).member) for one in (B, D)]
-    [finding] = complaints(*dead, C)
+    [finding] = problems(*dead, C)
     assert (finding.check, finding.level, finding.age) == (Check.MEMBERS, Level.WARN, 1.0)
-    [finding] = complaints(*dead)
+    [finding] = problems(*dead)
     assert (finding.check, finding.level) == (Check.MEMBERS, Level.FAIL)
     assert "open UDP and TCP 29501" in finding.remedy
 
 
-def test_a_node_that_was_taken_away_is_complained_of_for_two_hours_not_for_the_day_it_is_remembered() -> None:
+def test_the_warning_about_a_dead_member_expires_after_two_hours() -> None:
     gone, recent = (replace(one, member=member(one.member.name, MemberState.DEAD).member) for one in (B, D))
     gone = replace(gone, state_age=DAY / 2)
-    assert complaints(gone, C) == []
+    assert problems(gone, C) == []
     [said] = [
         one for one in membership_findings("node-a", [SELF, gone, C], (), ()) if one.check is Check.MEMBERS
     ]
     assert said.summary.endswith("dead for hours: node-b")
-    [finding] = complaints(gone, recent, C)
+    [finding] = problems(gone, recent, C)
     assert finding.summary == "node-d stopped responding"
 
 
-def test_the_only_other_member_is_complained_of_for_as_long_as_it_is_remembered() -> None:
+def test_the_warning_about_the_only_other_member_does_not_expire() -> None:
     gone = replace(B, member=member("node-b", MemberState.DEAD).member, state_age=DAY / 2)
-    [finding] = complaints(gone)
+    [finding] = problems(gone)
     assert finding.summary == "node-b stopped responding"
 
 
 def test_a_node_that_is_back_under_another_name_has_not_died() -> None:
     dead = replace(B, member=member("node-b", MemberState.DEAD).member)
 
-    assert complaints(dead, replace(C, address=B.address)) == []
+    assert problems(dead, replace(C, address=B.address)) == []
 
 
-def test_a_reboot_a_day_after_another_node_was_taken_away_is_no_cut_line() -> None:
+def test_two_deaths_a_day_apart_are_not_reported_as_isolation() -> None:
     gone, rebooting = (
         replace(one, member=member(one.member.name, MemberState.DEAD).member) for one in (B, D)
     )
-    [finding] = complaints(replace(gone, state_age=DAY / 2), rebooting)
+    [finding] = problems(replace(gone, state_age=DAY / 2), rebooting)
     assert finding.level is Level.WARN
-    # And for as long as it is cut off, it is.
-    [finding] = complaints(replace(gone, state_age=DAY / 2), replace(rebooting, state_age=DAY / 2 + 60))
+    # The finding lasts for as long as the node is isolated.
+    [finding] = problems(replace(gone, state_age=DAY / 2), replace(rebooting, state_age=DAY / 2 + 60))
     assert finding.level is Level.FAIL
 
 
-def test_a_namesake_is_named_by_its_address() -> None:
-    [finding] = complaints(B, conflicts=(NameConflict(Address("10.0.0.9", 29501), 7),))
+def test_a_name_conflict_reports_the_other_address() -> None:
+    [finding] = problems(B, conflicts=(NameConflict(Address("10.0.0.9", 29501), 7),))
     assert finding.check is Check.NODE_NAME
     assert "10.0.0.9:29501" in finding.summary
 
@@ -140,8 +140,6 @@ def test_a_namesake_is_named_by_its_address() -> None:
         ((1.0, 1.0), None),
     ],
 )
-def test_a_clock_that_is_off_is_blamed_on_whoever_stands_alone(
-    offsets: tuple[float, ...], whose: str | None
-) -> None:
+def test_clock_skew_is_attributed_to_the_outlier(offsets: tuple[float, ...], whose: str | None) -> None:
     others = [replace(one, clock_offset=offset) for one, offset in zip((B, C, D), offsets, strict=False)]
-    assert [finding.summary for finding in complaints(*others)] == ([] if whose is None else [whose])
+    assert [finding.summary for finding in problems(*others)] == ([] if whose is None else [whose])

@@ -14,7 +14,7 @@ def head(line: bytes = b"GET / HTTP/1.1", *fields: bytes, host: bytes = b"Host: 
     return b"\r\n".join([line, *([host] if host else []), *fields, b"", b""])
 
 
-def test_what_containerd_sends() -> None:
+def test_a_containerd_request_is_parsed() -> None:
     request = parse_head_untrusted(
         head(
             b"GET /v2/x/blobs/sha256:0a?ns=docker.io HTTP/1.1",
@@ -44,7 +44,7 @@ def test_what_containerd_sends() -> None:
         (b"//v2/", "//v2/"),
     ],
 )
-def test_a_target_in_any_form_has_its_path(target: bytes, path: str) -> None:
+def test_the_path_is_extracted_from_every_target_form(target: bytes, path: str) -> None:
     assert parse_head_untrusted(head(b"GET " + target + b" HTTP/1.1")).path == path
 
 
@@ -57,14 +57,14 @@ def test_a_target_in_any_form_has_its_path(target: bytes, path: str) -> None:
         (b"GET / HTTP/1.1", b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: ", True),
     ],
 )
-def test_which_connections_go_on(line: bytes, field: bytes, keeps_alive: bool) -> None:
+def test_keep_alive_detection(line: bytes, field: bytes, keeps_alive: bool) -> None:
     assert parse_head_untrusted(head(line, field)).keeps_alive is keeps_alive
 
 
 @pytest.mark.parametrize(
     ("sent", "method"), [(b"get", "GET"), (b"HEAD", "HEAD"), (b"Brew", "BREW"), (b"PURGE", "PURGE")]
 )
-def test_a_method_in_any_case_and_of_any_name_is_for_the_handler_to_judge(sent: bytes, method: str) -> None:
+def test_any_method_is_passed_to_the_handler(sent: bytes, method: str) -> None:
     assert parse_head_untrusted(head(sent + b" / HTTP/1.1")).method == method
 
 
@@ -102,23 +102,23 @@ def test_the_length_of_the_body(field: bytes, length: int | None) -> None:
         (head(b"POST / HTTP/1.1", b"Transfer-Encoding: gzip"), 400),
     ],
 )
-def test_what_is_no_request_is_refused(data: bytes, status: int) -> None:
+def test_malformed_requests_are_rejected(data: bytes, status: int) -> None:
     with pytest.raises(BadRequestError) as caught:
         parse_head_untrusted(data)
 
     assert caught.value.status == status
 
 
-def test_no_header_ends_its_line() -> None:
+def test_a_newline_in_a_header_is_rejected() -> None:
     with pytest.raises(ValueError, match="newline"):
         render_head(200, {"Content-Type": "a\r\nSet-Cookie: b"})
 
 
-def test_an_answers_head() -> None:
+def test_rendering_a_response_head() -> None:
     assert render_head(206, {"A": "b"}) == b"HTTP/1.1 206 Partial Content\r\nA: b\r\n\r\n"
 
 
-def test_an_answer_is_read_as_it_was_written() -> None:
+def test_a_response_round_trips() -> None:
     status, headers = parse_response_head_untrusted(render_head(206, {"A": "b", "Content-Length": "5"}))
 
     assert (status, headers) == (206, {"a": "b", "content-length": "5"})
@@ -133,12 +133,12 @@ def test_an_answer_is_read_as_it_was_written() -> None:
         b"HTTP/1.1 200 OK\r\nA: b\r\n folded\r\n\r\n",
     ],
 )
-def test_what_is_no_answer_is_refused(data: bytes) -> None:
+def test_malformed_responses_are_rejected(data: bytes) -> None:
     with pytest.raises(BadResponseError):
         parse_response_head_untrusted(data)
 
 
-def test_a_request_is_read_as_it_was_written() -> None:
+def test_a_request_round_trips() -> None:
     request = parse_head_untrusted(render_request("PUT", "/a%20b?c=d", {"Host": "a", "X": "y"}))
 
     assert (request.method, request.path, request.query()) == ("PUT", "/a b", {"c": "d"})

@@ -14,7 +14,7 @@ def sealer(name: str, *keys: bytes, cluster: str = "test") -> BodySealer:
     return BodySealer(Credentials(name, 1, cluster, Keyring(keys) if keys else None))
 
 
-def test_a_body_opens_for_who_has_one_of_the_keys() -> None:
+def test_any_key_in_the_keyring_decrypts_a_body() -> None:
     sealed = sealer("a", OLD).seal(b"body", context="c")
 
     assert sealer("b", NEW, OLD).open_untrusted(sealed, sender="a", context="c") == b"body"
@@ -33,13 +33,13 @@ def test_a_body_opens_for_who_has_one_of_the_keys() -> None:
     ],
     ids=["key", "cluster", "sender", "nonce", "status", "direction", "no key"],
 )
-def test_a_body_is_bound_to_what_it_belongs_to(opener: BodySealer, sender: str, context: str) -> None:
+def test_a_body_is_bound_to_its_context(opener: BodySealer, sender: str, context: str) -> None:
     sealed = sealer("a", OLD).seal(b"body", context=response_context("1", 200))
 
     with pytest.raises(DecodeError):
         opener.open_untrusted(sealed, sender=sender, context=context)
 
 
-def test_nothing_is_sealed_without_a_key() -> None:
+def test_encryption_requires_a_key() -> None:
     with pytest.raises(RuntimeError):
         sealer("a").seal(b"body", context="c")

@@ -51,7 +51,7 @@ def test_the_second_key_decrypts() -> None:
     assert envelope("b", NEW, OLD).open_untrusted(data).body == b"x"
 
 
-def test_another_key_does_not() -> None:
+def test_an_unknown_key_does_not_decrypt() -> None:
     assert reason(envelope("b", NEW), envelope("a", OLD).seal(DatagramKind.GOSSIP, b"x", target="b")) == "key"
 
 
@@ -69,8 +69,8 @@ def test_a_keyring_may_be_replaced_while_running() -> None:
     assert reason(b, envelope("a", OLD).seal(DatagramKind.GOSSIP, b"x", target="b")) == "key"
 
 
-def test_another_cluster_is_not_listened_to() -> None:
-    # With one key: the cluster's name is part of the derivation already.
+def test_datagrams_from_another_cluster_are_dropped() -> None:
+    # The cluster key is the same, but the key derivation includes the cluster name.
     sealed = envelope("a", OLD, cluster="blue").seal(DatagramKind.GOSSIP, b"x", target="b")
     clear = envelope("a", cluster="blue").seal(DatagramKind.GOSSIP, b"x", target="b")
 
@@ -84,14 +84,14 @@ def test_a_datagram_for_another_member_is_dropped() -> None:
     assert reason(envelope("b", OLD), data) == "target"
 
 
-def test_only_gossip_may_go_to_whoever_listens() -> None:
+def test_only_gossip_may_omit_the_recipient() -> None:
     a, b = envelope("a", OLD), envelope("b", OLD)
 
     assert b.open_untrusted(a.seal(DatagramKind.GOSSIP, b"x", target="")).body == b"x"
     assert reason(b, a.seal(DatagramKind.DIRECTORY, b"x", target="")) == "target"
 
 
-def test_a_sealed_datagram_counts_once() -> None:
+def test_a_replayed_datagram_is_dropped() -> None:
     a, b = envelope("a", OLD), envelope("b", OLD)
     data = a.seal(DatagramKind.GOSSIP, b"x", target="b")
     b.open_untrusted(data)
@@ -108,7 +108,7 @@ def test_a_datagram_that_was_not_for_us_does_not_use_up_its_counter() -> None:
     assert b.open_untrusted(data).body == b"x"
 
 
-def test_clear_text_is_dropped_where_there_is_a_key_and_sealed_where_there_is_none() -> None:
+def test_an_encryption_mismatch_drops_datagrams_in_both_directions() -> None:
     clear = envelope("a").seal(DatagramKind.GOSSIP, b"x", target="b")
     sealed = envelope("a", OLD).seal(DatagramKind.GOSSIP, b"x", target="b")
 
@@ -116,8 +116,8 @@ def test_clear_text_is_dropped_where_there_is_a_key_and_sealed_where_there_is_no
     assert reason(envelope("b"), sealed) == "sealed"
 
 
-def test_two_lives_of_one_name_use_different_keys() -> None:
-    # The same counter twice under one key would give GCM away.
+def test_each_boot_uses_a_different_key() -> None:
+    # Reusing a counter with the same key would break AES-GCM.
     first, second = Credentials("a", 1, "test", Keyring((OLD,))), Credentials("a", 2, "test", Keyring((OLD,)))
     nonce = bytes(12)
 
@@ -141,7 +141,7 @@ def both(name: str) -> Envelope:
     return Envelope(Credentials(name, 7, "test", Keyring((OLD,)), accepts_plaintext=True))
 
 
-def test_on_the_way_to_sealed_both_ways_are_understood_and_each_peer_is_spoken_to_as_it_speaks() -> None:
+def test_during_migration_each_peer_is_addressed_in_its_own_mode() -> None:
     plain, sealed, between = envelope("plain"), envelope("sealed", OLD), both("between")
     for peer in (plain, sealed):
         between.open_untrusted(peer.seal(DatagramKind.GOSSIP, b"hello", target="between"))
@@ -149,7 +149,7 @@ def test_on_the_way_to_sealed_both_ways_are_understood_and_each_peer_is_spoken_t
     assert sealed.open_untrusted(between.seal(DatagramKind.GOSSIP, b"x", target="sealed")).body == b"x"
 
 
-def test_a_peer_that_returns_in_clear_is_spoken_to_in_clear_again() -> None:
+def test_a_peer_that_reverts_to_plaintext_is_sent_plaintext() -> None:
     between = both("between")
     between.open_untrusted(envelope("a", OLD).seal(DatagramKind.GOSSIP, b"x", target="between"))
     plain = envelope("a")
@@ -157,7 +157,7 @@ def test_a_peer_that_returns_in_clear_is_spoken_to_in_clear_again() -> None:
     assert plain.open_untrusted(between.seal(DatagramKind.GOSSIP, b"x", target="a")).body == b"x"
 
 
-def test_on_the_way_to_sealed_a_replay_is_still_one() -> None:
+def test_replays_are_dropped_during_migration() -> None:
     data = envelope("a", OLD).seal(DatagramKind.GOSSIP, b"x", target="between")
     between = both("between")
     between.open_untrusted(data)

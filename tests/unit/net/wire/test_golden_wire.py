@@ -12,14 +12,14 @@ from spegel_gossip.net.wire.datagrams import Envelope
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.signing import BodySealer
 
-# Two releases always talk during a roll-out: what an old one sealed and signed must
-# open and verify for ever. A test that fails here is a wire format that was broken.
+# Two releases share a cluster during a roll-out, so messages from an old release must always decrypt and
+# verify. A failure here means that the wire format has changed incompatibly.
 GOLDEN: dict[str, Any] = json.loads((Path(__file__).parents[3] / "golden" / "wire.json").read_text())
 KEYRING = Keyring((bytes(range(32)),))
 
 
 @pytest.mark.parametrize("golden", GOLDEN["datagrams"], ids=lambda golden: str(golden["what"]))
-def test_a_datagram_of_the_first_release_opens(golden: dict[str, Any]) -> None:
+def test_a_datagram_of_the_first_release_decrypts(golden: dict[str, Any]) -> None:
     keyring = KEYRING if golden["what"].startswith("sealed") else None
     receiver = Envelope(Credentials("node-b", 1, "golden", keyring))
 
@@ -30,7 +30,7 @@ def test_a_datagram_of_the_first_release_opens(golden: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("golden", GOLDEN["bodies"], ids=lambda golden: str(golden["context"].split()[0]))
-def test_a_body_of_the_first_release_opens(golden: dict[str, Any]) -> None:
+def test_a_body_of_the_first_release_decrypts(golden: dict[str, Any]) -> None:
     sealer = BodySealer(Credentials("node-b", 1, "golden", KEYRING))
 
     body = sealer.open_untrusted(bytes.fromhex(golden["hex"]), sender="node-a", context=golden["context"])
@@ -38,7 +38,7 @@ def test_a_body_of_the_first_release_opens(golden: dict[str, Any]) -> None:
     assert body.decode() == golden["body"]
 
 
-def test_a_signature_of_the_first_release_is_good() -> None:
+def test_a_signature_of_the_first_release_verifies() -> None:
     golden = GOLDEN["request"]
     headers = golden["headers"] | {signing.SIGNATURE: golden["signature"]}
 
@@ -47,7 +47,7 @@ def test_a_signature_of_the_first_release_is_good() -> None:
     assert key == KEYRING.primary
 
 
-def test_a_time_signed_by_the_first_release_is_believed() -> None:
+def test_a_time_signed_by_the_first_release_verifies() -> None:
     golden = GOLDEN["time"]
 
     assert signing.is_signed_time(KEYRING, "golden", golden["nonce"], golden["time"], golden["signature"])

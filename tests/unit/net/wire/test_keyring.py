@@ -28,11 +28,11 @@ def test_blank_lines_and_comments_are_ignored() -> None:
     assert keyring.keys == (FIRST,)
 
 
-def test_a_key_that_stands_twice_is_one_key() -> None:
+def test_duplicate_keys_are_merged() -> None:
     assert parse_keyring(f"{text(FIRST)}\n{text(FIRST)}", source="keys").keys == (FIRST,)
 
 
-def test_a_new_key_is_a_keyring_and_no_two_are_alike() -> None:
+def test_generated_keys_are_valid_and_unique() -> None:
     one, other = new_key(), new_key()
 
     assert one != other
@@ -51,7 +51,7 @@ def test_a_new_key_is_a_keyring_and_no_two_are_alike() -> None:
         "\n".join(new_key() for _ in range(MAX_KEYS + 1)),
     ],
 )
-def test_what_is_no_keyring_is_a_config_error(content: str) -> None:
+def test_an_invalid_keyring_is_a_config_error(content: str) -> None:
     with pytest.raises(ConfigError, match="--cluster-key-file: keys"):
         parse_keyring(content, source="keys")
 
@@ -89,7 +89,7 @@ def test_a_file_that_powershell_wrote_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["missing", "directory", "binary", "huge"])
-def test_a_file_that_cannot_be_a_keyring_is_a_config_error(tmp_path: Path, kind: str) -> None:
+def test_an_unusable_key_file_is_a_config_error(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "keys"
     match kind:
         case "directory":
@@ -106,6 +106,6 @@ def test_a_file_that_cannot_be_a_keyring_is_a_config_error(tmp_path: Path, kind:
 
 
 @pytest.mark.parametrize("keys", [(), (b"short",), (FIRST,) * (MAX_KEYS + 1)])
-def test_a_keyring_cannot_be_made_wrong(keys: tuple[bytes, ...]) -> None:
+def test_the_constructor_validates_the_keys(keys: tuple[bytes, ...]) -> None:
     with pytest.raises(ValueError, match="key"):
         Keyring(keys)

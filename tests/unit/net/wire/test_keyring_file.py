@@ -41,7 +41,7 @@ def test_a_rotation_in_three_steps(file: KeyringFile) -> None:
     assert load_keyring(file.path).keys == (key_of(THIRD),)
 
 
-def test_comments_and_mode_stay(file: KeyringFile) -> None:
+def test_comments_and_file_mode_are_preserved(file: KeyringFile) -> None:
     file.use(name_of(SECOND))
     assert file.path.read_text() == f"# the cluster's keys\n{SECOND}\n{FIRST} # since spring\n\n"
     assert file.path.stat().st_mode & 0o777 == 0o640
@@ -53,7 +53,7 @@ def test_a_file_that_powershell_wrote_is_changed_like_any_other(file: KeyringFil
     assert file.path.read_text() == f"# ours\n{FIRST}\n{SECOND}\n"
 
 
-def test_a_key_that_is_there_is_not_added_twice(file: KeyringFile) -> None:
+def test_an_existing_key_is_not_added_twice(file: KeyringFile) -> None:
     before = file.path.read_text()
     file.add(SECOND)
     assert file.path.read_text() == before
@@ -65,7 +65,7 @@ def test_the_key_that_encrypts_is_not_removed(file: KeyringFile) -> None:
 
 
 @pytest.mark.parametrize("change", ["use", "remove"])
-def test_an_unknown_key_is_named_beside_those_there_are(file: KeyringFile, change: str) -> None:
+def test_the_error_for_an_unknown_key_lists_the_known_keys(file: KeyringFile, change: str) -> None:
     with pytest.raises(KeyringChangeError, match=name_of(SECOND)):
         getattr(file, change)(name_of(THIRD))
 
@@ -75,12 +75,12 @@ def test_an_unknown_key_is_named_beside_those_there_are(file: KeyringFile, chang
     ["", "nonsense!", f"{THIRD}\n{SECOND}", "AAAA"],
     ids=["nothing", "not-base64", "two-keys", "short"],
 )
-def test_what_is_not_one_key_is_not_added(file: KeyringFile, text: str) -> None:
+def test_add_requires_exactly_one_valid_key(file: KeyringFile, text: str) -> None:
     with pytest.raises(KeyringChangeError):
         file.add(text)
 
 
-def test_there_is_room_for_so_many_keys(file: KeyringFile) -> None:
+def test_the_number_of_keys_is_limited(file: KeyringFile) -> None:
     for _ in range(MAX_KEYS - 2):
         file.add(new_key())
     with pytest.raises(KeyringChangeError, match="remove"):
@@ -103,11 +103,11 @@ def test_a_file_that_cannot_be_replaced_is_left_as_it_is(file: KeyringFile) -> N
     assert file.path.read_text() == before
 
 
-def test_a_file_that_is_gone_is_a_config_error(tmp_path: Path) -> None:
+def test_a_missing_file_is_a_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError):
         KeyringFile(tmp_path / "missing").add(THIRD)
 
 
-def test_a_fingerprint_tells_keys_apart_and_nothing_of_them() -> None:
+def test_a_fingerprint_identifies_a_key_without_revealing_it() -> None:
     assert len({name_of(FIRST), name_of(SECOND), name_of(THIRD)}) == 3
     assert name_of(FIRST) not in FIRST

@@ -5,7 +5,7 @@ import random
 from spegel_gossip.net.wire.datagrams import MAX_SENDERS, WINDOW, ReplayGuard, ReplayWindow
 
 
-def test_each_counter_counts_once_whatever_the_order() -> None:
+def test_each_counter_is_accepted_once_in_any_order() -> None:
     counters = list(range(WINDOW))
     random.Random(1).shuffle(counters)
     window = ReplayWindow()
@@ -22,7 +22,7 @@ def test_a_counter_behind_the_window_is_refused() -> None:
     assert not window.accept(0)
 
 
-def test_a_jump_over_the_whole_window_forgets_nothing_that_counts() -> None:
+def test_replays_are_detected_after_a_jump_beyond_the_window() -> None:
     window = ReplayWindow()
     window.accept(5)
     window.accept(5 + 10 * WINDOW)
@@ -32,7 +32,7 @@ def test_a_jump_over_the_whole_window_forgets_nothing_that_counts() -> None:
     assert window.accept(4 + 10 * WINDOW)
 
 
-def test_the_last_two_boots_are_heard_in_any_order() -> None:
+def test_the_last_two_boots_are_accepted_in_any_order() -> None:
     guard = ReplayGuard()
 
     assert guard.accept("a", 10, 1)
@@ -58,7 +58,7 @@ def test_senders_do_not_share_windows() -> None:
     assert guard.accept("b", 1, 1)
 
 
-def test_a_sender_who_speaks_is_kept_when_the_table_is_full() -> None:
+def test_an_active_sender_is_kept_when_the_table_is_full() -> None:
     guard = ReplayGuard()
     guard.accept("a", 1, 1)
     for number in range(MAX_SENDERS - 1):

@@ -37,7 +37,7 @@ def signed(
     sender: str = "a",
     headers: dict[str, str] | None = None,
 ) -> dict[str, str]:
-    """The headers of a request as they arrive."""
+    """Return the headers of a signed request, as the server receives them."""
     credentials = Credentials(sender, 1, cluster, keyring)
     signer = Signer(credentials, BodySealer(credentials), lambda: now)
     question = OutgoingRequest(Peer(to, "", ()), "GET", target, headers or {}, b"", is_sealed=False)
@@ -61,11 +61,11 @@ def test_a_request_of_a_member_passes_and_names_its_sender(keyring: Keyring | No
     assert verifier(keyring=keyring).check("GET", TARGET, signed(keyring=keyring)) == "a"
 
 
-def test_a_name_of_any_letters_survives_the_header() -> None:
+def test_any_member_name_survives_header_encoding() -> None:
     assert verifier().check("GET", TARGET, signed(sender="knöten/1 %")) == "knöten/1 %"
 
 
-def test_a_request_works_once() -> None:
+def test_a_replayed_request_is_refused() -> None:
     headers, server = signed(), verifier()
     server.check("GET", TARGET, headers)
 
@@ -101,7 +101,7 @@ def test_a_request_under_another_key_is_refused() -> None:
         ("spegel-gossip-anything", "x"),
     ],
 )
-def test_every_header_that_counts_is_signed(name: str, value: str) -> None:
+def test_every_relevant_header_is_signed(name: str, value: str) -> None:
     headers = signed(headers={"Range": "bytes=0-"}) | {name: value}
 
     assert refusal(headers, of=verifier()) == (401, "signature")
@@ -113,7 +113,7 @@ def test_method_and_target_are_signed() -> None:
         verifier().check("DELETE", TARGET, signed())
 
 
-def test_a_range_that_was_taken_away_is_noticed() -> None:
+def test_removing_the_range_header_breaks_the_signature() -> None:
     headers = signed(headers={"Range": "bytes=0-"})
     del headers["range"]
 
@@ -125,7 +125,7 @@ def test_a_request_for_another_member_is_refused() -> None:
 
 
 @pytest.mark.parametrize("keyring", [OLD, None])
-def test_only_gossip_may_be_for_whoever_listens(keyring: Keyring | None) -> None:
+def test_only_gossip_may_omit_the_recipient(keyring: Keyring | None) -> None:
     server = verifier(keyring=keyring)
     gossip = "/gossip/push-pull"
 
@@ -140,7 +140,7 @@ def test_another_cluster_without_a_key_is_refused() -> None:
 
 
 @pytest.mark.parametrize("offset", [-2 * 86_400.0, -SKEW_WINDOW - 1, SKEW_WINDOW + 1, 2 * 86_400.0])
-def test_a_skewed_clock_is_told_the_time_under_signature(offset: float) -> None:
+def test_a_peer_with_clock_skew_receives_the_signed_time(offset: float) -> None:
     headers = signed(now=NOW + offset)
 
     with pytest.raises(RequestRefusedError) as caught:
@@ -159,7 +159,7 @@ def test_a_clock_within_the_window_passes(offset: float) -> None:
     assert verifier().check("GET", TARGET, signed(now=NOW + offset)) == "a"
 
 
-def test_a_stranger_is_not_told_the_time() -> None:
+def test_an_unauthenticated_peer_does_not_receive_the_time() -> None:
     with pytest.raises(RequestRefusedError) as caught:
         verifier().check("GET", TARGET, signed(keyring=NEW, now=0))
 
@@ -176,7 +176,7 @@ def test_a_stranger_is_not_told_the_time() -> None:
         (None, {"cluster": "other", "keyring": None}, Mismatch.CLUSTER),
     ],
 )
-def test_who_is_turned_away_is_remembered_with_the_reason(
+def test_a_rejected_peer_is_recorded_with_the_reason(
     ours: Keyring | None, theirs: dict[str, Any], mismatch: Mismatch
 ) -> None:
     credentials = Credentials("b", 1, "test", ours)
@@ -186,7 +186,7 @@ def test_who_is_turned_away_is_remembered_with_the_reason(
     assert [(one.name, one.mismatch) for one in credentials.rejected_peers.recent(60.0)] == [("a", mismatch)]
 
 
-def test_a_nonce_is_forgotten_when_its_time_is_over() -> None:
+def test_expired_nonces_are_dropped() -> None:
     nonces = NonceCache()
 
     assert nonces.accept("n", sender="a", expires_at=10.0, now=0.0) is NonceState.NEW
@@ -214,7 +214,7 @@ def test_a_replay_is_refused_however_many_requests_came_in_between() -> None:
     assert nonces.accept("later", sender="b", expires_at=61.0, now=31.0) is NonceState.NEW
 
 
-def test_a_member_that_asks_without_end_shuts_only_itself_out() -> None:
+def test_a_flooding_member_locks_out_only_itself() -> None:
     nonces = NonceCache()
     verdicts = [
         nonces.accept(str(number), sender="busy", expires_at=30.0, now=0.0) for number in range(MAX_NONCES)
@@ -231,7 +231,7 @@ def test_a_clock_that_was_set_back_does_not_leave_the_table_full_for_ever() -> N
     assert nonces.accept("n", sender="a", expires_at=40.0, now=10.0) is NonceState.NEW
 
 
-def test_a_request_that_cannot_be_remembered_is_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_is_refused_when_the_nonce_cache_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nonces_module, "MAX_NONCES", 2)
     server = verifier()
     for _ in range(2):

@@ -26,7 +26,7 @@ def test_addresses_and_boot_survive_a_restart(tmp_path: Path) -> None:
     assert again.boot == boot == NOW * 1000
 
 
-def test_each_life_has_a_higher_boot_even_if_the_clock_goes_back(tmp_path: Path) -> None:
+def test_each_run_has_a_higher_boot_even_if_the_clock_goes_back(tmp_path: Path) -> None:
     first = MemberCache(tmp_path).next_boot(NOW)
     second = MemberCache(tmp_path).next_boot(NOW - 86_400)
     third = MemberCache(tmp_path).next_boot(NOW + 1)
@@ -35,8 +35,8 @@ def test_each_life_has_a_higher_boot_even_if_the_clock_goes_back(tmp_path: Path)
     assert second == first + 1
 
 
-def test_a_boot_and_addresses_written_at_once_are_both_kept(tmp_path: Path) -> None:
-    # The loop writes boots, and a thread the addresses.
+def test_concurrent_writes_keep_both_boot_and_addresses(tmp_path: Path) -> None:
+    # The event loop saves the boot number while a thread saves the addresses.
     cache = MemberCache(tmp_path)
     boots = ((cache.save_boot, boot) for boot in range(1, 101))
     members = ((cache.save_addresses, ADDRESSES[: 1 + turn % 2]) for turn in range(100))
@@ -54,7 +54,7 @@ def test_a_boot_and_addresses_written_at_once_are_both_kept(tmp_path: Path) -> N
     assert [path.name for path in tmp_path.iterdir()] == [CACHE_FILE]
 
 
-def test_a_boot_that_was_raised_is_remembered(tmp_path: Path) -> None:
+def test_a_raised_boot_is_saved(tmp_path: Path) -> None:
     MemberCache(tmp_path).save_boot(2**50)
 
     assert MemberCache(tmp_path).next_boot(NOW) == 2**50 + 1
@@ -80,7 +80,7 @@ def test_a_boot_that_was_raised_is_remembered(tmp_path: Path) -> None:
     ],
     ids=range(14),
 )
-def test_a_damaged_file_costs_only_what_it_held(tmp_path: Path, content: bytes) -> None:
+def test_a_damaged_file_is_ignored(tmp_path: Path, content: bytes) -> None:
     (tmp_path / CACHE_FILE).write_bytes(content)
 
     cache = MemberCache(tmp_path)
@@ -90,7 +90,7 @@ def test_a_damaged_file_costs_only_what_it_held(tmp_path: Path, content: bytes) 
     assert MemberCache(tmp_path).boot == cache.boot
 
 
-def test_a_directory_that_cannot_be_written_costs_nothing_but_memory(tmp_path: Path) -> None:
+def test_an_unwritable_directory_is_not_fatal(tmp_path: Path) -> None:
     cache = MemberCache(tmp_path / "missing")
 
     assert cache.next_boot(NOW) == NOW * 1000
@@ -106,7 +106,7 @@ def test_no_half_written_file_is_left(tmp_path: Path) -> None:
     assert json.loads((tmp_path / CACHE_FILE).read_bytes())["addresses"][0] == ["10.0.0.1", 29501]
 
 
-def test_what_is_remembered_is_bounded(tmp_path: Path) -> None:
+def test_the_cache_is_bounded(tmp_path: Path) -> None:
     cache = MemberCache(tmp_path)
     cache.save_addresses([Address("10.0.0.1", port) for port in range(1, MAX_CACHED_ADDRESSES + 100)])
 

@@ -16,7 +16,9 @@ def rejected_peers(now: list[float]) -> RejectedPeers:
     return RejectedPeers(lambda: now[0])
 
 
-def test_a_stranger_is_logged_once_and_again_when_more_is_known(rejected_peers: RejectedPeers) -> None:
+def test_a_rejected_peer_is_logged_again_only_for_a_more_specific_reason(
+    rejected_peers: RejectedPeers,
+) -> None:
     with capture_logs() as lines:
         for mismatch in (Mismatch.KEY_OR_CLUSTER, Mismatch.KEY, Mismatch.KEY_OR_CLUSTER, Mismatch.KEY):
             rejected_peers.record("node-b", mismatch)
