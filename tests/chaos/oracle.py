@@ -1,6 +1,7 @@
-"""A pull ends as it would without a mirror, or succeeds where the registry is down. No I/O.
+"""Decides which outcomes a pull may have. This module does no I/O.
 
-An outcome is an image ID, or `FAILED`. Times are seconds since the start of the run.
+A pull must end as it would without a mirror, except that it can succeed while the registry is down. An
+outcome is an image ID or `FAILED`. Times are seconds since the start of the run.
 """
 
 from dataclasses import dataclass, field
@@ -17,7 +18,7 @@ SETTLE_TIME = 5.0
 """Seconds until all nodes know of a new holder, or of a node's return."""
 
 PROBE_MEMORY = 8.0
-"""Seconds for which a mirror may still take the registry for down after a probe timed out."""
+"""Seconds for which a mirror may still consider the registry down after a probe timed out."""
 
 MAX_STALL = 20.0
 MIN_REQUIRED_SHARE = 0.5

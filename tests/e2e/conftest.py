@@ -1,4 +1,4 @@
-"""One lab for all cases of a file and a containerd version, and a clean start for each case."""
+"""Shares one lab per test file and containerd version, and resets it before each test."""
 
 from collections.abc import Generator, Iterator, Sequence
 from pathlib import Path
@@ -26,10 +26,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def _versions(module, wanted: str) -> Sequence[str]:
-    """The versions that a file runs on.
+    """Return the containerd versions to run a test file on.
 
-    A file says with CONTAINERD_VERSIONS where its cases can fail, and with SINCE which version they need. The
-    newest one is usual. Whoever names versions gets those, whatever is usual.
+    A file lists its relevant versions in CONTAINERD_VERSIONS, and its minimum version in SINCE. The default
+    is the newest version. Versions given on the command line take precedence.
     """
     usual = getattr(module, "CONTAINERD_VERSIONS", (NEWEST,))
     if wanted == "usual":
@@ -46,7 +46,7 @@ def _numbers(version: str) -> tuple[int, ...]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    # Where a containerd has one way to pull, the case of the other way does not exist: it is not "skipped".
+    # Remove cases for a pull method that this containerd lacks, instead of reporting them as skipped.
     gone = [item for item in items if item.get_closest_marker("two_ways") and not _has_two_ways(item)]
     wanted = config.getoption("--containerd")
     if wanted not in {"usual", "all"} and OLDEST not in wanted.split(","):
@@ -61,7 +61,7 @@ def _is_ours(item: pytest.Item) -> bool:
 
 
 def _has_version(item: pytest.Item) -> bool:
-    # What needs no containerd, or any, goes with the oldest.
+    # Tests that do not depend on the containerd version run with the oldest one.
     return isinstance(item, pytest.Function) and "containerd_version" in getattr(item, "fixturenames", ())
 
 
@@ -98,11 +98,11 @@ def shared_lab(containerd_version: str, request: pytest.FixtureRequest) -> Itera
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
-    """The file's lab with a running registry, running containerds, no faults, and none of our processes."""
+    """The file's lab, with the registry and containerds running, no faults and no mirrors."""
     shared_lab.reset()
     yield shared_lab
     shared_lab.end_nodes()
-    # Whatever the case was about, nobody may have asked for an API server.
+    # No test may contact the Kubernetes API server.
     assert shared_lab.network.packets_to_api_server() == 0
 
 

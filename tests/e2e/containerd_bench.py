@@ -1,4 +1,4 @@
-"""The hands of the store conformance suite on a real containerd."""
+"""Adapts the store conformance suite to a real containerd."""
 
 import io
 import json
@@ -30,7 +30,7 @@ CREDENTIALS = struct.Struct("3i")  # struct ucred: unix(7)
 
 
 def config_of(containerd: Containerd, directory: Path) -> ContainerdConfig:
-    """A store's configuration; its socket is a link of its own, which can go while ctr's stays."""
+    """Return a store configuration whose socket is a link, which can be removed without affecting ctr."""
     link = directory / "containerd.sock"
     link.symlink_to(containerd.socket)
     return ContainerdConfig(
@@ -59,7 +59,7 @@ async def ctr(
 
 
 def write_archive(path: Path, artifact: images.Artifact, name: str) -> None:
-    """Write an OCI archive that `ctr images import` takes under that name."""
+    """Write an OCI archive that `ctr images import` imports as `name`."""
     root = artifact.root.descriptor(annotations={"io.containerd.image.name": name})
     files = {
         "oci-layout": b'{"imageLayoutVersion": "1.0.0"}',
@@ -76,7 +76,7 @@ def write_archive(path: Path, artifact: images.Artifact, name: str) -> None:
 
 @dataclass
 class CtrIngest:
-    """`ctr content ingest`, fed by hand."""
+    """A `ctr content ingest` process whose input the test supplies."""
 
     process: subprocess.Popen[bytes]
     config: ContainerdConfig
@@ -103,8 +103,8 @@ class CtrIngest:
     async def abort(self) -> None:
         await self.keep()
         service = ContainerdService(self.config)
-        # containerd goes on closing the writer of a client that died, into the directory that it is
-        # to remove ("directory not empty", seen on 2.2.6): the next attempt finds it at rest.
+        # containerd may still be closing a dead client's writer, which writes to the directory being removed
+        # ("directory not empty", seen on 2.2.6). A retry then succeeds.
         for _ in range(ABORT_ATTEMPTS):
             with suppress(ContentStoreUnavailableError):
                 await trio.to_thread.run_sync(service.abort, self.ref)
@@ -116,7 +116,7 @@ class CtrIngest:
 
 @dataclass
 class ContainerdBench:
-    """A store over a containerd of the lab."""
+    """A store that is backed by one of the lab's containerds."""
 
     containerd: Containerd
     seed: int
@@ -147,8 +147,8 @@ class ContainerdBench:
 
     async def remove_blob(self, digest: Digest) -> None:
         await ctr(self.containerd, "content", "rm", str(digest))
-        # containerd unlinks the file when it next collects; `images rm --sync` of a throw-away
-        # image is the way to make it do so now.
+        # containerd unlinks the file at its next garbage collection. Running `images rm --sync` on a
+        # throwaway image triggers one now.
         await self.collect()
 
     async def collect(self) -> None:
@@ -174,12 +174,12 @@ class ContainerdBench:
         await self.witness.until(lambda: not self.store.availability().is_connected)
 
     async def regain(self) -> None:
-        # From this thread: a child of the lab dies with the thread that started it.
+        # Start containerd from this thread, because a lab process dies with the thread that started it.
         self.containerd.begin_start()
         await trio.to_thread.run_sync(self.containerd.wait_ready)
 
     async def hide_socket(self) -> None:
-        """Let the store lose a containerd that goes on running for everybody else."""
+        """Disconnect the store from containerd, which keeps running for other clients."""
         self.config.address.unlink()
         await self.lose()
         await self.regain()
@@ -188,7 +188,7 @@ class ContainerdBench:
         self.config.address.symlink_to(self.containerd.socket)
 
     def pid(self) -> int:
-        """The process at the other end of the socket."""
+        """The ID of the process at the other end of the socket."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(str(self.containerd.socket))
             credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)

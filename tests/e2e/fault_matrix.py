@@ -1,6 +1,6 @@
-"""What can happen to a source, a mirror or a disk in the middle of a pull, and what the pull made of it.
+"""Injects faults into a source, a mirror or a disk during a pull, and records the outcome.
 
-The tests assert the results and where the bytes came from; `benchmarks/faults.py` bars the pauses.
+The tests check the result and the source of the bytes. `benchmarks/faults.py` checks the length of stalls.
 """
 
 import os
@@ -17,21 +17,21 @@ from lab.process import Process, wait_until
 
 LAYER_SIZE = 40 * images.MIB
 MEGABITS = 100.0
-"""At which the layer takes three to four seconds, so that there is a middle."""
+"""A link speed at which the layer takes three to four seconds, which leaves time to inject a fault."""
 
 MIDDLE = 8 * images.MIB
 SAMPLE_INTERVAL = 0.01
 TRICKLE_RATE = 1_000
-"""Bytes a second."""
+"""The rate of a very slow source, in bytes per second."""
 
 
 @dataclass(frozen=True)
 class Scene:
-    """A pull in its middle."""
+    """A pull in progress."""
 
     lab: Lab
     source: Node
-    """Who sends at this moment."""
+    """The node that is currently sending the layer."""
 
     puller: Node
     layer: str
@@ -39,33 +39,33 @@ class Scene:
 
 @dataclass(frozen=True)
 class Fault:
-    """One thing that happens in the middle of a pull."""
+    """A fault to inject during a pull."""
 
     name: str
     inflict: Callable[[Scene], None]
     holders: int = 2
     has_registry: bool = False
-    """Whether upstream is there meanwhile."""
+    """Whether the upstream registry is running during the pull."""
 
     needs_upstream: bool = False
-    """Whether the rest can only come from there."""
+    """Whether the rest of the layer can only come from the upstream registry."""
 
     is_from_the_start: bool = False
-    """Whether it is so before the pull begins; whoever holds the layer may then be the one concerned."""
+    """Whether the fault is injected before the pull starts. It may then affect any holder of the layer."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of the pull."""
+    """The result of a pull."""
 
     succeeded: bool
     log: str
     peer_bytes: int
-    """Of blobs, from the mirror's own count."""
+    """Blob bytes received from peers, according to the mirror's metrics."""
 
     upstream_bytes: int
     longest_pause: float
-    """Seconds without growth of the puller's ingests, from the fault to the last byte."""
+    """The longest time in seconds without download progress, between the fault and the last byte."""
 
     seconds: float
 
@@ -140,7 +140,7 @@ FAULTS: Sequence[Fault] = (
 
 
 def play(lab: Lab, fault: Fault, *, seed: int, local: bool = False) -> Outcome:
-    """Pull a layer from the holders, let the fault happen in the middle of it, and see it to its end."""
+    """Pull a layer from its holders, inject the fault partway through, and wait for the pull to end."""
     puller = lab.nodes[-1]
     holders = lab.nodes[: fault.holders]
     image = images.image(seed, [LAYER_SIZE])
@@ -151,7 +151,7 @@ def play(lab: Lab, fault: Fault, *, seed: int, local: bool = False) -> Outcome:
         node.containerd.pull(reference)
         puller.wait_holders(layer, node.name)
         puller.wait_holders(reference, node.name)
-    # Every owner knows them all, whichever the puller turns to.
+    # Wait until every ring owner knows all holders, because the puller may query any owner.
     puller.wait_settled()
     if not fault.has_registry:
         lab.registry.stop()
@@ -178,7 +178,7 @@ def play(lab: Lab, fault: Fault, *, seed: int, local: bool = False) -> Outcome:
 
 
 def peer_bytes(node: Node) -> int:
-    """Bytes that a node's mirror received from peers; 0 where it is gone."""
+    """Return the bytes that a node's mirror received from peers, or 0 if the mirror is not running."""
     try:
         return int(node.metrics().get("spegel_gossip_transfer_bytes_total", 0))
     except OSError:
@@ -205,7 +205,7 @@ class Growth:
         self._thread.join()
 
     def wait_for(self, size: int, pull: Process) -> None:
-        """Wait until so many bytes have arrived."""
+        """Wait until `size` bytes have arrived."""
         wait_until(
             lambda: self._most >= size,
             what=f"{size} bytes of the layer at node {self._node.name}",
@@ -214,7 +214,7 @@ class Growth:
         )
 
     def begin(self) -> None:
-        """Count pauses from here on."""
+        """Start measuring stalls."""
         self.longest_pause = 0.0
 
     def _watch(self) -> None:

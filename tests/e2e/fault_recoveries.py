@@ -1,6 +1,7 @@
-"""Faults that cost a pull, and the next pull: a holder's disk that lies, and a puller's disk that is full.
+"""Recovery from faults that fail a pull: a corrupt blob on a holder, and a full disk on the puller.
 
-Nobody can save the first pull. What counts is that it is the only one, and where the next finds its bytes.
+The first pull cannot be saved. These scenarios check that the next pull succeeds, and where its bytes come
+from.
 """
 
 import time
@@ -26,16 +27,16 @@ NO_SPACE = "no space left on device"
 
 @dataclass(frozen=True)
 class Recovery:
-    """What became of the two pulls."""
+    """The results of the failed pull and the following pull."""
 
     first_error: str
-    """What containerd said of the first; empty if it succeeded after all."""
+    """containerd's error for the first pull, or empty if that pull succeeded."""
 
     next: Outcome
 
 
 def corrupt(node: Node, digest: str, *, at: int) -> None:
-    """Change one byte of a blob on disk, behind containerd's back."""
+    """Change one byte of a blob on disk, without containerd's knowledge."""
     with node.containerd.blob_path(digest).open("r+b") as file:
         file.seek(at)
         byte = file.read(1)
@@ -44,7 +45,7 @@ def corrupt(node: Node, digest: str, *, at: int) -> None:
 
 
 def error_of_pull(node: Node, reference: str, *, local: bool = False) -> str:
-    """Pull, and return what containerd said if it failed."""
+    """Pull an image, and return containerd's error if the pull failed."""
     try:
         node.containerd.pull(reference, local=local)
     except CommandError as error:
@@ -53,7 +54,7 @@ def error_of_pull(node: Node, reference: str, *, local: bool = False) -> str:
 
 
 def wait_judged(node: Node) -> None:
-    """Wait until a node has found a blob wrong."""
+    """Wait until a node has detected a corrupt blob."""
     wait_until(
         lambda: node.metrics().get(WRONG_BLOBS, 0) >= 1,
         what=f"node {node.name} to find the blob wrong",
@@ -62,7 +63,7 @@ def wait_judged(node: Node) -> None:
 
 
 def upstream_only(lab: Lab) -> Path:
-    """A hosts directory by which containerd asks upstream alone."""
+    """Return a hosts directory that makes containerd use only the upstream registry."""
     directory = lab.directory / "upstream-only"
     (directory / HOST).mkdir(parents=True, exist_ok=True)
     url = lab.registry.url
@@ -72,7 +73,7 @@ def upstream_only(lab: Lab) -> Path:
 
 
 def observed_pull(lab: Lab, node: Node, reference: str, image: images.Artifact, *, local: bool) -> Outcome:
-    """Pull, and say where the bytes came from and how long it paused."""
+    """Pull an image, and return where its bytes came from and how long the pull stalled."""
     before, began = peer_bytes(node), time.monotonic()
     pull = node.containerd.begin_pull(reference, log=lab.directory / "pull.log", local=local)
     with Growth(node) as growth:
@@ -90,7 +91,7 @@ def observed_pull(lab: Lab, node: Node, reference: str, image: images.Artifact, 
 
 
 def lying_disk(lab: Lab, *, seed: int, local: bool) -> Recovery:
-    """The only holder sends wrong bytes; by the next pull there is another, and no registry."""
+    """Pull from a holder with a corrupt blob, then pull again with a second holder and no registry."""
     a, b, c = lab.nodes
     image = images.image(seed, [LAYER_SIZE])
     layer = image.blobs[1].digest
@@ -110,7 +111,7 @@ def lying_disk(lab: Lab, *, seed: int, local: bool) -> Recovery:
 
 
 def full_disk(lab: Lab, *, seed: int, local: bool) -> Recovery:
-    """The puller's disk is too small; by the next pull somebody made room."""
+    """Pull onto a disk that is too small, then enlarge the disk and pull again."""
     a, _, c = lab.nodes
     image = images.image(seed, [LAYER_SIZE])
     reference = lab.registry.push(image, f"faults/full{seed}", "v1")
@@ -132,9 +133,9 @@ RECOVERIES: Mapping[str, Callable[..., Recovery]] = {"wrong bytes": lying_disk, 
 
 
 class SmallDisk:
-    """Puts a containerd's content on a disk of its own that is too small, for the length of a block.
+    """A context manager that puts a containerd's content on a disk that is too small.
 
-    The containerd begins from nothing, within and afterwards; our process is to be started within.
+    containerd starts empty both on entry and on exit. Start the mirror inside the block.
     """
 
     def __init__(self, containerd: Containerd) -> None:
@@ -155,5 +156,5 @@ class SmallDisk:
         self._containerd.start()
 
     def grow(self) -> None:
-        """Make room on it."""
+        """Enlarge the disk."""
         run("mount", "-o", f"remount,size={ENOUGH_MIB}m", self._path)

@@ -1,4 +1,4 @@
-"""Opens a store in this process's own mount namespace and prints what it makes of an image, as JSON."""
+"""Opens a store in this process's mount namespace, and prints its view of an image as JSON."""
 
 import hashlib
 import json

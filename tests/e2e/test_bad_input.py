@@ -1,4 +1,4 @@
-"""Garbage on either port, a wrong key, a wrong cluster: dropped, counted, nothing else."""
+"""Garbage, and traffic with a wrong key or cluster name, is dropped and counted without other effects."""
 
 import random
 import socket
@@ -42,7 +42,7 @@ def pair(lab: Lab) -> Iterator[tuple[Node, Node]]:
     a, b = lab.nodes[:2]
     lab.start_nodes(nodes=[a, b])
     yield a, b
-    # Nothing that happened may have moved either of them.
+    # The bad input must not have affected either node.
     for node in (a, b):
         node.wait_ready()
         node.wait_members("a", "b")
@@ -73,7 +73,7 @@ def test_garbage_datagrams_are_dropped_and_counted(lab: Lab, pair: tuple[Node, N
     assert a.log.stat().st_size - logged < 100_000
 
 
-def test_replayed_and_bent_datagrams_of_a_member_are_dropped(lab: Lab, pair: tuple[Node, Node]) -> None:
+def test_replayed_and_tampered_datagrams_are_dropped(lab: Lab, pair: tuple[Node, Node]) -> None:
     a, b = pair
     recorded = list(datagrams_between(a, b, 12))
     before = counted(b, DROPPED_DATAGRAMS)
@@ -125,7 +125,7 @@ def test_garbage_connections_are_answered_with_a_refusal_or_closed(
         with suppress(BrokenPipeError, ConnectionResetError):
             link.sendall(GARBAGE_REQUESTS[number % len(GARBAGE_REQUESTS)])
         links.append(link)
-    # Half of them stay, silent and open, while the pair proves that it works.
+    # Half of the connections stay open and idle while the two nodes are checked.
     answers = [answer_of(link) for link in links[: CONNECTIONS // 2]]
     if port == PEER_PORT:
         assert all(b" 2" not in answer[:12] for answer in answers)

@@ -1,4 +1,4 @@
-"""The peer port open for one protocol alone, as security groups and tunnels leave it."""
+"""The peer port is open for only one protocol, as often happens with security groups and tunnels."""
 
 import pytest
 
@@ -15,9 +15,7 @@ def blocked(node: Node, name: str) -> str:
 @pytest.mark.parametrize(
     ("above", "said"), [(0, "connection fails"), (1000, "large ones are lost")], ids=["closed", "mtu"]
 )
-def test_a_node_that_answers_udp_and_not_tcp_is_named_until_its_port_opens(
-    lab: Lab, above: int, said: str
-) -> None:
+def test_a_node_with_blocked_tcp_is_reported_until_its_port_opens(lab: Lab, above: int, said: str) -> None:
     lab.start_nodes()
     a, b, c = lab.nodes
     b.namespace.close_port(PEER_PORT, "tcp", above=above)

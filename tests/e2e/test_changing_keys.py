@@ -1,4 +1,4 @@
-"""Real nodes go from plaintext to sealed and back, and change their key, while images are pulled."""
+"""Real nodes enable and disable encryption, and rotate their key, while images are pulled."""
 
 import json
 import shutil
@@ -20,7 +20,7 @@ BOTH = (*PLAIN, *SEALED)
 
 
 def start(node: Node, flags: tuple[str, ...]) -> None:
-    """Start it with these flags; the key's stands for a file that this node alone has and may write."""
+    """Start a node with these flags. The key flag is given the node's own writable key file."""
     key = node.directory / KEY
     node.start(*(f"--cluster-key-file={key}" if flag == KEY else flag for flag in flags), with_key=False)
 
@@ -48,14 +48,14 @@ def see_each_other(lab: Lab) -> None:
 
 
 class Pulls:
-    """Images that go from the registry to one node and from there, with the registry gone, to the next."""
+    """Pulls each image from the registry to one node, then to the next node with the registry stopped."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
         self._numbers = count()
 
     def pull(self) -> None:
-        """One more image takes that way; whose turn it is changes."""
+        """Pull one more image, using the next pair of nodes."""
         lab, number = self._lab, next(self._numbers)
         image = images.image(7_000 + number, [200_000])
         giver, taker = (lab.nodes[(number + step) % len(lab.nodes)] for step in range(2))
@@ -86,7 +86,7 @@ def test_a_roll_out_between_plaintext_and_sealed_interrupts_nothing(
         for node in lab.nodes:
             assert node.stop() == 0
             start(node, stage)
-            # Who reads from whom goes round, so nodes of either stage read from the other.
+            # The pairs rotate, so updated and not yet updated nodes each pull from the other.
             see_each_other(lab)
             pulls.pull()
 
@@ -94,7 +94,7 @@ def test_a_roll_out_between_plaintext_and_sealed_interrupts_nothing(
 def test_a_key_is_replaced_by_command_while_images_are_pulled(lab: Lab) -> None:
     hand_out_keys(lab)
     pulls = Pulls(lab)
-    # What other tests of this file did to the nodes is in the logs too.
+    # Skip the log lines from earlier tests in this file.
     begins = {node: node.log.stat().st_size if node.log.exists() else 0 for node in lab.nodes}
     start_all(lab, SEALED)
     [old] = keys(lab.nodes[0])

@@ -63,7 +63,7 @@ def blobs_of(layout: Path) -> set[str]:
     return {f"sha256:{path.name}" for path in (layout / "blobs" / "sha256").iterdir()}
 
 
-def test_what_is_pulled_and_pushed_is_what_was_there(registry: LoopbackRegistry, tmp_path: Path) -> None:
+def test_pull_and_push_preserve_the_image(registry: LoopbackRegistry, tmp_path: Path) -> None:
     layout = tmp_path / "images"
     reference = registry.push(IMAGE, "team/app", "v1")
 
@@ -75,7 +75,7 @@ def test_what_is_pulled_and_pushed_is_what_was_there(registry: LoopbackRegistry,
     assert pulled["digest"] == pushed["digest"] == IMAGE.root.digest
     assert (pulled["bytes"], pulled["sources"]) == (total, {registry.host: total})
     assert blobs_of(layout) == IMAGE.digests
-    # The registry has the blobs in another repository: it is told so, and nothing is sent.
+    # The registry has the blobs in another repository, so they are mounted and not uploaded.
     assert {blob["outcome"] for blob in pushed["blobs"] if blob["role"] != "manifest"} == {"mounted"}
     assert again["bytes"] == 0
 
@@ -115,7 +115,7 @@ def test_we_read_skopeos_layout(registry: LoopbackRegistry, tmp_path: Path) -> N
     assert raw.encode() == b"".join(INDEX.root.chunks())
 
 
-def test_what_we_serve_skopeo_and_we_can_pull(registry: LoopbackRegistry, tmp_path: Path) -> None:
+def test_skopeo_and_our_client_can_pull_from_serve(registry: LoopbackRegistry, tmp_path: Path) -> None:
     layout = tmp_path / "images"
     ours("pull", registry.push(INDEX, "team/app", "v1"), "--all-platforms", "--layout", layout)
     ours("pull", registry.push(IMAGE, "team/other", "v1"), "--layout", layout)
@@ -199,7 +199,7 @@ def test_an_archive_is_pushed_from_a_pipe(registry: LoopbackRegistry, tmp_path: 
     assert pushed.stdout.startswith(f"{registry.host}/from/pipe@sha256:")
 
 
-def test_a_layer_that_the_registry_lacks_is_fetched_from_where_it_lies(tmp_path: Path) -> None:
+def test_a_foreign_layer_is_fetched_from_its_url(tmp_path: Path) -> None:
     config, layer, base = images.image(49, [0, 200_000]).blobs
     (tmp_path / "www").mkdir()
     (tmp_path / "www" / "base.tar").write_bytes(b"".join(base.chunks()))
@@ -229,12 +229,10 @@ def test_a_layer_that_the_registry_lacks_is_fetched_from_where_it_lies(tmp_path:
         ours("push", tmp_path / "images", f"{registry.host}/windows/copy:v1")
 
 
-def test_a_project_of_a_mirror_is_a_part_of_its_repositories(
-    registry: LoopbackRegistry, tmp_path: Path
-) -> None:
+def test_a_mirror_path_is_prefixed_to_repository_names(registry: LoopbackRegistry, tmp_path: Path) -> None:
     registry.push(IMAGE, "hub/library/app", "v1")
 
-    # Nobody listens where the image is from.
+    # The image's own registry is not running.
     mirror = ("--mirror", f"http://{registry.host}/hub")
     pulled = json.loads(
         ours("pull", "127.0.0.1:1/library/app:v1", *mirror, "--layout", tmp_path / "images", "--json").stdout
@@ -243,7 +241,7 @@ def test_a_project_of_a_mirror_is_a_part_of_its_repositories(
     assert pulled["sources"].keys() == {registry.host}
 
 
-def test_an_image_from_before_2016_is_called_that(tmp_path: Path) -> None:
+def test_a_schema_1_image_is_reported_as_such(tmp_path: Path) -> None:
     config, *layers = IMAGE.blobs
     document = json.loads(b"".join(config.chunks())) | {"history": [{"created_by": "x"}] * len(layers)}
     config = images.Blob.of(config.media_type, json.dumps(document).encode())
@@ -296,7 +294,7 @@ def test_a_signature_is_listed_for_verifiers(registry: LoopbackRegistry, tmp_pat
     assert [entry["digest"] for entry in index["manifests"]] == [root.digest]
 
 
-def test_names_in_a_layout_do_not_steer_the_terminal(tmp_path: Path) -> None:
+def test_names_in_a_layout_cannot_inject_terminal_escapes(tmp_path: Path) -> None:
     names = ("\x1b]0;owned\x07app:v1", "\x9b31mred", "\u202etxt")
     layout = tmp_path / "images"
     layout.mkdir()
@@ -321,7 +319,7 @@ def test_names_in_a_layout_do_not_steer_the_terminal(tmp_path: Path) -> None:
     assert not {"\x1b", "\x07", "\x9b", "\u202e"} & set(shown)
 
 
-def test_a_login_opens_a_registry_and_a_wrong_one_does_not(tmp_path: Path) -> None:
+def test_a_private_registry_requires_the_correct_login(tmp_path: Path) -> None:
     users = tmp_path / "users"
     users.write_text(HTPASSWD_ANN + "\n")
     auth = f"auth: {{htpasswd: {{realm: lab, path: '{users}'}}}}"
@@ -349,7 +347,7 @@ def test_a_login_opens_a_registry_and_a_wrong_one_does_not(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_an_interrupted_pull_says_so_and_is_gone_on_with(
+def test_an_interrupted_pull_is_reported_and_resumed(
     registry: LoopbackRegistry, tmp_path: Path, number: signal.Signals, code: int
 ) -> None:
     layout, log = tmp_path / "images", tmp_path / "pull.log"
@@ -406,7 +404,9 @@ def test_two_pulls_of_one_image_share_the_work(registry: LoopbackRegistry, tmp_p
         (("serve", "/missing", "--listen", "here"), 2, "--listen"),
     ],
 )
-def test_a_failure_is_a_sentence(tmp_path: Path, arguments: tuple[str, ...], code: int, words: str) -> None:
+def test_a_failure_prints_a_one_sentence_error(
+    tmp_path: Path, arguments: tuple[str, ...], code: int, words: str
+) -> None:
     more = ("--layout", tmp_path / "images") if arguments[0] == "pull" else ()
 
     done = ours(*arguments, *more, code=code)

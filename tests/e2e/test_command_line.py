@@ -50,7 +50,7 @@ def test_a_shell_completes_commands_and_flags() -> None:
 
 
 @pytest.mark.parametrize("command", [("members",), ("ring",), ("holders", "nginx"), ("status",)])
-def test_each_is_readable_too_and_says_what_to_do_without_a_node(
+def test_commands_print_readable_output_and_explain_a_missing_node(
     running_lab: Lab, command: tuple[str, ...]
 ) -> None:
     (a, *_) = running_lab.nodes

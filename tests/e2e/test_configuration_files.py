@@ -1,4 +1,4 @@
-"""What we make of containerd's configuration files is what containerd itself makes of them."""
+"""The mirror interprets containerd's configuration files in the same way as containerd."""
 
 import itertools
 import tomllib
@@ -34,9 +34,7 @@ IMPORTS = {
 }
 
 
-def test_the_directory_that_is_read_is_the_one_that_containerd_makes_of_its_files(
-    containerd_version: str, tmp_path: Path
-) -> None:
+def test_the_detected_hosts_directory_matches_containerds(containerd_version: str, tmp_path: Path) -> None:
     try:
         build = containerd_build(containerd_version)
     except ContainerdMissingError as error:

@@ -1,4 +1,4 @@
-"""containerd with the configuration that it ships: who asks the mirror, and the line that `doctor` names."""
+"""Checks whether containerd's default configurations use the mirror, and that `doctor`'s remedies work."""
 
 import itertools
 import re
@@ -23,12 +23,12 @@ NODES = 1
 OLD, NEW = 'plugins."io.containerd.grpc.v1.cri"', 'plugins."io.containerd.cri.v1.images"'
 
 LINE = re.compile(r'(\w+ = (?:"[^"]*"|\w+)) under (\[[^]]+\]) in ([^\s,;]+)')
-"""How a remedy names a line: `set KEY = VALUE under [TABLE] in FILE`."""
+"""Matches the setting in a remedy: `set KEY = VALUE under [TABLE] in FILE`."""
 
 
 @pytest.fixture
 def node(lab: Lab) -> Iterator[Node]:
-    """A node whose containerd is told nothing of registries, and reaches one by plain HTTP."""
+    """A node whose containerd has no registry configuration, and reaches the registry over plain HTTP."""
     (node,) = lab.nodes
     config = node.directory / "local-registry.yml"
     text = (lab.directory / "registry.yml").read_text()
@@ -73,7 +73,7 @@ def asked(node: Node) -> float:
 
 
 def finding(node: Node, level: str, check: str = "hosts-read") -> dict[str, str]:
-    """Wait until a check says so, and return it."""
+    """Wait until a check reports this level, and return the finding."""
 
     def found() -> list[dict[str, str]]:
         findings = node.admin("/findings")["findings"]
@@ -94,13 +94,13 @@ def follow(node: Node, remedy: str) -> None:
 
 
 def told_by(node: Node, *command: str) -> str:
-    """Run a command where no node of ours runs, and return all that it says."""
+    """Run a command while the mirror is not running, and return all its output."""
     flags = [f"--hosts-dir={node.directory / 'own'}", f"--containerd-address={node.containerd.socket}"]
     done = subprocess.run([str(PROGRAM), *command, *flags], capture_output=True, text=True, check=False)
     return done.stdout + done.stderr
 
 
-def test_a_containerd_as_it_ships_passes_the_mirror_by_until_the_line_that_doctor_names_is_there(
+def test_a_default_containerd_bypasses_the_mirror_until_doctors_remedy_is_applied(
     lab: Lab, node: Node
 ) -> None:
     own = str(node.directory / "own")
@@ -117,9 +117,7 @@ def test_a_containerd_as_it_ships_passes_the_mirror_by_until_the_line_that_docto
     assert pull(lab, node, 902)
 
 
-def test_a_list_of_directories_is_read_once_the_lines_that_doctor_names_are_there(
-    lab: Lab, node: Node
-) -> None:
+def test_a_list_of_directories_is_read_once_doctors_remedy_is_applied(lab: Lab, node: Node) -> None:
     both = f"{node.directory / 'own'}:{node.directory / 'other'}"
     node.containerd.config_path = both
     start(node, both)
@@ -153,15 +151,13 @@ def test_hosts_write_warns_before_a_config_path_would_take_the_node_out_of_its_c
         assert f"first move registry.{setting} from" in told
         assert "makes the node NotReady" in told
 
-    # Who does it all the same is told what it was.
+    # If the operator ignores the warning, the cause is still reported.
     node.containerd.more_config += f'[{plugin}.registry]\n  config_path = "{node.directory / "own"}"\n'
     restart_containerd(node)
     assert "runs without its CRI plugin" in told_by(node, "hosts", "write")
 
 
-def test_the_table_of_an_old_file_that_hides_the_new_one_is_the_one_that_doctor_names(
-    lab: Lab, node: Node
-) -> None:
+def test_doctor_names_the_legacy_table_that_overrides_the_new_one(lab: Lab, node: Node) -> None:
     own = node.directory / "own"
     node.containerd.config_version = 2
     node.containerd.more_config = f'[{OLD}.registry.headers]\n  x-lab = ["1"]\n'
@@ -178,9 +174,7 @@ def test_the_table_of_an_old_file_that_hides_the_new_one_is_the_one_that_doctor_
     assert pull(lab, node, 906)
 
 
-def test_a_mirror_that_containerd_cannot_reach_is_named_once_images_came_past_it(
-    lab: Lab, node: Node
-) -> None:
+def test_an_unreachable_mirror_is_reported_once_pulls_bypass_it(lab: Lab, node: Node) -> None:
     node.containerd.config_path = str(node.directory / "own")
     restart_containerd(node)
     node.start("--write-hosts", f"--hosts-dir={node.containerd.config_path}", "--mirror-address=127.0.0.1:1")
@@ -188,16 +182,14 @@ def test_a_mirror_that_containerd_cannot_reach_is_named_once_images_came_past_it
     numbers = itertools.count(910)
 
     def is_named() -> bool:
-        # The first ones may have begun before the node did, and do not count.
+        # The first pulls do not count, because they may have begun before the node started.
         assert not pull(lab, node, next(numbers))
         return any("without any request" in one["summary"] for one in node.admin("/findings")["findings"])
 
     wait_until(is_named, what="the images to be noticed", logs=[node.log])
 
 
-def test_a_containerd_that_throws_layers_away_is_named_with_the_line_that_keeps_them(
-    lab: Lab, node: Node
-) -> None:
+def test_discarded_layers_are_reported_with_the_setting_that_keeps_them(lab: Lab, node: Node) -> None:
     table = f"{OLD}.containerd" if lab.build.version.startswith("1.") else NEW
     node.containerd.config_path = str(node.directory / "own")
     node.containerd.more_config = f"[{table}]\n  discard_unpacked_layers = true\n"

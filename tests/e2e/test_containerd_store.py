@@ -46,8 +46,8 @@ async def bench(
     bench = ContainerdBench(
         containerd, crc32(request.node.name.encode()), tmp_path, config_of(containerd, tmp_path)
     )
-    # containerd collects 0.1 s after its start, unless it has collected by then; what a test
-    # ingests without a lease must not be what it finds.
+    # containerd collects garbage 0.1 s after it starts, unless it has already done so. Collect now, so that
+    # content which a test ingests without a lease is not deleted.
     await bench.collect()
     nursery.start_soon(bench.store.run, bench.witness.emit)
     await bench.witness.until(lambda: bench.store.availability().is_connected)
@@ -56,7 +56,7 @@ async def bench(
 
 
 class TestContainerdStore(StoreConformance):
-    """containerd's content as a store, by the promises of the port."""
+    """Runs the store conformance tests on containerd's content store."""
 
 
 def named(bench: ContainerdBench, what: str) -> TagName:
@@ -100,7 +100,7 @@ async def test_a_pull_in_progress_is_a_partial_that_can_be_tailed(
     assert len(offsets) >= 4
 
 
-async def test_what_changed_out_of_sight_is_found_on_return(bench: ContainerdBench) -> None:
+async def test_changes_made_while_disconnected_are_found_on_reconnect(bench: ContainerdBench) -> None:
     witness = bench.witness
     kept, gone, late = (named(bench, what) for what in ("kept", "gone", "late"))
     await bench.put_image(images.image(bench.seed), kept)
@@ -111,7 +111,7 @@ async def test_what_changed_out_of_sight_is_found_on_return(bench: ContainerdBen
     await witness.until(lambda: "does not exist" in bench.store.availability().reason)
     await bench.remove_image(gone)
     await bench.put_image(images.image(bench.seed + 2), late)
-    # What vanishes is seen on disk; what is new is nobody's before containerd says whose.
+    # Deletions are visible on disk. New content is ignored until containerd reports its namespace.
     await witness.until(lambda: gone not in witness.tags)
     assert {kept, late} & witness.tags.keys() == {kept}
 
@@ -122,7 +122,7 @@ async def test_what_changed_out_of_sight_is_found_on_return(bench: ContainerdBen
     assert witness.blobs == bench.store.blobs()
 
 
-async def test_a_containerd_that_hangs_is_noticed_and_served_without(bench: ContainerdBench) -> None:
+async def test_a_hung_containerd_is_detected_and_content_is_still_served(bench: ContainerdBench) -> None:
     artifact = images.image(bench.seed)
     await bench.put_image(artifact, named(bench, "held"))
     await bench.witness.until(lambda: named(bench, "held") in bench.witness.tags)
@@ -139,7 +139,7 @@ async def test_a_containerd_that_hangs_is_noticed_and_served_without(bench: Cont
     await bench.witness.until(lambda: bench.store.availability().is_connected)
 
 
-async def test_a_blob_that_left_the_disk_alone_is_withdrawn_when_it_is_asked_for(
+async def test_a_blob_lost_on_disk_is_withdrawn_when_requested(
     bench: ContainerdBench,
 ) -> None:
     artifact = images.image(bench.seed)
@@ -147,7 +147,7 @@ async def test_a_blob_that_left_the_disk_alone_is_withdrawn_when_it_is_asked_for
     await bench.put_image(artifact, named(bench, "damaged"))
     await bench.witness.until(lambda: named(bench, "damaged") in bench.witness.tags)
 
-    # Cut, not removed: no file has come or gone, so only serving it can tell.
+    # Truncating the file creates and removes nothing, so the damage is found only when serving it.
     os.truncate(bench.containerd.blob_path(str(layer)), 10)
 
     with pytest.raises(ContentNotFoundError):
@@ -157,7 +157,7 @@ async def test_a_blob_that_left_the_disk_alone_is_withdrawn_when_it_is_asked_for
     assert layer not in bench.store.blobs()
 
 
-async def test_content_of_another_namespace_is_not_ours(bench: ContainerdBench) -> None:
+async def test_content_of_another_namespace_is_ignored(bench: ContainerdBench) -> None:
     data, ours = os.urandom(5_000), os.urandom(5_000)
     digest = Digest.of(data)
     await ctr(bench.containerd, "content", "ingest", f"layer-{digest}", data=data, namespace="other")
@@ -176,7 +176,7 @@ async def test_only_names_with_a_tag_are_tags(bench: ContainerdBench) -> None:
     artifact = images.image(bench.seed)
     name = named(bench, "named")
     await bench.put_image(artifact, name)
-    # As the CRI plugin names them, beside the tag.
+    # The CRI plugin creates these names in addition to the tag.
     for alias in (f"registry.test/{name.repository}@{artifact.root.digest}", artifact.root.digest):
         await ctr(bench.containerd, "images", "tag", str(name), alias)
     await ctr(bench.containerd, "images", "tag", str(name), f"index.docker.io/library/alias-{bench.seed}:v2")

@@ -20,7 +20,7 @@ ON_A_SMALL_DISK = 'mount -t tmpfs -o size=64m tmpfs "$0" && exec "$@"'
 
 @pytest.fixture
 def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    # Short: pytest's own paths are too long for a socket in them.
+    # pytest's temporary paths are too long for a Unix socket.
     import tempfile
 
     with tempfile.TemporaryDirectory(prefix="demo-") as name:
@@ -34,7 +34,7 @@ def left_behind(folder: Path) -> list[Path]:
 
 
 def processes_of(folder: Path) -> dict[int, str]:
-    """Those whose arguments name the folder, which every process of a demo's has."""
+    """Return the demo's processes, which all have `folder` in their arguments."""
     found = {}
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -60,7 +60,7 @@ def wait_for(words: str, demo: Process) -> None:
     )
 
 
-def test_every_check_holds_and_nothing_is_left(folder: Path) -> None:
+def test_the_demo_passes_its_checks_and_cleans_up(folder: Path) -> None:
     done = subprocess.run(
         [*DEMO, *SMALL, "--seed", "4"], capture_output=True, text=True, timeout=PATIENCE, check=False
     )
@@ -80,7 +80,7 @@ def test_every_check_holds_and_nothing_is_left(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
 )
-def test_interrupted_it_ends_everything_and_removes_it(
+def test_an_interrupted_demo_stops_its_processes_and_cleans_up(
     folder: Path, number: signal.Signals, code: int
 ) -> None:
     demo = start(folder, "--size", "200")
@@ -95,7 +95,7 @@ def test_interrupted_it_ends_everything_and_removes_it(
     assert processes_of(folder) == {}
 
 
-def test_killed_it_leaves_no_process_and_the_next_one_removes_its_folder(folder: Path) -> None:
+def test_a_killed_demo_leaves_no_process_and_the_next_run_removes_its_folder(folder: Path) -> None:
     demo = start(folder)
     wait_for("are at the registry", demo)
     assert processes_of(folder)
@@ -110,7 +110,7 @@ def test_killed_it_leaves_no_process_and_the_next_one_removes_its_folder(folder:
     demo.wait()
 
 
-def test_a_check_that_does_not_hold_is_told_with_the_logs(folder: Path) -> None:
+def test_a_failed_check_is_reported_with_the_logs(folder: Path) -> None:
     demo = start(folder)
     wait_for("are at the registry", demo)
     (registry,) = [pid for pid, command in processes_of(folder).items() if "--node-name registry" in command]
@@ -129,7 +129,7 @@ def test_a_check_that_does_not_hold_is_told_with_the_logs(folder: Path) -> None:
     assert processes_of(folder) == {}
 
 
-def test_kept_up_it_can_be_asked_until_ctrl_c(folder: Path) -> None:
+def test_a_demo_that_is_kept_running_can_be_queried_until_ctrl_c(folder: Path) -> None:
     demo = start(folder, "--keep")
     wait_for("Ctrl-C here removes it all", demo)
     (where,) = left_behind(folder)
@@ -149,8 +149,8 @@ def test_kept_up_it_can_be_asked_until_ctrl_c(folder: Path) -> None:
     assert processes_of(folder) == {}
 
 
-def test_too_small_a_disk_is_told_before_anything_starts(folder: Path) -> None:
-    # One of its own: how large this machine's are is not known.
+def test_insufficient_disk_space_is_reported_before_anything_starts(folder: Path) -> None:
+    # Mount a dedicated file system, because the size of this machine's disks is unknown.
     as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
     small = ["unshare", *as_root, "--mount", "sh", "-c", ON_A_SMALL_DISK, str(folder / "tmp")]
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Most holders die at once, and the registry is gone: whatever the last one has can be pulled from it."""
+"""Images can be pulled from the last holder when the other holders and the registry fail at once."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from lab.process import wait_until
 
 NODES = 5
 IMAGES = 4
-"""So few that all are pulled before the deaths are noticed, 14 s after them."""
+"""Few enough images that all are pulled before the failures are detected, which takes 14 s."""
 
 SETTLED_AFTER = 5.0
-"""Seconds after the deaths from which on every pull must succeed."""
+"""Seconds after the failures by which every pull must succeed."""
 
 
 def test_with_three_of_four_holders_killed_every_pull_succeeds(lab: Lab) -> None:

@@ -1,4 +1,4 @@
-"""What the directory says of real containerds is true: what goes is not named, what is there is found."""
+"""The directory matches the content of real containerds as images are added and removed."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from lab.registry import HOST
 
 CONTAINERD_VERSIONS = BOTH
 WITHDRAWN_TIMEOUT = 20.0
-"""It takes a second, and longer on a busy machine."""
+"""Timeout for withdrawing deleted content. It normally takes a second, but longer on a busy machine."""
 
 SLOW_MEGABITS = 8.0
-"""Of the registry: 24 MiB would take it 25 seconds."""
+"""The registry's link speed, at which 24 MiB take 25 seconds."""
 
 
 def layer_of(image: Artifact) -> str:
@@ -42,7 +42,7 @@ def wait_unnamed(asker: Node, key: str) -> None:
     )
 
 
-def test_what_was_removed_and_collected_is_not_advertised_a_second_later(running_lab: Lab) -> None:
+def test_garbage_collected_content_is_withdrawn(running_lab: Lab) -> None:
     a, b = running_lab.nodes[:2]
     image = images.image(201, [0, 30_000])
     reference = running_lab.registry.push(image, "team/removed", "v1")
@@ -54,7 +54,7 @@ def test_what_was_removed_and_collected_is_not_advertised_a_second_later(running
         wait_unnamed(b, key)
 
 
-def test_what_was_imported_without_labels_is_found(running_lab: Lab) -> None:
+def test_content_imported_without_labels_is_found(running_lab: Lab) -> None:
     a, b, c = running_lab.nodes
     image = images.image(202, [0, 40_000])
     reference = running_lab.registry.push(image, "team/imported", "v1")
@@ -84,7 +84,7 @@ def test_an_image_with_a_collected_layer_does_not_resolve_by_tag(running_lab: La
     wait_unnamed(b, reference)
     wait_unnamed(b, layer_of(image))
     for node in (a, b):
-        # What was looked up a moment ago is believed for a second.
+        # Lookup results are cached for a second.
         wait_until(
             lambda node=node: status_of_tag(node, "team/collected", "v1") == 404,  # type: ignore[misc]
             what=f"the tag not to resolve at node {node.name}",
@@ -112,7 +112,7 @@ def test_a_holder_whose_file_was_removed_under_it_costs_one_retry_at_most(runnin
     assert running_lab.registry.requests() == []
 
 
-def test_a_purged_tag_is_asked_of_the_registry_again(running_lab: Lab) -> None:
+def test_a_purged_tag_is_resolved_by_the_registry_again(running_lab: Lab) -> None:
     a, b, c = running_lab.nodes
     old, new = images.image(205), images.image(206)
     reference = running_lab.registry.push(old, "team/purged", "v1")
@@ -123,7 +123,7 @@ def test_a_purged_tag_is_asked_of_the_registry_again(running_lab: Lab) -> None:
     purged = b.cli_json("purge", reference)
 
     assert (purged["members"], purged["told"]) == (3, 3)
-    for node in (a, b, c, a):  # as where the first pull broke off, and is tried again
+    for node in (a, b, c, a):  # as if the first pull was interrupted and retried
         assert status_of_tag(node, "team/purged", "v1") == 404
     c.containerd.pull(reference)
     b.wait_holders(reference, "c")
@@ -131,7 +131,7 @@ def test_a_purged_tag_is_asked_of_the_registry_again(running_lab: Lab) -> None:
     assert b.cli_json("explain", reference)["tag"]["digest"] == new.root.digest
 
 
-def test_explain_says_what_a_pull_then_does(running_lab: Lab) -> None:
+def test_explain_predicts_what_a_pull_does(running_lab: Lab) -> None:
     a, b, c = running_lab.nodes
     image = images.image(208, [0, 30_000])
     reference = running_lab.registry.push(image, "team/explained", "v1")
@@ -158,7 +158,7 @@ def test_explain_says_what_a_pull_then_does(running_lab: Lab) -> None:
     assert (pull["state"], pull["senders"], pull["upstream"]) == ("whole", ["a"], 0)
 
 
-def test_explain_shows_who_fetches_a_blob_for_all_and_that_its_growing_copy_is_read(running_lab: Lab) -> None:
+def test_explain_shows_the_lease_holder_and_its_partial_copy(running_lab: Lab) -> None:
     a, _, c = running_lab.nodes
     size = 24 * images.MIB
     image = images.image(209, [size])
@@ -191,7 +191,7 @@ def test_explain_shows_who_fetches_a_blob_for_all_and_that_its_growing_copy_is_r
     )
 
 
-def test_when_a_tag_was_seen_is_known_after_a_restart(lab: Lab) -> None:
+def test_the_time_of_a_tag_observation_survives_a_restart(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     image = images.image(207)
     reference = lab.registry.push(image, "team/app", "latest")

@@ -1,6 +1,6 @@
-"""What goes wrong on real nodes, one thing at a time: one `doctor` names it, with what to do about it.
+"""Injects one fault at a time on real nodes, and checks that `doctor` reports it with a remedy.
 
-`pytest -rP` shows how long after the fault the node knew of it.
+`pytest -rP` shows how long the node took to detect each fault.
 """
 
 import os
@@ -21,30 +21,30 @@ from lab.process import CommandError, run, wait_until
 CONTAINERD_VERSIONS = ANY
 DAY = 86_400
 CRI = 'plugins."io.containerd.grpc.v1.cri"'
-"""Of the containerd that this runs on."""
+"""The CRI plugin's configuration table in the containerd version under test."""
 
 NO_RIGHT = ("setpriv", "--bounding-set=-dac_override,-dac_read_search", "--")
-"""Makes root an ordinary user, as far as files are concerned."""
+"""A command prefix that subjects root to ordinary file permissions."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """One thing that goes wrong."""
+    """A fault, and the report that `doctor` should give."""
 
     name: str
     says: str
-    """A part of the sentence about it."""
+    """Text that the finding must contain."""
 
     remedy: str
     inflict: Callable[[Lab, ExitStack], None]
-    """Starts the nodes, or some of them."""
+    """Starts some or all of the nodes, with the fault in place."""
 
     asked: int = 0
-    """On which node the doctor is asked."""
+    """The index of the node on which `doctor` runs."""
 
 
 def start(lab: Lab, *arguments: str, **more: object) -> None:
-    """Start node a with something wrong, and the others as usual."""
+    """Start the first node with these faulty settings, and the other nodes normally."""
     a, *others = lab.nodes
     lab.start_nodes(nodes=others)
     a.start(*arguments, seeds=[others[0].address], **more)
@@ -63,7 +63,7 @@ def socket_closed(lab: Lab, stack: ExitStack) -> None:
 
 
 def root_elsewhere(lab: Lab, stack: ExitStack) -> None:
-    # As in a pod into which another directory was mounted: what containerd names is not to be seen.
+    # Simulate a pod with the wrong volume, in which containerd's content directory is not visible.
     containerd = lab.nodes[0].containerd
     containerd.ingest(images.image(1, [0]).blobs[0])
     mode = containerd.content.stat().st_mode
@@ -139,7 +139,7 @@ def all_blocked(lab: Lab, _stack: ExitStack) -> None:
 
 
 def clock_off(lab: Lab, _stack: ExitStack) -> None:
-    # Before anything of ours is imported, in this process alone.
+    # This runs before the product is imported, and only in this node's process.
     (lab.directory / "sitecustomize.py").write_text(
         f"import time\nright = time.time\ntime.time = lambda: right() + {DAY}\n"
     )
@@ -240,16 +240,16 @@ def doctor(node: Node, *arguments: str) -> tuple[int, str]:
 
 
 def knows(node: Node, words: str, flags: Sequence[str]) -> bool:
-    """Whether the node says so, or where none runs a doctor that looks at the machine."""
+    """Return whether the node reports `words`. If the node is not running, check `doctor`'s output."""
     try:
         return any(words in one["summary"] for one in node.admin("/findings")["findings"])
     except OSError:
-        # One that starts soon answers, and would then be asked too early.
+        # A node that is still starting will respond soon, so it is too early to run `doctor`.
         return not node.process.is_running() and words in doctor(node, *flags)[1]
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
-def test_one_doctor_names_what_is_wrong_and_what_to_do(lab: Lab, fault: Fault) -> None:
+def test_doctor_reports_the_fault_and_its_remedy(lab: Lab, fault: Fault) -> None:
     node = lab.nodes[fault.asked]
     flags = [*node.arguments(), f"--cluster-key-file={lab.key}"]
     with ExitStack() as stack:
@@ -267,7 +267,7 @@ def test_one_doctor_names_what_is_wrong_and_what_to_do(lab: Lab, fault: Fault) -
     assert fault.remedy in lines[at + 1]
 
 
-def test_a_user_who_may_not_ask_the_node_is_told_who_may(lab: Lab) -> None:
+def test_a_permission_error_says_which_user_can_query_the_node(lab: Lab) -> None:
     a = lab.nodes[0]
     a.start(seeds=[])
     a.wait_ready()
@@ -277,7 +277,7 @@ def test_a_user_who_may_not_ask_the_node_is_told_who_may(lab: Lab) -> None:
         a.namespace.run(*NO_RIGHT, str(PROGRAM), "doctor", *a.arguments())
 
 
-def test_the_setting_that_keeps_an_image_out_is_named(lab: Lab) -> None:
+def test_the_setting_that_excludes_an_image_is_reported(lab: Lab) -> None:
     a = lab.nodes[0]
     lab.start_nodes("--registry-filter=/secret/", nodes=[a])
 
@@ -286,7 +286,7 @@ def test_the_setting_that_keeps_an_image_out_is_named(lab: Lab) -> None:
     assert "comes from the registry: --registry-filter /secret/ excludes this image" in output
 
 
-def test_the_way_on_which_containerd_does_not_reach_its_registry_is_named(
+def test_containerds_broken_route_to_the_registry_is_reported(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, _ = lab.nodes
@@ -294,7 +294,7 @@ def test_the_way_on_which_containerd_does_not_reach_its_registry_is_named(
     lab.start_nodes(nodes=[a])
     a.containerd.stop()
     with monkeypatch.context() as environment:
-        environment.setenv("HTTP_PROXY", f"http://{b.address}:{PEER_PORT}")  # where nobody listens
+        environment.setenv("HTTP_PROXY", f"http://{b.address}:{PEER_PORT}")  # a port with no listener
         a.containerd.start()
         with pytest.raises(CommandError):
             a.containerd.pull(reference)

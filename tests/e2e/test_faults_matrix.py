@@ -1,4 +1,4 @@
-"""Whatever happens in the middle of a pull: it succeeds, and from a peer where a peer has the bytes."""
+"""A pull survives each fault, and continues from a peer if a peer has the blob."""
 
 from collections.abc import Callable, Mapping
 
@@ -18,15 +18,18 @@ ON_EVERY_CHANGE = {
     "own mirror terminated",
     "disk full",
 }
-"""What kernels and containerds decide. The rest is covered by test_killed_while_serving,
-test_faults_wrong_bytes and tests/shell/transfer, and played here before a release."""
+"""The faults that always run, because their outcome depends on the kernel and containerd.
+
+The other faults run here only before a release. They are also covered by test_killed_while_serving,
+test_faults_wrong_bytes and tests/shell/transfer.
+"""
 
 FRAME = images.MIB
-"""What may be counted twice where a stream is taken up again: containerd writes in steps of this size."""
+"""Bytes that may be counted twice when a download resumes. containerd writes in chunks of this size."""
 
 
 def cases(faults: Mapping[str, object], first_seed: int):
-    """Each fault by the transfer service; and without it, as containerd 1.6 pulls, where there is one."""
+    """Build a case for each fault, with the transfer service and with a client-side pull as in 1.6."""
     found = []
     for seed, (name, fault) in enumerate(faults.items(), first_seed):
         marks = () if name in ON_EVERY_CHANGE else pytest.mark.matrix
@@ -37,7 +40,7 @@ def cases(faults: Mapping[str, object], first_seed: int):
 
 
 @pytest.mark.parametrize(("fault", "seed", "local"), cases({fault.name: fault for fault in FAULTS}, 800))
-def test_a_pull_outlives(fault: Fault, seed: int, local: bool, lab: Lab) -> None:
+def test_a_pull_survives_the_fault(fault: Fault, seed: int, local: bool, lab: Lab) -> None:
     outcome = play(lab, fault, seed=seed, local=local)
 
     assert outcome.succeeded, outcome.log

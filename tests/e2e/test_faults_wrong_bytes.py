@@ -1,4 +1,4 @@
-"""A holder whose disk lies: that pull fails, and the next one succeeds from elsewhere."""
+"""A corrupt blob on a holder fails one pull, and the next pull succeeds from another source."""
 
 import subprocess
 
@@ -20,7 +20,7 @@ def pull_in_vain(node: Node, reference: str, layer: str) -> None:
     assert layer not in node.containerd.digests()
 
 
-def test_wrong_bytes_fail_one_pull_and_the_next_comes_from_another_holder(lab: Lab) -> None:
+def test_a_corrupt_blob_fails_one_pull_and_the_next_uses_another_holder(lab: Lab) -> None:
     a, b, c = lab.nodes
     image = images.image(701, [LAYER_SIZE])
     layer = image.blobs[1].digest
@@ -39,7 +39,7 @@ def test_wrong_bytes_fail_one_pull_and_the_next_comes_from_another_holder(lab: L
     assert c.containerd.wrong_digests(image.digests) == []
 
 
-def test_where_nobody_else_has_it_the_next_pull_goes_upstream(lab: Lab) -> None:
+def test_without_another_holder_the_next_pull_goes_upstream(lab: Lab) -> None:
     a, c = lab.nodes[0], lab.nodes[2]
     image = images.image(702, [LAYER_SIZE])
     layer = image.blobs[1].digest
@@ -59,8 +59,8 @@ def test_where_nobody_else_has_it_the_next_pull_goes_upstream(lab: Lab) -> None:
     assert [one.path.rpartition("/")[2] for one in lab.registry.requests() if one.is_blob] == [layer]
 
 
-def test_a_wrong_ingest_that_stays_is_aborted(lab: Lab) -> None:
-    # What a client without a lease leaves behind: from then on nobody could pull that blob.
+def test_a_leftover_corrupt_ingest_is_aborted(lab: Lab) -> None:
+    # A client without a lease leaves such an ingest behind, and it blocks all later pulls of the blob.
     node = lab.nodes[0]
     layer = images.image(703, [LAYER_SIZE]).blobs[1]
     right = b"".join(layer.chunks())

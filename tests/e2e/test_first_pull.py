@@ -1,4 +1,4 @@
-"""What the project is for: a containerd pulls by tag from its neighbour while the registry is off."""
+"""The basic use case: containerd pulls by tag from a peer while the registry is down."""
 
 from lab import images
 from lab.cluster import Lab
@@ -7,7 +7,7 @@ from lab.containerd import BOTH
 CONTAINERD_VERSIONS = BOTH
 
 
-def test_a_node_pulls_by_tag_what_its_neighbour_has_while_the_registry_is_stopped(lab: Lab) -> None:
+def test_a_node_pulls_by_tag_from_a_peer_while_the_registry_is_stopped(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     image = images.image(1, [0, 5 * images.MIB, 0])
     reference = lab.registry.push(image, "team/first", "v1")

@@ -1,4 +1,4 @@
-"""The hosts.toml that a node writes leads its containerd to it, and to upstream when it is gone."""
+"""The generated hosts.toml sends containerd to the mirror, and to the registry if the mirror is down."""
 
 from lab import images
 from lab.cluster import Lab
@@ -8,14 +8,14 @@ from lab.process import wait_until
 
 CONTAINERD_VERSIONS = BOTH
 BACK_TIMEOUT = 30.0
-"""Above the second that it takes, and below the minute between two looks at all files."""
+"""Timeout for repairing hosts.toml: above the usual second, and below the one-minute full rescan."""
 
 
-def test_a_node_that_writes_its_hosts_files_is_asked_first_and_never_missed(lab: Lab) -> None:
+def test_containerd_tries_the_mirror_first_and_falls_back_when_it_stops(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     image = images.image(81, [0, 200_000])
     lab.registry.push(image, "team/default", "v1")
-    # Of a registry that has no folder of its own; upstream is where the name says, by plain HTTP.
+    # This registry has no hosts directory, so containerd contacts the host in the name over plain HTTP.
     reference = f"{lab.registry.url.removeprefix('http://')}/team/default:v1"
 
     def pull(node: Node) -> None:
@@ -43,7 +43,7 @@ def test_a_node_that_writes_its_hosts_files_is_asked_first_and_never_missed(lab:
     assert b.containerd.wrong_digests(image.digests) == []
 
 
-def test_pulls_go_through_the_mirror_a_second_after_another_program_wrote_the_files_anew(lab: Lab) -> None:
+def test_pulls_use_the_mirror_again_after_another_program_rewrites_the_files(lab: Lab) -> None:
     (node,) = lab.nodes[:1]
     certs = node.directory / "rewritten-certs.d"
     file = certs / lab.registry.url.removeprefix("http://") / "hosts.toml"

@@ -1,4 +1,4 @@
-"""Whoever opens connections and says nothing, or half of something, keeps no probe and no pull waiting."""
+"""Idle connections and incomplete requests do not delay health probes or pulls."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -13,16 +13,19 @@ from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
 CONTAINERD_VERSIONS = ANY
 
 CONNECTIONS = 2_000
-"""For each port: more than any has places."""
+"""Connections per port. This exceeds every server's connection limit."""
 
 PROBE_TIMEOUT = 5.0
-"""Seconds: kubelet gives one, a busy machine may need more, and an idle connection has far more."""
+"""Probe timeout in seconds. The kubelet allows 1 s, but a busy test machine may need more.
+
+An idle connection stays open for much longer.
+"""
 
 ROUNDS = 20
 
 HEAD = b"POST /livez HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n"
 SAID = (b"", HEAD[:9], HEAD + b"half")
-"""What they say: nothing, half a head, half a body."""
+"""The data that the connections send: nothing, partial headers or a partial body."""
 
 
 @contextmanager
@@ -35,7 +38,7 @@ def crowd(origin: Namespace, host: str, port: int) -> Iterator[None]:
         yield
 
 
-def test_two_thousand_idle_connections_to_each_port_keep_nobody_waiting(lab: Lab) -> None:
+def test_two_thousand_idle_connections_per_port_block_no_client(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     lab.start_nodes(nodes=[a, b])
     image = images.image(81, [0, 50_000, 3_000_000])
@@ -49,7 +52,7 @@ def test_two_thousand_idle_connections_to_each_port_keep_nobody_waiting(lab: Lab
         crowd(b.namespace, "127.0.0.1", MIRROR_PORT),
         crowd(b.namespace, "127.0.0.1", STATUS_PORT),
     ):
-        b.wait_ready()  # by then it has accepted all who came before
+        b.wait_ready()  # the node has now accepted all earlier connections
         for port in (STATUS_PORT, MIRROR_PORT):
             for path in ("/livez", "/readyz") * ROUNDS:
                 status, _ = b.namespace.get("127.0.0.1", port, path, timeout=PROBE_TIMEOUT)

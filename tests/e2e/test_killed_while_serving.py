@@ -1,4 +1,4 @@
-"""A node dies, or loses what it serves, in the middle of it: the pull completes, its bytes right."""
+"""A pull completes with the correct bytes when its source dies or loses the blob during the transfer."""
 
 import os
 from pathlib import Path
@@ -12,7 +12,7 @@ from lab.process import Process, wait_until
 
 LAYER_SIZE = 48 * images.MIB
 MEGABITS = 200.0
-"""At which the layer takes two seconds, so that there is a middle."""
+"""A link speed at which the layer takes two seconds, which leaves time to inject a fault."""
 
 MIDDLE = 8 * images.MIB
 
@@ -21,7 +21,7 @@ def hold(reference: str, holders: list[Node], asker: Node) -> None:
     for node in holders:
         node.containerd.pull(reference)
         asker.wait_holders(reference, node.name)
-    # Every owner knows them all, whichever the asker turns to.
+    # Wait until every ring owner knows all holders, because the puller may query any owner.
     asker.wait_settled()
 
 
@@ -42,14 +42,14 @@ def sent(nodes: list[Node]) -> dict[Node, int]:
 
 
 def sending(before: dict[Node, int]) -> Node:
-    """Who has sent most since then; not who sends a moment more, for which a pull may leave no time."""
+    """Return the node that has sent the most since `before`. A pull may end too soon to sample rates."""
     grown = {node: after - before[node] for node, after in sent([*before]).items()}
     sender = max(grown, key=grown.__getitem__)
     assert grown[sender] > images.MIB
     return sender
 
 
-def test_the_other_holder_goes_on_where_the_killed_one_stopped(lab: Lab) -> None:
+def test_another_holder_resumes_after_the_source_is_killed(lab: Lab) -> None:
     a, b, c = lab.nodes
     image = images.image(61, [LAYER_SIZE])
     reference = lab.registry.push(image, "team/two-holders", "v1")
@@ -65,7 +65,7 @@ def test_the_other_holder_goes_on_where_the_killed_one_stopped(lab: Lab) -> None
     assert c.containerd.wrong_digests(image.digests) == []
 
 
-def test_the_other_holder_goes_on_where_a_layer_was_cut_short_on_disk(lab: Lab) -> None:
+def test_another_holder_resumes_a_layer_that_is_truncated_on_disk(lab: Lab) -> None:
     a, b, c = lab.nodes
     image = images.image(64, [LAYER_SIZE])
     reference = lab.registry.push(image, "team/cut", "v1")
@@ -96,7 +96,7 @@ def test_a_layer_that_is_gone_from_one_holder_comes_from_the_other(lab: Lab, los
     assert c.containerd.wrong_digests(image.digests) == []
 
 
-def test_the_registry_goes_on_where_the_only_holder_stopped(lab: Lab) -> None:
+def test_the_registry_resumes_after_the_only_holder_stops(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     image = images.image(62, [LAYER_SIZE])
     reference = lab.registry.push(image, "team/one-holder", "v1")
@@ -114,7 +114,7 @@ def test_the_registry_goes_on_where_the_only_holder_stopped(lab: Lab) -> None:
     assert lab.registry.blob_bytes(image) <= LAYER_SIZE - MIDDLE
 
 
-def test_the_next_node_pulls_from_one_that_was_interrupted(lab: Lab) -> None:
+def test_a_node_whose_pull_was_interrupted_serves_the_next_node(lab: Lab) -> None:
     a, b, c = lab.nodes
     image = images.image(63, [LAYER_SIZE])
     reference = lab.registry.push(image, "team/interrupted", "v1")

@@ -1,4 +1,4 @@
-"""The laboratory itself, without our process: what later suites lean on."""
+"""Tests the lab that the other end-to-end tests rely on, without running the mirror."""
 
 import pytest
 
@@ -55,7 +55,7 @@ def test_only_open_ports_answer_and_faults_last_until_healed() -> None:
             listener.close()
 
 
-def test_the_api_server_is_a_black_hole_that_counts() -> None:
+def test_packets_to_the_api_server_are_dropped_and_counted() -> None:
     with Network() as network:
         a = network.add("a", 11, open_ports=[])
         assert network.packets_to_api_server() == 0
@@ -64,7 +64,7 @@ def test_the_api_server_is_a_black_hole_that_counts() -> None:
         assert network.packets_to_api_server() > 0
 
 
-def test_two_labs_with_the_same_addresses_do_not_meet() -> None:
+def test_two_labs_with_the_same_addresses_are_isolated() -> None:
     with Network() as one, Network() as other:
         here = one.add("a", 11, open_ports=[REGISTRY_PORT])
         there = other.add("a", 12, open_ports=[])
@@ -84,7 +84,7 @@ def test_a_containerd_pulls_what_was_pushed_and_the_registry_counts_it(lab: Lab)
     assert image.digests.isdisjoint(a.containerd.digests())
 
 
-def test_a_stopped_registry_refuses_and_comes_back_with_what_it_had(lab: Lab) -> None:
+def test_a_stopped_registry_refuses_connections_and_keeps_its_content(lab: Lab) -> None:
     (a, *_) = lab.nodes
     reference = lab.registry.push(images.image(102), "team/back", "v1")
     lab.registry.stop()
@@ -95,7 +95,7 @@ def test_a_stopped_registry_refuses_and_comes_back_with_what_it_had(lab: Lab) ->
     assert reference in a.containerd.images()
 
 
-def test_a_killed_containerd_keeps_what_it_had(lab: Lab) -> None:
+def test_a_killed_containerd_keeps_its_content(lab: Lab) -> None:
     (a, *_) = lab.nodes
     image = images.image(103)
     a.containerd.pull(lab.registry.push(image, "team/kept", "v1"))

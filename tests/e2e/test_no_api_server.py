@@ -1,7 +1,7 @@
-"""Nothing but peers, containerd and the registry can be reached: no API server, no DNS, no way out.
+"""Nodes work when they can reach only their peers, containerd and the registry.
 
-Every lab is like that, and every case ends by counting what went to the API server's address. This file
-adds what only looks as if it needed more.
+No lab has an API server, DNS or internet access, and every test checks that no packet went to the API server.
+This file covers settings that appear to need such access.
 """
 
 from lab import images
@@ -11,10 +11,10 @@ from lab.containerd import ANY
 CONTAINERD_VERSIONS = ANY
 
 NOWHERE = "10.200.0.1"
-"""Beyond the bridge, which swallows it. Not the API server's address: that one counts who asks."""
+"""An address whose packets the bridge drops. The API server's address is avoided, as it is monitored."""
 
 
-def test_seeds_by_a_dns_name_that_nobody_resolves_hold_nothing_up(lab: Lab) -> None:
+def test_an_unresolvable_seed_name_blocks_nothing(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     image = images.image(91, [0, 100_000])
     reference = lab.registry.push(image, "team/no-dns", "v1")
@@ -31,7 +31,7 @@ def test_seeds_by_a_dns_name_that_nobody_resolves_hold_nothing_up(lab: Lab) -> N
     assert b.containerd.wrong_digests(image.digests) == []
 
 
-def test_a_seed_that_is_a_black_hole_holds_nothing_up(lab: Lab) -> None:
+def test_a_seed_that_drops_packets_blocks_nothing(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     a.start(seeds=[])
     a.wait_ready()

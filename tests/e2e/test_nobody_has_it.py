@@ -1,4 +1,4 @@
-"""The first pull goes upstream, with containerd's own credentials; the next ones do not."""
+"""Only the first pull of an image downloads from the registry, using containerd's own credentials."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def test_the_registry_sends_content_for_the_first_pull_only(running_lab: Lab) ->
         assert node.containerd.wrong_digests(image.digests) == []
 
 
-def test_layers_shared_with_another_image_come_from_the_neighbour(running_lab: Lab) -> None:
+def test_layers_shared_with_another_image_come_from_a_peer(running_lab: Lab) -> None:
     a, b = running_lab.nodes[:2]
     base, derived = images.derived_images(32, shared_layers=[900_000, 0], own_layers=[20_000])
     base_reference = running_lab.registry.push(base, "team/base", "v1")
@@ -40,7 +40,7 @@ def test_layers_shared_with_another_image_come_from_the_neighbour(running_lab: L
     assert asked == {blob.digest for blob in derived.blobs} - shared
 
 
-def test_a_pull_of_what_nobody_has_fails_while_the_registry_is_stopped(running_lab: Lab) -> None:
+def test_an_image_that_no_node_has_fails_while_the_registry_is_stopped(running_lab: Lab) -> None:
     (a, *_) = running_lab.nodes
     running_lab.registry.stop()
     with pytest.raises(CommandError):

@@ -1,4 +1,4 @@
-"""A holder that gossip reaches over UDP, and that gives nothing over TCP: the cluster looks whole."""
+"""A holder responds over UDP but not over TCP, so the cluster appears healthy."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -55,7 +55,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS.keys())
-def test_a_holder_that_answers_udp_alone_holds_up_one_request_and_no_more(lab: Lab, fault: Fault) -> None:
+def test_a_holder_with_blocked_tcp_delays_at_most_one_request(lab: Lab, fault: Fault) -> None:
     holder, puller, _ = lab.nodes
     lab.start_nodes()
     pushed = [images.image(number, [300_000]) for number in (931, 932)]

@@ -1,4 +1,4 @@
-"""What a node advertises where nothing says it: no flag, no seed, no default route."""
+"""The address that a node advertises when it has no address flag, no seed and no default route."""
 
 import pytest
 

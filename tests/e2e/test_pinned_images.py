@@ -1,4 +1,4 @@
-"""Images that are pulled by their digest, as those who pin them do."""
+"""Images that are pinned and pulled by digest."""
 
 from lab import images
 from lab.cluster import Lab
@@ -8,7 +8,7 @@ from lab.registry import HOST
 CONTAINERD_VERSIONS = BOTH
 
 
-def test_with_a_filter_an_image_pulled_by_its_digest_is_shared_and_still_is_after_a_restart(lab: Lab) -> None:
+def test_with_a_filter_an_image_pulled_by_digest_is_shared_across_restarts(lab: Lab) -> None:
     a, b, c = lab.nodes
     only_registry = f"--mirror-registry={HOST}"
     lab.start_nodes(only_registry)

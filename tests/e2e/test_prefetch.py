@@ -1,4 +1,4 @@
-"""An operator has nodes pull an image before anything needs it: by the CRI plugin, as the kubelet would."""
+"""Prefetching makes nodes pull an image in advance, through the CRI plugin as the kubelet would."""
 
 import json
 import subprocess
@@ -59,14 +59,14 @@ def test_the_registry_sends_a_prefetched_image_once(lab: Lab) -> None:
     for node in lab.nodes:
         assert node.containerd.wrong_digests(image.digests) == []
         assert reference in node.containerd.images()
-    # Where the bytes came from adds up: the registry's share, and the manifest.
+    # The reported byte counts must add up to the registry's share plus the manifest.
     size, sent = sum(blob.size for blob in image.blobs), lab.registry.blob_bytes()
     assert size <= sum(node["upstream"] for node in answer["nodes"]) <= sent + 20_000
     assert sum(node["peers"] for node in answer["nodes"]) >= NODES * size - sent
     assert_sent_once(image, sent, lab.leases())
 
 
-def test_what_is_there_already_is_not_fetched_again_and_only_those_meant_have_it(lab: Lab) -> None:
+def test_prefetch_skips_present_images_and_unselected_nodes(lab: Lab) -> None:
     image = images.image(1002, [images.MIB])
     reference = lab.registry.push(image, "prefetch/some")
     status, answer = prefetch_json(lab.nodes[1], reference, "--nodes", "2")
@@ -84,7 +84,7 @@ def test_what_is_there_already_is_not_fetched_again_and_only_those_meant_have_it
     assert ended.stderr.count("already present") == 2
 
 
-def test_an_image_that_does_not_exist_fails_by_name_on_every_node(lab: Lab) -> None:
+def test_a_missing_image_is_reported_by_every_node(lab: Lab) -> None:
     status, answer = prefetch_json(lab.nodes[0], "registry.lab/prefetch/none:v1")
 
     assert status == 1
@@ -112,7 +112,7 @@ def test_a_missing_login_and_an_outage_are_reported_as_such(lab: Lab) -> None:
     assert prefetch_json(node, held)[0] == 0
 
 
-def test_a_containerd_without_the_plugin_is_named_as_that(lab: Lab) -> None:
+def test_a_missing_cri_plugin_is_reported(lab: Lab) -> None:
     node = lab.nodes[3]
     node.containerd.stop()
     node.containerd.has_cri = False

@@ -35,7 +35,7 @@ def clean_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    # Short: pytest's own paths are too long for a socket in them.
+    # pytest's temporary paths are too long for a Unix socket.
     with tempfile.TemporaryDirectory(prefix="layouts-") as name:
         yield Path(name)
 
@@ -100,7 +100,7 @@ def test_every_layout_has_the_image_and_the_registry_sent_it_once(cluster: Path,
     assert_sent_once(image, sent, [json.loads(ask(cluster / name, "leases").stdout) for name in NAMES])
 
 
-def test_a_private_registry_is_named_as_that_by_every_node(cluster: Path, tmp_path: Path) -> None:
+def test_every_node_reports_that_the_registry_is_private(cluster: Path, tmp_path: Path) -> None:
     (tmp_path / "htpasswd").write_text(HTPASSWD_ANN + "\n")
     more = f"auth: {{htpasswd: {{realm: lab, path: {tmp_path / 'htpasswd'}}}}}"
     with LoopbackRegistry(tmp_path, more=more) as registry:

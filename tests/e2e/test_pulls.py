@@ -1,4 +1,4 @@
-"""Each shape of image, from a neighbour, while the registry is stopped."""
+"""Pulls each kind of image from a peer while the registry is stopped."""
 
 from collections.abc import Callable
 
@@ -83,7 +83,7 @@ def test_compressed_layers_by_the_client_instead_of_the_transfer_service(running
     assert whole(running_lab.nodes[1], image)
 
 
-@pytest.mark.matrix  # layers of 96 MiB go the same way, in test_parallel_ranges
+@pytest.mark.matrix  # test_parallel_ranges covers the same path with 96 MiB layers
 def test_a_layer_of_one_gibibyte(running_lab: Lab) -> None:
     image = images.image(16, [images.GIB, 0])
     reference = running_lab.registry.push(image, "team/big", "v1")
@@ -116,7 +116,7 @@ def test_docker_short_names(running_lab: Lab, repository: str, tag: str, short_n
 
 
 def fetch(reference: str) -> Pull:
-    # What is no image cannot be unpacked. The transfer service knows that by itself.
+    # An artifact that is not an image cannot be unpacked. The transfer service detects this itself.
     def pull(node: Node) -> None:
         if node.containerd.build.has_transfer_service:
             node.containerd.pull(reference)

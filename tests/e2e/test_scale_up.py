@@ -1,4 +1,4 @@
-"""A cluster of one is a whole cluster, and no node of it is special, the first one least of all."""
+"""A single node is a complete cluster, and the first node has no special role."""
 
 from lab import images
 from lab.cluster import Lab
@@ -53,7 +53,7 @@ def test_one_node_grows_to_three_and_the_first_may_die_and_return(lab: Lab) -> N
     pull_a_new_image(lab, 43, first=b, then=a)
 
 
-def test_a_node_that_leaves_is_gone_at_once_and_its_neighbours_go_on(lab: Lab) -> None:
+def test_a_node_that_leaves_is_removed_at_once_and_its_peers_keep_working(lab: Lab) -> None:
     a, b, c = lab.nodes
     lab.start_nodes()
     assert a.stop() == 0

@@ -1,4 +1,4 @@
-"""SIGTERM in the middle of a transfer: what was begun is finished, nothing new is. No containerd, no root."""
+"""After SIGTERM, a node finishes active transfers and accepts no new ones. Needs no containerd or root."""
 
 import hashlib
 import http.client
@@ -21,11 +21,11 @@ from lab.process import Process, wait_until
 PROGRAM = [sys.executable, "-c", "from spegel_gossip.cli.main import main; main()"]
 HOST = "127.0.0.1"
 SIZE = 64 << 20
-"""Far more than all the socket buffers on the way hold."""
+"""A blob size that far exceeds all the socket buffers on the path."""
 
 
 class Node:
-    """One of our nodes with a layout of its own, in plaintext."""
+    """A node that serves its own image layout, in plaintext mode."""
 
     def __init__(
         self, name: str, directory: Path, stack: ExitStack, *seeds: "Node", hosts_dir: Path | None = None
@@ -52,7 +52,7 @@ class Node:
         stack.callback(self.process.kill)
 
     def status_of(self, port: int, path: str) -> tuple[int, bytes]:
-        """Status and body; 0 where nobody answers."""
+        """Return the response's status and body. The status is 0 if the server does not respond."""
         with closing(http.client.HTTPConnection(HOST, port)) as connection:
             try:
                 connection.request("GET", path)
@@ -62,7 +62,6 @@ class Node:
                 return 0, b""
 
     def wait_ready(self) -> None:
-        """Wait until it says so."""
         wait_until(
             lambda: self.status_of(self.registry, "/readyz")[0] == 200,
             what=f"{self.name} to be ready",
@@ -94,12 +93,12 @@ def refuses(port: int) -> bool:
     except ConnectionRefusedError:
         return True
     except ConnectionResetError:
-        pass  # closed in the moment in which it was taken
+        pass  # the connection was closed just as it was accepted
     return False
 
 
 @pytest.mark.parametrize("hops", [1, 2])
-def test_a_node_told_to_stop_finishes_what_it_sends_and_takes_nothing_new(
+def test_a_stopping_node_finishes_active_transfers_and_accepts_no_new_ones(
     hops: int, stack: ExitStack, tmp_path: Path
 ) -> None:
     blob = random.Random(8).randbytes(SIZE)
@@ -127,15 +126,13 @@ def test_a_node_told_to_stop_finishes_what_it_sends_and_takes_nothing_new(
     is_running = holder.process.is_running()
     received += answer.read()
 
-    assert is_running  # it waits for the client, which had not read
+    assert is_running  # the node waits for the client to read the rest
     assert (len(received), received == blob) == (SIZE, True)
     wait_until(lambda: not holder.process.is_running(), what="its end", logs=[holder.log])
     assert holder.process.wait() == 0
 
 
-def test_what_is_taken_out_of_hosts_files_while_the_last_transfer_ends_stays_out(
-    stack: ExitStack, tmp_path: Path
-) -> None:
+def test_a_draining_node_does_not_restore_removed_hosts_entries(stack: ExitStack, tmp_path: Path) -> None:
     blob = random.Random(9).randbytes(SIZE)
     digest = make_layout(tmp_path / "node-layout", blob)
     certs = tmp_path / "certs.d"

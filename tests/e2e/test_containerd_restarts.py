@@ -1,4 +1,4 @@
-"""containerd restarts, dies, and its socket goes away under a running node: the node stays."""
+"""A node keeps running when containerd restarts, dies or loses its socket."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -38,7 +38,7 @@ def forbidden(node: Node) -> Iterator[None]:
     mode = directory.stat().st_mode
     directory.chmod(0)
     try:
-        # An open connection lives on without permission, so containerd restarts meanwhile.
+        # Removing the permission does not affect an open connection, so restart containerd too.
         node.containerd.kill()
         node.containerd.start()
         yield
@@ -72,7 +72,7 @@ OUTAGES: list[Callable[[Node], AbstractContextManager[None]]] = [stopped, killed
 
 
 @pytest.mark.parametrize("outage", OUTAGES)
-def test_a_node_serves_from_disk_while_containerd_is_away_and_finds_it_again(
+def test_a_node_serves_from_disk_while_containerd_is_down_and_then_reconnects(
     lab: Lab, outage: Callable[[Node], AbstractContextManager[None]]
 ) -> None:
     a, b = lab.nodes[:2]
@@ -95,7 +95,7 @@ def test_a_node_serves_from_disk_while_containerd_is_away_and_finds_it_again(
 
     wait_connected(a, expected=True)
     assert a.is_ready()
-    # And it follows what happens there as before.
+    # The node tracks containerd's content again.
     lab.registry.start()
     later = images.image(seed + 10, [0, 100_000])
     reference = lab.registry.push(later, f"team/app{seed}", "v2")

@@ -1,6 +1,6 @@
-"""Discovery by DNS and by EndpointSlices while neither answers, as on Talos with Cilium's policy in the way.
+"""Discovery while DNS and the API server are unreachable, as on Talos with a Cilium network policy.
 
-Packets to both go nowhere here, as if a policy dropped them: nothing is refused, everything times out.
+Packets to both are dropped, so every request times out instead of being refused.
 """
 
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ from lab.process import Process, wait_until
 
 CONTAINERD_VERSIONS = ANY
 
-# A pod's token and what belongs to it, in a place that only this process sees.
+# Provide a pod's ServiceAccount files in a mount that only this process sees.
 AS_IN_A_POD = """
 directory=/run/secrets/kubernetes.io/serviceaccount
 mount -t tmpfs tmpfs /run && mkdir -p $directory && cp "$1" $directory/ca.crt && shift &&
@@ -85,6 +85,6 @@ def test_nodes_are_ready_and_pull_from_each_other_while_dns_and_the_api_server_a
         ]
         assert (api_server["check"], dns["check"]) == ("api-server", "seeds")
         assert ("API server" in api_server["remedy"], "DNS" in dns["remedy"]) == (True, True)
-        # Both were asked: it is not that nobody tried.
+        # Check that the nodes did try both discovery methods.
         assert lab.network.packets_to_api_server() > 0
         assert a.metrics()["spegel_gossip_discovery_failures_total"] > 0
