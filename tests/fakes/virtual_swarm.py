@@ -82,6 +82,7 @@ class VirtualSwarm:
         self.registry = Link(registry_rate)
         self.site_link = Link(float("inf"))
         """Carries all traffic between zones."""
+        self.speed_tests_fail_until = 0.0
         self.is_confirmed = True
         """Whether the registry confirmed the pulls."""
         self.has_shared_slots, self.has_swarm = has_shared_slots, has_swarm
@@ -245,7 +246,7 @@ class VirtualSwarm:
 
     def _run_speed_test(self, node: VirtualNode, test: SpeedTest, remaining: int, deadline: float) -> None:
         """Move a test's bytes in both directions, taking turns with the other transfers on the links."""
-        if self.is_cut(node.name, test.peer) or self.now > deadline:
+        if self.is_cut(node.name, test.peer) or not self.speed_tests_fail_until <= self.now <= deadline:
             return
         if not remaining:
             node.swarm.speed_tests.completed(test, self.now)

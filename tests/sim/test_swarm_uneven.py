@@ -57,8 +57,10 @@ def test_a_slow_registry_is_not_mistaken_for_a_slow_lease_holder(megabits):
     assert swarm.egress == 1
 
 
-def test_no_node_changes_its_source_when_all_links_are_equally_slow():
-    swarm = VirtualSwarm(6, LAYERS, node_rate=40 * MBIT, registry_rate=GBIT)
+@pytest.mark.parametrize("megabits", [10, 20, 40])
+def test_no_node_changes_its_source_when_all_links_are_equally_slow(megabits):
+    swarm = VirtualSwarm(6, LAYERS, node_rate=megabits * MBIT, registry_rate=GBIT)
+    swarm.registry_piece = MIB // 4
     finish(swarm, list(swarm.nodes))
     assert (swarm.moves, swarm.egress) == (0, 1)
 
@@ -81,6 +83,21 @@ def test_a_slow_holder_is_bypassed_by_one_node_and_the_others_follow():
     swarm.give("n0")
     assert finish(swarm) < 7.0
     assert swarm.egress <= 1
+
+
+def test_an_unmeasured_registry_does_not_replace_a_gigabit_holder():
+    swarm = VirtualSwarm(3, [6 * SIZE], node_rate=10 * GBIT, registry_rate=200 * MBIT)
+    swarm.nodes["n0"].uplink.rate = GBIT
+    swarm.give("n0")
+    finish(swarm)
+    assert swarm.registry.sent == 0
+
+
+def test_a_speed_test_that_fails_in_a_busy_moment_is_repeated():
+    swarm = cluster(3, upload=20, sizes=[SIZE])
+    swarm.give("n0")
+    swarm.speed_tests_fail_until = 1.5
+    assert finish(swarm) < 7.0
 
 
 def test_a_pull_that_the_registry_did_not_confirm_stays_with_a_slow_holder():

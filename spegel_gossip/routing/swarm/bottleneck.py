@@ -65,6 +65,7 @@ class Bottlenecks:
 
     def __init__(self) -> None:
         self.download = Meter()
+        self._sustained_download = Meter(RECENT)
         self.recent_download = Peak(RECENT)
         self._best_download = Peak(MEMORY)
         self._slow_sources: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
@@ -73,10 +74,15 @@ class Bottlenecks:
         """When this node was found slow, and at which rate."""
         self._proven_slow_until = -math.inf
 
-    def received(self, count: int, now: float) -> None:
-        """Count bytes that containerd wrote, from any source."""
-        self.download.add(count, now)
-        self.reached(self.download.rate(now), now)
+    def received(self, count: int, now: float, *, buffered_bytes: int = 0) -> None:
+        """Count bytes that containerd wrote, from any source.
+
+        Up to `buffered_bytes` of those written in a window arrived before it. They do not count towards the
+        peak rate, which they would multiply on a slow link.
+        """
+        for meter in (self.download, self._sustained_download):
+            meter.add(count, now)
+            self.reached(max(0.0, meter.rate(now) - buffered_bytes / meter.window), now)
 
     def reached(self, rate: float, now: float) -> None:
         """Record a download rate that this node achieved, in a pull or in a speed test."""
@@ -95,8 +101,9 @@ class Bottlenecks:
         total = max(self.download.rate(now), link.rate, 1.0)
         rate = max(min(total, link.rate / reader.share), 1.0)
         is_from_root = reader.is_from_holder or link.registry_rate
-        # A relay that moves on a wrong assumption delays its whole subtree, so it waits for a speed test.
-        may_assume = is_from_root and not (reader.is_relaying and reader.can_test_speed)
+        # In a herd, a move on a wrong assumption delays other nodes, so the reader waits for a speed test.
+        is_in_herd = reader.is_relaying or link.saturated_readers > 1
+        may_assume = is_from_root and not (is_in_herd and reader.can_test_speed)
         expected = max(
             link.download_rate,
             link.peak_upload_rate,

@@ -29,8 +29,11 @@ MIN_TESTED_BYTES: Final = 32_000_000
 DELAY_FRACTION: Final = 0.125
 """A node that fails its speed test leaves the lease to others for this part of the assumed download time."""
 
-MAX_DELAY: Final = 1.0
+MAX_DELAY: Final = 0.5
 """The longest that a failed speed test delays a pull, in seconds."""
+
+FIRST_REPEAT: Final = 2.0
+"""Seconds before a check is repeated for the first time, because a busy moment can fail a test."""
 
 MAX_REMEMBERED: Final = 256
 
@@ -43,17 +46,22 @@ class Transfer(NamedTuple):
     remaining_bytes: int
 
 
+class _LastCheck(NamedTuple):
+    repeat_at: float = -math.inf
+    rate: float = 0.0
+
+
 class LinkChecks:
     """Schedules this node's speed tests. They stay within its zone, where traffic is cheap."""
 
     def __init__(self, name: str, zones: Mapping[str, str], can_test_with: Callable[[str], bool]) -> None:
         self.tests = SpeedTests()
-        self._name = name
+        self._name = self._last_peer = name
         self._zones = zones
         self._can_test_with = can_test_with
         self._may_lease_at = -math.inf
-        self._checked: BoundedTable[tuple[str, str], tuple[float, float]] = BoundedTable(MAX_REMEMBERED)
-        """The time and the transfer rate of each recent check, by source and tested node."""
+        self._checked: BoundedTable[tuple[str, str], _LastCheck] = BoundedTable(MAX_REMEMBERED)
+        """The recent checks, by source and tested node."""
 
     def must_test_first(self, request: SwarmRequest, pull: Pull, now: float) -> bool:
         """Return whether this node must test its link before it accepts a lease for the request."""
@@ -101,24 +109,25 @@ class LinkChecks:
 
     def _claim(self, transfer: Transfer, tested: str, now: float) -> bool:
         """Return whether a check is due, and record it. It is repeated early only if the rate has dropped."""
-        checked_at, rate = self._checked.get((transfer.source, tested), (-math.inf, 0.0))
-        is_due = now >= checked_at + RECHECK_INTERVAL or SIMILAR_RATIO * transfer.rate < rate
+        last = self._checked.get((transfer.source, tested), _LastCheck())
+        is_due = now >= last.repeat_at or SIMILAR_RATIO * transfer.rate < last.rate
         gain = transfer.remaining_bytes / transfer.rate * (1 - 1 / REQUIRED_SPEEDUP)
-        if (
-            not is_due
-            or gain < MIN_GAIN
-            or self.tests.is_running
-            or not self.has_neighbour(but=transfer.source)
-        ):
+        can_run = not self.tests.is_running and self.has_neighbour(but=transfer.source)
+        if not (is_due and can_run and gain >= MIN_GAIN):
             return False
-        self._checked[transfer.source, tested] = (now, transfer.rate)
+        interval = RECHECK_INTERVAL if last.rate else FIRST_REPEAT
+        self._checked[transfer.source, tested] = _LastCheck(now + interval, transfer.rate)
         return True
 
     def _peers(self, *, but: str = "") -> list[str]:
-        """Return the neighbours to test with. Each node picks different ones, which spreads the load."""
-        own = name_hash(self._name)
+        """Return the next neighbours in hash order, so that tests are spread over the whole zone."""
+        start = name_hash(self._last_peer) + 1
         neighbours = (name for name in self._zones if name != but and self._is_neighbour(name))
-        return heapq.nsmallest(PEERS_PER_CHECK, neighbours, key=lambda name: (name_hash(name) - own) % 2**64)
+        peers = heapq.nsmallest(
+            PEERS_PER_CHECK, neighbours, key=lambda name: (name_hash(name) - start) % 2**64
+        )
+        self._last_peer = peers[-1] if peers else self._name
+        return peers
 
     def _is_neighbour(self, name: str) -> bool:
         is_near = name != self._name and self._zones.get(name) == self._zones.get(self._name)

@@ -96,6 +96,9 @@ class SwarmNode:
     def lacks(self, parts: Mapping[Digest, int]) -> None:
         """Record the sizes of the blobs that a starting pull needs."""
         position = sum(name < self._directory.name for name in self._directory.members)
+        # A blob that the registry is already sending stays with the pull that tracks that download.
+        leased = {download.digest for download in self.downloads.leases()}
+        parts = {digest: size for digest, size in parts.items() if digest not in leased}
         self.steering.pulls.add(parts, position=position)
 
     def ingest_changed(self, digest: Digest, *, offset: int, total: int, now: float) -> None:

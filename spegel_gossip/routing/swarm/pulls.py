@@ -37,8 +37,8 @@ class Pull:
     upstream: Upstream = field(default_factory=Upstream)
     has_bypassed: bool = False
     """Whether the registry replaced a slow peer."""
-    failed_speed_test: set[str] = field(default_factory=set)
-    """Peers whose own link, according to speed tests, limits their download from the registry."""
+    slow_relays: dict[str, float] = field(default_factory=dict)
+    """The download rates of peers that failed their speed tests. They stay valid for the whole pull."""
     fetched: set[Digest] = field(default_factory=set)
     """Blobs for which containerd was sent to the registry."""
 

@@ -17,9 +17,10 @@ MEMORY: Final = 300.0
 
 
 class Meter:
-    """The rate over the last `RATE_WINDOW`."""
+    """The average rate over the last `window` seconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, window: float = RATE_WINDOW) -> None:
+        self.window = window
         self._samples: deque[tuple[float, int]] = deque()
         self._bytes = 0
 
@@ -32,10 +33,10 @@ class Meter:
     def rate(self, now: float) -> float:
         """Return the current rate."""
         self._expire(now)
-        return self._bytes / RATE_WINDOW
+        return self._bytes / self.window
 
     def _expire(self, now: float) -> None:
-        while self._samples and self._samples[0][0] <= now - RATE_WINDOW:
+        while self._samples and self._samples[0][0] <= now - self.window:
             self._bytes -= self._samples.popleft()[1]
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.bottleneck import SLOW_RATIO, Bottleneck, Bottlenecks, ReaderState
-from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, Downloads
+from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, STEP_BYTES, Downloads
 from spegel_gossip.routing.swarm.link_checks import LinkChecks, Transfer
 from spegel_gossip.routing.swarm.messages import (
     DownloadReport,
@@ -23,6 +23,7 @@ from spegel_gossip.routing.swarm.messages import (
 from spegel_gossip.routing.swarm.pulls import Pulls
 from spegel_gossip.routing.swarm.rates import RECENT, Peak, StepMeter
 from spegel_gossip.routing.swarm.request import Source, SwarmRequest
+from spegel_gossip.routing.swarm.speed_tests import REQUIRED_SPEEDUP
 from spegel_gossip.routing.swarm.uplink import Uplink
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
@@ -123,7 +124,8 @@ class Steering:
         """Count bytes that containerd wrote."""
         pull = self.pulls.of(digest)
         pull.received_bytes += count
-        self.bottlenecks.received(count, now)
+        growing = sum(not download.is_byteless for download in self._downloads.leases()) + len(self._reading)
+        self.bottlenecks.received(count, now, buffered_bytes=(growing + 1) * STEP_BYTES)
         if is_leased and digest in pull.fetched:
             pull.upstream.received(count, now)
         self._download.add(count, now)
@@ -132,19 +134,17 @@ class Steering:
         pull = self.pulls.of(request.digest)
         if request.registry is None or request.digest in pull.fetched:
             return []
-        rate = pull.upstream.expected_rate(request.digest, now, tested_rate=self._tested.rate(now))
-        proven = set() if pull.upstream.has_failed(now) else pull.failed_speed_test
+        rate = pull.upstream.expected_rate(request.digest, now, link_rate=self._tested.rate(now))
         capacity = self.uplink.capacity.rate(now)
         is_trial = not pull.upstream.known_rate(now) and bool(capacity or self.uplink.readers())
         if is_trial or self.uplink.saturated_readers(now):
             # Where all links are equally slow, a second copy from the registry helps nobody.
             rate = min(rate, capacity)
         slow = self.bottlenecks.slow_sources(now)
-        return [
-            name
-            for name in slow
-            if name in proven or SLOW_RATIO * self.bottlenecks.measured_rate(name, now) < rate
-        ]
+        rates = {
+            name: pull.slow_relays.get(name) or self.bottlenecks.measured_rate(name, now) for name in slow
+        }
+        return [name for name in slow if SLOW_RATIO * rates[name] < rate]
 
     # -- as a source --------------------------------------------------------------------------
 
@@ -260,10 +260,11 @@ class Steering:
 
     def _replace(self, name: str, rate: float, now: float) -> None:
         """Leave a source that failed its speed tests, and have it send its other readers away."""
+        self._passed_speed_test(REQUIRED_SPEEDUP * rate, now)
         self._send(name, SlowNotice(next(self._ids), name_hash(name), round(rate)))
         self.bottlenecks.source_stepped_aside(name, rate, now)
         for request in self._requests_from(name):
-            self.pulls.of(request.digest).failed_speed_test.add(name)
+            self.pulls.of(request.digest).slow_relays[name] = rate
             self._leave(request, name, now)
 
     def _requests_from(self, name: str) -> list[SwarmRequest]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE
+from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE, SLOW_RATIO
 from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW
 
 MIN_SAMPLE_BYTES: Final = 4 << 20
@@ -50,19 +50,21 @@ class Upstream:
         """Record that a fetch failed, so that retries stay with the peers."""
         self._failed_at = now
 
-    def has_failed(self, now: float) -> bool:
-        return now < self._failed_at + MEMORY
-
     def known_rate(self, now: float) -> float:
         """Return the last measured rate, or 0 if there is none."""
         return self._rate if now < self._measured_at + MEMORY else 0.0
 
-    def expected_rate(self, digest: Digest, now: float, *, tested_rate: float = 0.0) -> float:
-        """Return the rate to count on for a blob. An unmeasured registry gets one blob as a trial."""
-        if self.has_failed(now):
+    def expected_rate(self, digest: Digest, now: float, *, link_rate: float = 0.0) -> float:
+        """Return the download rate to expect for a blob. An unmeasured registry gets one blob as a trial.
+
+        `link_rate` is this node's rate in a speed test. It raises the expectation for a trial, but never so
+        far that the registry would replace a peer that delivers `ASSUMED_RATE`.
+        """
+        if now < self._failed_at + MEMORY:
             return 0.0
         may_try = self._trial == digest or now >= self._trial_at + MEMORY
-        return self.known_rate(now) or (max(ASSUMED_RATE, tested_rate) if may_try else 0.0)
+        assumed = min(max(ASSUMED_RATE, link_rate), SLOW_RATIO * ASSUMED_RATE)
+        return self.known_rate(now) or (assumed if may_try else 0.0)
 
     def reserve_trial(self, digest: Digest, now: float) -> None:
         """Reserve the trial for a blob whose request offers to use the registry."""
