@@ -23,6 +23,9 @@ from spegel_gossip.oci.request import origin_path
 MAX_HEAD_BYTES: Final = 32 * 1024
 """Maximum size of a request head. Browsers and registry clients send at most 8 KiB."""
 
+MAX_LENGTH_DIGITS: Final = 20
+"""Maximum digits in Content-Length. httptools accepts more leading zeros than `int` can parse."""
+
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 BODYLESS: Final = frozenset({204, 304})
@@ -112,6 +115,8 @@ def parse_head_untrusted(data: bytes) -> Request:
     host = headers.get("host")
     if (host is None and version == "1.1") or (host is not None and "," in host):
         raise BadRequestError(400, "exactly one Host header is required")
+    if _has_overlong_length(headers):
+        raise BadRequestError(400, "malformed HTTP request: Content-Length has too many digits")
     length = None if "transfer-encoding" in headers else int(headers.get("content-length", 0))
     keeps_alive = version == "1.1" and "close" not in headers.get("connection", "").lower()
     return Request(method.decode().upper(), fields.target.decode("latin-1"), headers, length, keeps_alive)
@@ -125,7 +130,13 @@ def parse_response_head_untrusted(data: bytes) -> tuple[int, Mapping[str, str]]:
         parser.feed_data(data)
     except (httptools.HttpParserError, httptools.HttpParserUpgrade) as exc:
         raise BadResponseError(f"malformed HTTP response: {exc}") from exc
+    if _has_overlong_length(fields.headers):
+        raise BadResponseError("malformed HTTP response: Content-Length has too many digits")
     return parser.get_status_code(), fields.headers
+
+
+def _has_overlong_length(headers: Mapping[str, str]) -> bool:
+    return len(headers.get("content-length", "").strip()) > MAX_LENGTH_DIGITS
 
 
 def render_request(method: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> bytes:

@@ -97,6 +97,7 @@ def test_the_length_of_the_body(field: bytes, length: int | None) -> None:
         (head(b"POST / HTTP/1.1", b"Content-Length: ten"), 400),
         (head(b"POST / HTTP/1.1", b"Content-Length: +1"), 400),
         (head(b"POST / HTTP/1.1", b"Content-Length: " + b"9" * 5000), 400),
+        pytest.param(head(b"POST / HTTP/1.1", b"Content-Length: " + b"0" * 5000), 400, id="zeros"),
         (head(b"POST / HTTP/1.1", b"Content-Length: 1", b"Content-Length: 2"), 400),
         (head(b"POST / HTTP/1.1", b"Content-Length: 1", b"Transfer-Encoding: chunked"), 400),
         (head(b"POST / HTTP/1.1", b"Transfer-Encoding: gzip"), 400),
@@ -129,6 +130,7 @@ def test_a_response_round_trips() -> None:
     [
         b"HTTP/1.1 two\r\n\r\n",
         b"HTTP/1.1 200 OK\r\nContent-Length: +5\r\n\r\n",
+        pytest.param(b"HTTP/1.1 200 OK\r\nContent-Length: " + b"0" * 5000 + b"\r\n\r\n", id="zeros"),
         b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\n",
         b"HTTP/1.1 200 OK\r\nA: b\r\n folded\r\n\r\n",
     ],
