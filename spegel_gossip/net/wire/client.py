@@ -386,6 +386,6 @@ async def _connect_to(address: Address) -> trio.socket.SocketType:
 
 
 def _describe(exc: OSError) -> str:
-    if exc.errno and not isinstance(exc, ssl.SSLError):
+    if exc.errno and not isinstance(exc, ssl.SSLError | ConnectionResetError):
         return os.strerror(exc.errno)  # trio's message repeats the address
     return str(exc.strerror or exc)

@@ -10,6 +10,7 @@ authenticated with the cluster key.
 
 from __future__ import annotations
 
+import errno
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
@@ -168,7 +169,7 @@ class _Channel:
                 return
             data = await self._sock.recv(CHUNK)
             if not data:
-                raise ConnectionResetError("connection closed during the TLS handshake")
+                raise ConnectionResetError(errno.ECONNRESET, "connection closed during the TLS handshake")
             self._incoming.write(data)
 
     async def relay(self, relay_end: trio.socket.SocketType) -> None:

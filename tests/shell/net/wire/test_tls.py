@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from prometheus_client import REGISTRY
 
 from fakes.blob_sources import FileReader
 from shell.net.wire.certificates import Authority
@@ -177,12 +178,24 @@ async def test_connections_without_a_handshake_do_not_lock_out_members(
     bench: Bench, authority: Authority
 ) -> None:
     peer = await bench.serve(authority.issue("server"), Limits(max_connections=2))
-    strangers = [await trio.open_tcp_stream("127.0.0.1", bench.port) for _ in range(5)]
+    silent = [await trio.open_tcp_stream("127.0.0.1", bench.port) for _ in range(5)]
 
     assert await fetch(await bench.client(authority.issue("client")), peer) == BLOB
 
-    for stream in strangers:
+    for stream in silent:
         await stream.aclose()
+
+
+async def test_an_abandoned_handshake_is_not_counted_as_refused(bench: Bench, authority: Authority) -> None:
+    await bench.serve(authority.issue("server"))
+    refused = "spegel_gossip_wire_requests_refused_total", {"reason": "socket"}
+    before = REGISTRY.get_sample_value(*refused)
+
+    async with await trio.open_tcp_stream("127.0.0.1", bench.port) as stream:
+        await stream.send_eof()
+        assert await stream.receive_some() == b""
+
+    assert REGISTRY.get_sample_value(*refused) == before
 
 
 async def test_a_server_with_an_untrusted_certificate_is_rejected(
