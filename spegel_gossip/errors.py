@@ -35,7 +35,7 @@ def first_leaf(group: BaseExceptionGroup) -> BaseException:
 
 
 @contextmanager
-def one_failure() -> Iterator[None]:
+def unwrap_expected_errors() -> Iterator[None]:
     """Re-raise an exception group as its first error, if it contains only `SpegelGossipError`s.
 
     Several tasks often fail for the same reason, and the user needs only one message. A group that contains

@@ -28,7 +28,7 @@ from spegel_gossip.config import SETTINGS, NodeConfig
 from spegel_gossip.config.surroundings import check_surroundings
 from spegel_gossip.config.values import LogFormat, LogLevel
 from spegel_gossip.diagnostics.admin.server import keep_line
-from spegel_gossip.errors import one_failure
+from spegel_gossip.errors import unwrap_expected_errors
 
 _Result = TypeVar("_Result")
 
@@ -55,7 +55,7 @@ def run(**flags: object) -> None:
 
     from spegel_gossip.node import run_node
 
-    with one_failure():
+    with unwrap_expected_errors():
         trio.run(run_node, config)
 
 
@@ -93,7 +93,7 @@ def run_to_end(work: Callable[[], Awaitable[_Result]], *, last_words: Callable[[
                 nursery.cancel_scope.cancel()
 
     try:
-        with one_failure():
+        with unwrap_expected_errors():
             trio.run(main)
     except BaseExceptionGroup as group:
         # rich turns a broken pipe into SystemExit.

@@ -87,7 +87,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     stack.callback(peers.close)
     registry_listener = stack.enter_context(listen("--registry-listen", config.registry_listen))
     status_listeners = tuple(map(stack.enter_context, listen_for_status(config)))
-    memory = MemberCache(config.state_dir)
+    member_cache = MemberCache(config.state_dir)
     rng = random.Random()
 
     def move(addresses: tuple[Address, ...]) -> None:
@@ -104,7 +104,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     )
     record = MemberRecord(
         name=config.node_name,
-        boot=memory.next_boot(time.time()),
+        boot=member_cache.next_boot(time.time()),
         addresses=await advertising.start(),
         zone=config.zone,
         version=__version__,
@@ -155,7 +155,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         datagrams=datagrams,
         server=peer_server,
         client=peer_client,
-        memory=memory,
+        member_cache=member_cache,
         find_seeds=advertising.find_seeds,
         on_event=lookup.on_membership,
         clock=time.time,
@@ -203,7 +203,9 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         store=store,
         needs_seed=partial(_needs_seed, config, gossip, advertising),
         has_peers=lambda: gossip.has_reached_seed,
-        remembered=[] if _discovers_all_nodes(config) else [str(address) for address in memory.addresses],
+        remembered=[]
+        if _discovers_all_nodes(config)
+        else [str(address) for address in member_cache.addresses],
         seed_failures=lambda: [*advertising.seed_failures(), *gossip.seed_failures()],
         concerns=_concerns(config, record),
     )

@@ -69,7 +69,7 @@ def sync_directory(path: str | Path) -> None:
         os.close(descriptor)
 
 
-class Memory:
+class StateFile:
     """A best-effort state file that survives restarts. Errors are logged, not raised."""
 
     def __init__(self, path: Path, *, max_bytes: int, loss: str) -> None:

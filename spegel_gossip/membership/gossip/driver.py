@@ -84,7 +84,7 @@ class Gossip:
         datagrams: Datagrams,
         server: PeerServer,
         client: PeerClient,
-        memory: MemberCache,
+        member_cache: MemberCache,
         find_seeds: FindSeeds,
         on_event: OnEvent,
         clock: Callable[[], float],
@@ -100,7 +100,7 @@ class Gossip:
         self._credentials = credentials
         self._datagrams = datagrams
         self._client = client
-        self._member_cache = memory
+        self._member_cache = member_cache
         self._find_seeds = find_seeds
         self._on_event = on_event
         self._clock = clock

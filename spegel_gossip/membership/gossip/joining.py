@@ -20,7 +20,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.response import PeerRefusedError, WireError
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import INCARNATION_LIMIT
-from spegel_gossip.util.durable import Memory
+from spegel_gossip.util.durable import StateFile
 
 log = structlog.get_logger(__name__)
 
@@ -56,7 +56,7 @@ class MemberCache:
     """Stores member addresses and this node's restart counter (the boot number) across restarts."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._file = Memory(
+        self._file = StateFile(
             state_dir / CACHE_FILE,
             max_bytes=MAX_CACHE_BYTES,
             loss="after a restart, this node can find its peers only through its seeds",

@@ -29,7 +29,7 @@ from spegel_gossip.net.http.head import (
 )
 from spegel_gossip.net.http.limits import DisconnectWatcher, Permit
 
-GONE: Final = frozenset(
+DISCONNECT_ERRNOS: Final = frozenset(
     {
         errno.EBADF,  # closed by another task of ours: trio gives a closed socket the descriptor -1
         errno.ECONNABORTED,

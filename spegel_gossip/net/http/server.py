@@ -12,7 +12,7 @@ import structlog
 import trio
 
 from spegel_gossip.net.http.connection import (
-    GONE,
+    DISCONNECT_ERRNOS,
     Connection,
     Exchange,
     Handler,
@@ -194,7 +194,7 @@ class HttpServer:
 
 def _is_disconnect(exc: Exception) -> bool:
     if isinstance(exc, OSError):
-        return exc.errno in GONE
+        return exc.errno in DISCONNECT_ERRNOS
     return isinstance(exc, trio.BrokenResourceError | trio.ClosedResourceError)
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.net.http.connection import GONE
+from spegel_gossip.net.http.connection import DISCONNECT_ERRNOS
 from spegel_gossip.net.splice.delivery import ClientGoneError, Outlet, SourceFailedError
 from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
 from spegel_gossip.stores.content import PartialBlob
@@ -95,7 +95,7 @@ class FileSender:
                 _send, outlet.fileno(), fd, self._pipes, offset, count, seconds, limiter=self._threads
             )
         except OSError as exc:
-            if exc.errno in GONE:
+            if exc.errno in DISCONNECT_ERRNOS:
                 raise ClientGoneError(f"the client disconnected: {exc}") from exc
             raise SourceFailedError(f"cannot read the blob file at offset {offset}: {exc}") from exc
         finally:

@@ -18,7 +18,7 @@ from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.directory.messages import MAX_U64, KeyAnswer
 from spegel_gossip.routing.lookup.tags import MAX_FILE_BYTES, SAVE_INTERVAL
 from spegel_gossip.routing.lookup.views import digest_of
-from spegel_gossip.util.durable import Memory
+from spegel_gossip.util.durable import StateFile
 
 FILE_NAME: Final = "facts.json"
 
@@ -42,9 +42,9 @@ class FactTable:
         self._wake_driver = wake_driver
         self._own: dict[FactKind, dict[FactKey, Fact]] = {kind: {} for kind in FactKind}
         self._changed = trio.Event()
-        self._file: Memory | None = None
+        self._file: StateFile | None = None
         if state_dir is not None:
-            self._file = Memory(
+            self._file = StateFile(
                 state_dir / FILE_NAME,
                 max_bytes=MAX_FILE_BYTES,
                 loss="after a restart this node relies on its peers to know which tags were confirmed",
@@ -128,7 +128,7 @@ class FactTable:
         return self._directory.purges.covers(pack_key(name), fact.version, trio.current_time())
 
 
-def _write(file: Memory, facts: Sequence[tuple[FactKey, Fact]]) -> None:
+def _write(file: StateFile, facts: Sequence[tuple[FactKey, Fact]]) -> None:
     rows = [[key.kind, key.subject, fact.version, str(fact.digest)] for key, fact in facts]
     file.write(json.dumps({"facts": rows}).encode())
 

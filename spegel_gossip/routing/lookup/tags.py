@@ -27,7 +27,7 @@ from spegel_gossip.routing.lookup.queries import unix_ms
 from spegel_gossip.routing.lookup.views import PurgeView
 from spegel_gossip.stores.content import TagChanged
 from spegel_gossip.util.bounded import BoundedTable
-from spegel_gossip.util.durable import Memory
+from spegel_gossip.util.durable import StateFile
 
 log = structlog.get_logger(__name__)
 
@@ -235,13 +235,13 @@ class TagMemory:
 
     def __init__(self, state_dir: Path | None, tags: TagObservations) -> None:
         """Read the file, if there is one, into `tags`."""
-        self._file: Memory | None = None
+        self._file: StateFile | None = None
         self._tags = tags
         self._changed = trio.Event()
         self.purged: dict[TagName, int] = {}
         """The saved purges, with their times in Unix milliseconds."""
         if state_dir is not None:
-            self._file = Memory(
+            self._file = StateFile(
                 state_dir / FILE_NAME,
                 max_bytes=MAX_FILE_BYTES,
                 loss="the age of this node's tags is unknown after a restart",
@@ -269,7 +269,7 @@ class TagMemory:
 
 
 def _write(
-    file: Memory, observed: Mapping[TagName, tuple[Digest, float]], purges: Mapping[TagName, int]
+    file: StateFile, observed: Mapping[TagName, tuple[Digest, float]], purges: Mapping[TagName, int]
 ) -> None:
     content = {
         "observed": [[str(name), str(digest), at] for name, (digest, at) in observed.items()],

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.util.durable import Memory, replace_file, sync_directory, write_new_file
+from spegel_gossip.util.durable import StateFile, replace_file, sync_directory, write_new_file
 
 
 def test_replacing_a_file_leaves_no_temporary_file(tmp_path: Path) -> None:
@@ -48,18 +48,18 @@ def test_unsupported_directory_fsync_is_ignored() -> None:
     sync_directory("/proc")
 
 
-def memory(tmp_path: Path) -> Memory:
-    return Memory(tmp_path / "file", max_bytes=4, loss="nothing much")
+def state_file(tmp_path: Path) -> StateFile:
+    return StateFile(tmp_path / "file", max_bytes=4, loss="nothing much")
 
 
 def test_a_state_file_is_read_back_up_to_its_size_limit(tmp_path: Path) -> None:
-    assert memory(tmp_path).read(bytes) is None
-    memory(tmp_path).write(b"12345")
-    assert memory(tmp_path).read(int) == 1234
+    assert state_file(tmp_path).read(bytes) is None
+    state_file(tmp_path).write(b"12345")
+    assert state_file(tmp_path).read(int) == 1234
 
 
 def test_a_damaged_or_unwritable_state_file_raises_no_error(tmp_path: Path) -> None:
-    memory(tmp_path).write(b"text")
-    assert memory(tmp_path).read(int) is None
-    Memory(tmp_path / "missing" / "file", max_bytes=4, loss="").write(b"1")
+    state_file(tmp_path).write(b"text")
+    assert state_file(tmp_path).read(int) is None
+    StateFile(tmp_path / "missing" / "file", max_bytes=4, loss="").write(b"1")
     assert [path.name for path in tmp_path.iterdir()] == ["file"]

@@ -43,7 +43,7 @@ class Node:
     name: str
     address: Address
     gossip: Gossip
-    memory: MemberCache
+    member_cache: MemberCache
     client: PeerClient
     credentials: Credentials
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -138,10 +138,10 @@ class Nodes:
         sockets = open_peer_sockets(listens_on, port)
         state_dir = self._state_dir / (directory or name)
         state_dir.mkdir(exist_ok=True)
-        memory = MemberCache(state_dir)
+        member_cache = MemberCache(state_dir)
         addresses = tuple(Address(host, sockets.port) for host in hosts)
         address = addresses[0]
-        record = MemberRecord(name, memory.next_boot(clock()), addresses)
+        record = MemberRecord(name, member_cache.next_boot(clock()), addresses)
         credentials = Credentials(name, record.boot, cluster, keyring, accepts_plaintext)
         datagrams = Datagrams(sockets.udp, credentials)
         server = PeerServer(sockets.tcp, credentials, clock=clock)
@@ -159,12 +159,12 @@ class Nodes:
             datagrams=datagrams,
             server=server,
             client=client,
-            memory=memory,
+            member_cache=member_cache,
             find_seeds=find_seeds,
             on_event=lambda event: told[0](event),
             clock=clock,
         )
-        node = Node(name, address, gossip, memory, client, credentials)
+        node = Node(name, address, gossip, member_cache, client, credentials)
         told.append(node.record)
 
         async def run(*, task_status: trio.TaskStatus[None]) -> None:

@@ -78,7 +78,7 @@ async def test_the_working_address_is_cached(nodes: Nodes, monkeypatch: pytest.M
     c = await nodes.start("c", [a.address])  # triggers a write of the cache
 
     with trio.fail_after(10):
-        while {*a.memory.addresses} != {Address("::1", b.address.port), c.address}:
+        while {*a.member_cache.addresses} != {Address("::1", b.address.port), c.address}:
             await trio.lowlevel.checkpoint()
 
 

@@ -201,7 +201,7 @@ async def test_a_restarted_node_finds_the_others_without_any_seed(
     b = await nodes.start("b", [a.address])
     await b.until_live("a", "b")
     with trio.fail_after(5):
-        while b.memory.addresses != (a.address,):
+        while b.member_cache.addresses != (a.address,):
             await trio.lowlevel.checkpoint()
     await b.stop()
 
