@@ -226,10 +226,6 @@ class Namespace:
         """Bytes that left through eth0 so far, headers included."""
         return int(self.run("cat", "/sys/class/net/eth0/statistics/tx_bytes"))
 
-    def packets_sent(self) -> int:
-        """Packets that left through eth0 so far."""
-        return int(self.run("cat", "/sys/class/net/eth0/statistics/tx_packets"))
-
 
 class Network:
     """The bridge and every namespace on it; a context manager that removes them all."""
