@@ -1,7 +1,8 @@
 """`spegel-gossip cleanup`: undoes the mirror's changes to a node. The chart's uninstall hook runs it.
 
-A DaemonSet's pods clean their nodes and then accept connections. A Job finds them through a headless
-Service and waits until all accept. This tells Helm when cleanup is done, without API server access.
+The hook starts a DaemonSet. Each of its pods cleans one node and then opens a TCP port. A Job finds the pods
+through a headless Service and waits until every port is open. This tells Helm when cleanup is done, without
+access to the API server.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ cleanup.add_command(cleanup_wait)
 @cleanup.command("content")
 @setting_options(*CONTAINERD_SETTINGS)
 def cleanup_content(**flags: object) -> None:
-    """Release the content that the mirror keeps in containerd.
+    """Release the layers and spare image copies that the mirror keeps in containerd.
 
     Stop the mirror first. Images that containerd pulled stay usable.
     """
@@ -62,19 +63,19 @@ def cleanup_content(**flags: object) -> None:
     "--remove-content",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_REMOVE_CONTENT",
-    help="Also release the content kept in containerd.",
+    help="Also release the layers and spare image copies that the mirror keeps in containerd.",
 )
 @click.option("--remove-state", is_flag=True, help="Also empty the state directory.")
 @click.option(
     "--answer",
     metavar="ADDRESS:PORT",
     required=True,
-    help="Address to listen on after cleanup, so that `cleanup wait` sees it is done.",
+    help="Address to listen on after cleanup. `cleanup wait` connects to it to see that this node is done.",
 )
 def cleanup_node(
     remove_hosts: bool, remove_content: bool, remove_state: bool, answer: str, **flags: object
 ) -> None:
-    """Clean up this node, then accept connections until terminated."""
+    """Clean up this node, then signal completion by listening on a port until terminated."""
     address = parse_listen_address(answer)
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, _exit)
@@ -89,23 +90,23 @@ def cleanup_node(
         if containerd.address.exists():
             _release_content(containerd)
         else:
-            # A release that was installed with the wrong paths must still uninstall.
+            # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
             say(f"{containerd.address} does not exist, so no content was released", err=True)
     if remove_state:
         _empty(state_dir)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.create_server((address.host, address.port), family=family) as listener:
-        say(f"done; listening on {address}")
+        say(f"cleanup is done; listening on {address}")
         while True:
             listener.accept()[0].close()
 
 
 def remove_hosts_until_stable(config: HostsConfig) -> None:
-    """Remove the mirror from hosts.toml until it stays removed.
+    """Remove the mirror from hosts.toml, and repeat the removal if a running mirror adds itself again.
 
-    In a large cluster it takes a minute to stop every mirror. Until then a mirror restores its block with
-    exponential backoff, so each wait must outlast that backoff. A mirror that is still running after two
-    minutes has been reinstalled.
+    In a large cluster it takes a minute to stop every mirror. Until then a mirror restores its entry with
+    exponential backoff, so each wait here must be longer than that backoff. A mirror that is still running
+    after two minutes is assumed to have been reinstalled, and is left alone.
     """
     remove_and_report(config)
     repairs = 0

@@ -30,14 +30,26 @@ MAX_NAMED_NODES = 10
 
 
 class NotCleanedError(SpegelGossipError):
-    """Some nodes did not finish in time."""
+    """Some nodes did not finish their cleanup before the timeout."""
 
 
 @click.command("wait")
-@click.option("--nodes", metavar="NAME:PORT", required=True, help="A DNS name that resolves to all nodes.")
-@click.option("--timeout", type=Duration(min=1), default=120.0, show_default=True, metavar="DURATION")
+@click.option(
+    "--nodes",
+    metavar="NAME:PORT",
+    required=True,
+    help="A DNS name that resolves to all nodes, and the port that `cleanup node` listens on.",
+)
+@click.option(
+    "--timeout",
+    type=Duration(min=1),
+    default=120.0,
+    show_default=True,
+    metavar="DURATION",
+    help="How long to wait for the nodes before failing.",
+)
 def cleanup_wait(nodes: str, timeout: float) -> None:
-    """Wait until all nodes behind a name have been cleaned."""
+    """Wait until `cleanup node` has finished on every node that a DNS name resolves to."""
     service = SeedAddress.parse(nodes)
     if service.port is None:
         raise ConfigError(f"--nodes: {nodes!r} has no port: write NAME:PORT")
@@ -48,10 +60,10 @@ def cleanup_wait(nodes: str, timeout: float) -> None:
 def wait_for_nodes(
     resolve: Callable[[], Collection[str]], is_cleaned: Callable[[str], bool], timeout: float
 ) -> set[str]:
-    """Return the cleaned nodes once `resolve` has stopped listing any others.
+    """Wait until every node that `resolve` returns has been cleaned, and return the cleaned nodes.
 
     Raises:
-        NotCleanedError: that did not happen within `timeout` seconds.
+        NotCleanedError: cleanup did not finish within `timeout` seconds.
     """
     deadline = time.monotonic() + timeout
     cleaned: set[str] = set()

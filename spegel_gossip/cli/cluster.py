@@ -19,10 +19,10 @@ from spegel_gossip.diagnostics.cluster.shapes import (
 from spegel_gossip.util.findings import some_of
 
 MAX_DETAILED = 4
-"""Problems printed with their remedy."""
+"""Maximum number of problems that are printed with their remedy."""
 
 MAX_LISTED = 10
-"""Problems printed at all, so that the output fits a screen."""
+"""Maximum number of problems that are printed, so that the output fits on a screen."""
 
 _SHOWN_HEX = 12
 
@@ -36,7 +36,7 @@ _DEFAULT_GROUP = "nodes"
 
 
 def print_health(health: HealthShape) -> None:
-    """Print the checks by group, then the problems, then the verdict."""
+    """Print the result of `doctor --cluster`: the checks by group, the problems, and a summary line."""
     versions = some_of(
         [f"{version or 'unknown'} on {count:,}" for version, count in health["versions"].items()]
     )
@@ -88,12 +88,16 @@ def _print_problems(problems: Sequence[ProblemShape]) -> None:
             say(INDENT + problem["remedy"])
             say(INDENT + problem["link"])
     if len(problems) > MAX_DETAILED:
-        say(f"{INDENT}--json has all {len(problems):,} problems with their remedies")
+        say(f"{INDENT}use --json to see all {len(problems):,} problems with their remedies")
 
 
 @click.command("images")
 @click.argument("pattern", required=False)
-@click.option("--at-risk", is_flag=True, help="List only images with a single copy, or fewer than wanted.")
+@click.option(
+    "--at-risk",
+    is_flag=True,
+    help="List only images that have a single copy, or fewer copies than --min-copies.",
+)
 @inspecting
 def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -> None:
     """List the images in the cluster with their size, platforms, copies and zones.

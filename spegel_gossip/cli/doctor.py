@@ -23,20 +23,20 @@ from spegel_gossip.oci.reference import Reference, without_transport
 from spegel_gossip.util.findings import Check, Finding, Level, in_order
 
 _LOCATION_FLAGS = ("config", "admin_socket", "state_dir")
-"""The flags that locate the running node."""
+"""The flags that determine the path of the running node's admin socket."""
 
 FINDINGS_TIMEOUT = 15.0
-"""Seconds to wait for the findings. Probing other members takes at most 10."""
+"""Seconds to wait for the node's check results. The node probes other members for up to 10 seconds."""
 
 _ROUTES = ("status", "members", "ring", "leases", "log")
-"""The admin routes included in a support bundle, besides the findings."""
+"""The admin API routes whose responses go into a support bundle, in addition to the check results."""
 
 _CHECKS = [check.value for check in Check]
 
 
 @click.command("doctor")
 @click.argument("image", required=False)
-@click.option("--cluster", is_flag=True, help="Check every member, and group equal findings.")
+@click.option("--cluster", is_flag=True, help="Check every node in the cluster, and group identical results.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.option(
     "--bundle",
@@ -45,7 +45,7 @@ _CHECKS = [check.value for check in Check]
     help="Also write a support bundle, without secrets, to a new .tar.gz file.",
 )
 @setting_options(*SETTINGS, in_help=_LOCATION_FLAGS)
-def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None, **flags: Any) -> None:  # noqa: ANN401 - raw texts
+def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None, **flags: Any) -> None:  # noqa: ANN401 - unparsed flag values
     """Diagnose this node or the cluster, and suggest remedies.
 
     The checks run in the node. If no node is running, the host is checked instead: pass the same flags or
@@ -119,12 +119,12 @@ def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Findin
     yield from found
     missing, limit = missing_bytes(explained), settings.get("upload_limit", "None")
     if limit != "None" and not missing and all(one.level is Level.OK for one in found):
-        # `doctor` on a node that pulls slowly from this one sends the operator here.
+        # Show the upload limit, because `doctor` on a slow peer tells the operator to check this node.
         yield Finding(
             check=Check.IMAGE,
             level=Level.OK,
             summary=f"uploads from this node are limited to {int(limit) / MB:.1f} MB/s in total",
-            remedy="raise --upload-limit if peers pull slowly from it",
+            remedy="raise --upload-limit if peers pull slowly from this node",
         )
     full = full_disk(Path(settings["containerd_root"]), missing)
     if full is not None and full.remedy not in told:
@@ -137,7 +137,7 @@ def _from_outside(why: NodeNotRunningError, flags: Mapping[str, Any]) -> list[Fi
     findings = [
         Check.NODE.fail(
             f"the mirror is not running: {str(why).partition(': ')[0]}",
-            "start it; if it exited, see the other failed checks and the end of its log",
+            "start the mirror; if it exited, see the other failed checks and the end of its log",
         )
     ]
     try:
@@ -153,7 +153,7 @@ def _complaint(check: Check, error: SpegelGossipError) -> Finding:
 
 
 def _print(findings: Sequence[FindingShape]) -> None:
-    """Print failures last, where they stay visible in a terminal."""
+    """Print the check results, with failures last so that they stay visible in a terminal."""
 
     def place(finding: FindingShape) -> tuple[bool, bool, int]:
         level, check = finding["level"], finding["check"]
@@ -191,7 +191,7 @@ def _write_bundle(path: Path, socket: Path, answer: FindingsShape, flags: Mappin
 
 
 def _settings(socket: Path, flags: Mapping[str, Any]) -> dict[str, str]:
-    """Return the running node's settings, or those that the flags would give it."""
+    """Return the running node's settings. If no node responds, load the settings from `flags` instead."""
     try:
         settings: dict[str, str] = admin_get(socket, "/settings")
     except AdminError:

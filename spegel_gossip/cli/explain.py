@@ -44,7 +44,10 @@ def explain(image: str, as_json: bool, **flags: object) -> None:
 
 
 def _print_part(part: ExplainedPartShape, *, is_as_tag: bool) -> None:
-    """Print one blob. The digest is shown in full, so that it can be passed to other commands."""
+    """Print where a pull would get one blob, and why.
+
+    The digest is shown in full, so that it can be passed to other commands.
+    """
     decision = part["decision"]
     name = f"{part['role']} {part['platform']}".strip()
     size = f"  {human_bytes(part['size'])}" if part["size"] else ""
@@ -61,10 +64,10 @@ def _print_part(part: ExplainedPartShape, *, is_as_tag: bool) -> None:
         has = human_bytes(one["offset"]) + (f" of {human_bytes(one['total'])}" if one["total"] else "")
         reads_from = one["reads_from"] or "no source yet"
         if one["name"] in ages:
-            reads_from = f"the registry, lease of {ages[one['name']]:.1f} s"
+            reads_from = f"the registry (fetch lease held for {ages[one['name']]:.1f} s)"
         say(f"  arriving at {_node(one['name'], one['zone'], one['state'])}: {has} from {reads_from}")
     if part["waiting"]:
-        say(f"  {part['waiting']} more waiting")
+        say(f"  {part['waiting']} more waiting for this blob")
 
 
 def _print_tag(tag: ExplainedTagShape) -> None:
@@ -75,10 +78,10 @@ def _print_tag(tag: ExplainedTagShape) -> None:
         say(f"  {decision['remedy']}")
     say(f"  owners {', '.join(_owner(owner) for owner in tag['owners']) or 'none'}")
     if tag["purged_at"]:
-        say("  purged: earlier observations are ignored")
+        say("  the tag was purged: digests recorded before the purge are ignored")
     for naming in tag["namings"] if len(tag["namings"]) > 1 else ():
         newest = max(one["observed_at"] for one in tag["namings"])
-        behind = human_seconds(newest - naming["observed_at"]) if naming["observed_at"] else "unknown age"
+        behind = human_seconds(newest - naming["observed_at"]) if naming["observed_at"] else "an unknown time"
         when = "the newest" if naming["observed_at"] == newest else f"older by {behind}"
         say(f"  conflict: {naming['digest']} at {_some(naming['holders'])}, {when}")
 

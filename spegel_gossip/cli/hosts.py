@@ -78,7 +78,7 @@ def remove(context: click.Context, /, **flags: object) -> None:
 @setting_options(*HOSTS_SETTINGS)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def show(as_json: bool, **flags: object) -> None:
-    """Show the state of each hosts.toml."""
+    """Show whether the mirror is configured in each registry's hosts.toml."""
     config = hosts_config(flags)
     entries = show_hosts(config)
     if as_json:
@@ -105,7 +105,7 @@ def hosts_config(flags: Mapping[str, object]) -> HostsConfig:
 
 
 def _link(address: Path, config: HostsConfig) -> None:
-    """Create the `config_path` link if this containerd needs it."""
+    """Create the symlink that makes containerd read the hosts.toml directory, if containerd needs it."""
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.hosts_check import read_configuration
     from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
@@ -121,7 +121,7 @@ def _link(address: Path, config: HostsConfig) -> None:
 
 
 def _print_unread(address: Path, config: HostsConfig) -> None:
-    """Print why containerd would bypass the mirror, if it is running."""
+    """If containerd is running but would bypass the mirror, print the reason and the fix."""
     with suppress(PermissionError):
         if not address.exists():
             return
@@ -137,7 +137,10 @@ def _print_unread(address: Path, config: HostsConfig) -> None:
 
 
 def remove_and_report(config: HostsConfig) -> bool:
-    """Remove our blocks and link, and print the changes; return whether everything was removed."""
+    """Remove the mirror's hosts.toml entries and its symlink, and print the changes.
+
+    Return whether everything was removed.
+    """
     changes, left = remove_hosts(config)
     print_changes(config, changes)
     for file, reason in left.items():

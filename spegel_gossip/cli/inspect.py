@@ -1,4 +1,7 @@
-"""`status`, `members`, `ring`, `holders`, `leases` and `purge`, and the helpers for calling a node."""
+"""The commands `status`, `members`, `ring`, `holders`, `leases` and `purge`.
+
+This module also has the helpers that other commands use to call the running node's admin API.
+"""
 
 from __future__ import annotations
 
@@ -46,19 +49,19 @@ _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}
 
 
 def inspecting(command: _Command) -> _Command:
-    """Add `--json` and the flags that locate the running node."""
+    """Decorate a command with `--json` and the flags that select the running node's admin socket."""
     as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
     return setting_options("admin_socket", "state_dir")(as_json(command))
 
 
 def ask(flags: Mapping[str, object], route: str, query: Mapping[str, str] | None = None) -> Any:  # noqa: ANN401 - JSON
-    """Send a GET request to the admin socket that the flags select."""
+    """Send a GET request to the running node's admin socket, and return the JSON response."""
     values = load_settings(flags)
     return admin_get(admin_socket_path(values["admin_socket"], values["state_dir"]), route, query)
 
 
 def tell(flags: Mapping[str, object], route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
-    """Send a POST request to the admin socket that the flags select."""
+    """Send a POST request to the running node's admin socket, and return the JSON response."""
     values = load_settings(flags)
     return admin_post(admin_socket_path(values["admin_socket"], values["state_dir"]), route, arguments)
 
@@ -67,7 +70,7 @@ def key_argument(text: str) -> str:
     """Normalize an image name or digest from the command line.
 
     Raises:
-        click.BadParameter: if it is neither a digest nor an image.
+        click.BadParameter: the text is neither a digest nor an image name.
     """
     try:
         return str(parse_key(without_transport(text)))
@@ -176,13 +179,14 @@ def _note_of_member(member: MemberShape, living: Mapping[str, str], *, local_hea
     "--key",
     "key",
     metavar="DIGEST|IMAGE",
-    help="Show the owners of this digest or tag.",
+    help="Show the ring owners of this digest or tag: the nodes that track where it is stored.",
 )
 @inspecting
 def ring(key: str | None, as_json: bool, **flags: object) -> None:
-    """Show each member's share of the ring, or the owners of a key.
+    """Show each member's share of the hash ring, or the ring owners of a digest or tag.
 
-    The owners of a key record which nodes hold it. They need not hold it themselves.
+    The ring owners of a digest or tag track which nodes hold the content. They need not hold the content
+    themselves.
     """
     answer: RingShape = ask(flags, "/ring", {"key": key_argument(key)} if key else None)
     if as_json:
@@ -191,7 +195,11 @@ def ring(key: str | None, as_json: bool, **flags: object) -> None:
         print_table(
             ("OWNER", "ORDER", "NOTE"),
             [
-                (owner["name"], order, "young: still receiving holder records" if owner["young"] else "")
+                (
+                    owner["name"],
+                    order,
+                    "new owner: still learning which nodes hold the content" if owner["young"] else "",
+                )
                 for order, owner in enumerate(answer["key"]["owners"], start=1)
             ],
         )
@@ -217,7 +225,7 @@ def holders(key: str, as_json: bool, **flags: object) -> None:
     owners = ", ".join(answer["owners"]) or "nobody"
     say(f"{answer['key']}{named}, owned by {owners}")
     if not answer["holders"]:
-        say("no node holds it: a pull goes to the registry")
+        say("no node holds this content: a pull goes to the registry")
         return
     print_table(
         ("HOLDER", "ZONE", "KIND", "MANIFEST SIZE" if "digest" in answer and not image_size else "SIZE"),
@@ -229,7 +237,10 @@ def holders(key: str, as_json: bool, **flags: object) -> None:
 
 
 def _image_size(answer: HoldersShape, flags: Mapping[str, object]) -> int | None:
-    """Ask a holder for the image's size, since the directory knows only the size of its manifest."""
+    """Return an image's total size as reported by a node that holds it, or None if no node reports it.
+
+    The response to a holder lookup includes only the size of the manifest.
+    """
     digest = answer.get("digest", answer["key"])
     with suppress(AdminError):  # The node may run an older release.
         for holder in answer["holders"][:_SIZE_ATTEMPTS]:
@@ -244,8 +255,9 @@ def _image_size(answer: HoldersShape, flags: Mapping[str, object]) -> int | None
 def leases(as_json: bool, **flags: object) -> None:
     """Show the fetch leases that this node has granted or holds.
 
-    A lease lets one node fetch a blob from the registry for the whole cluster. The blob's first owner grants
-    it, so each node shows only its share. Totals count from this node's start.
+    A lease lets one node fetch a blob from the registry for the whole cluster. Each blob's lease is granted
+    by its primary owner on the hash ring, so one node shows only some of the cluster's leases. Totals are
+    counted since this node started.
     """
     answer: LeasesShape = ask(flags, "/leases")
     if as_json:
@@ -291,7 +303,7 @@ def _facts_of_leases(answer: LeasesShape) -> dict[str, str]:
 @click.argument("tag", metavar="TAG")
 @inspecting
 def purge(tag: str, as_json: bool, **flags: object) -> None:
-    """Discard the cluster's record of TAG, so that the next pull resolves it at the registry.
+    """Make the cluster forget which digest TAG points to, so that the next pull asks the registry.
 
     Unreachable nodes receive the purge if they return within 24 hours. Images are not deleted, and are still
     served by digest.
@@ -303,6 +315,6 @@ def purge(tag: str, as_json: bool, **flags: object) -> None:
     say(f"{answer['tag']} purged: {answer['told']} of {answer['members']} members acknowledged")
     if answer["told"] < answer["members"]:
         say(
-            "the others receive the purge once they are reachable; a node whose clock is off by a day "
-            "rejects it (see `members`)"
+            "the other members receive the purge once they are reachable; a node whose clock is off by a "
+            "day rejects the purge (see `members`)"
         )

@@ -41,7 +41,7 @@ def new(output: str | None) -> None:
     try:
         write_new_file(path, f"{new_key()}\n".encode())
     except FileExistsError as exc:
-        # It may be the key of a running cluster.
+        # Never overwrite the file: it may hold the key of a running cluster.
         raise ConfigError(f"--output: {path} exists: choose a new file name") from exc
     except OSError as exc:
         raise ConfigError(f"--output: cannot write {path} ({exc.strerror}): choose another path") from exc

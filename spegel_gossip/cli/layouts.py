@@ -27,7 +27,7 @@ HUB_PREFIX = "library/"
 """Docker Hub's implicit namespace for single-component repositories."""
 
 PATIENT_FOR = 5.0
-"""Seconds after which unpacking an archive prints a notice."""
+"""Seconds after which a "still waiting" notice is printed while an archive is being unpacked."""
 
 MAX_LISTED = 10
 """Maximum number of images listed in an error message."""
@@ -46,7 +46,9 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
     """
     if path == Path("-"):
         if sys.stdin.isatty():
-            raise ConfigError("-: pipe an archive into this command, or name one")
+            raise ConfigError(
+                "`-` reads from standard input: pipe an archive into this command, or pass a file name"
+            )
         path = STANDARD_INPUT
     # An archive may come through a pipe: `docker save app | spegel-gossip push - …`.
     if not path.exists():
@@ -83,9 +85,10 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
 
 
 def find_image(layout: Path, reference: Reference, image: str | None, *, called: str = "") -> NamedEntry:
-    """Select the image to push: by `image` if given, else by `reference`, else the only one.
+    """Return the image in a layout that `push` should upload.
 
-    `image` is a name or digest in the layout. `called` names the layout in messages.
+    `image`, if given, is the image's name or digest in the layout. Otherwise the image whose name matches
+    `reference` is chosen, or else the layout's only image. `called` is the layout's name in messages.
 
     Raises:
         ConfigError: no image or several images match.
@@ -131,7 +134,10 @@ def _path_of(tag: TagName | None) -> tuple[str, str] | None:
 
 
 def short_tag_of(name: str) -> TagName | None:
-    """Parse a tag by Docker's rules, under which `busybox:1.36` is on Docker Hub."""
+    """Parse an image name by Docker's rules, under which `busybox:1.36` is on Docker Hub.
+
+    Return None if the name is invalid or contains a digest.
+    """
     if "@" in name:
         return None
     try:
@@ -141,7 +147,7 @@ def short_tag_of(name: str) -> TagName | None:
 
 
 def mount_candidates(layout: Path, entry: NamedEntry, reference: Reference) -> list[str]:
-    """Return the repositories of the same registry from which the image may have come."""
+    """Return other repositories of the destination registry that may already have the image's blobs."""
     entries = LayoutDirectory(layout).read_index().entries
     tags = [other.tag for other in entries if other.target.digest == entry.target.digest]
     found = [
@@ -189,6 +195,6 @@ def gc(layout: Path, grace: float, as_json: bool) -> None:
         )
     else:
         say(
-            f"{layout}: removed {len(collected.blobs)} blobs ({human_bytes(collected.bytes)}) "
-            f"and {len(collected.ingests)} interrupted ingests"
+            f"{layout}: removed {len(collected.blobs)} blobs ({human_bytes(collected.bytes)}) and "
+            f"{len(collected.ingests)} interrupted downloads"
         )

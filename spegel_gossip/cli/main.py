@@ -23,14 +23,14 @@ PROGRAM: Final = "spegel-gossip"
 FAILED: Final = 1
 WRONG_SETTING: Final = 2
 BROKEN_PIPE: Final = 141
-"""128 + SIGPIPE, as a shell reports for a write to a closed pipe."""
+"""The exit code after a write to a closed pipe: 128 + SIGPIPE, by shell convention."""
 
 INTERRUPTED: Final = 130
-"""128 + SIGINT."""
+"""The exit code after Ctrl-C: 128 + SIGINT, by shell convention."""
 
 
 class Command:
-    """A command's help entry, kept here so that listing the commands imports none of them."""
+    """A command's module, summary and examples, so that `--help` can list it without importing it."""
 
     def __init__(self, module: str, summary: str, *examples: str) -> None:
         self.module = module
@@ -62,13 +62,13 @@ COMMANDS: Final = {
     ),
     "ring": Command(
         "inspect",
-        "Show each member's share of the ring, or the owners of a key.",
+        "Show each member's share of the hash ring, or the ring owners of a digest or tag.",
         "ring",
         "ring --digest nginx:1.27",
     ),
     "images": Command(
         "cluster",
-        "List the images in the cluster and their copies.",
+        "List the images in the cluster, and how many nodes hold each.",
         "images",
         "images 'team/*:v2' --at-risk",
     ),
@@ -91,7 +91,9 @@ COMMANDS: Final = {
         "prefetch ghcr.io/team/app:v2",
         "prefetch nginx:1.27 --nodes zone",
     ),
-    "purge": Command("inspect", "Discard the cluster's record of a tag.", "purge ghcr.io/team/app:latest"),
+    "purge": Command(
+        "inspect", "Make the cluster forget which digest a tag points to.", "purge ghcr.io/team/app:latest"
+    ),
     "pull": Command(
         "pull_push",
         "Pull an image from a registry into an image layout.",
@@ -124,14 +126,14 @@ COMMANDS: Final = {
     ),
     "cleanup": Command(
         "cleanup",
-        "Undo the mirror's changes to nodes: the chart's uninstall hook.",
+        "Undo the mirror's changes to nodes (run by the chart's uninstall hook).",
         "cleanup content",
         "cleanup node --answer 127.0.0.1:29503",
         "cleanup wait --nodes cleanup.mirror.svc:29503",
     ),
     "untaint": Command(
         "untaint",
-        "Remove a node's startup taint once its mirror is ready: the chart's sidecar.",
+        "Remove a node's startup taint once its mirror is ready (run by the chart's sidecar).",
         "untaint --node-name node-1 --timeout 60s",
     ),
     "demo": Command(
@@ -145,17 +147,17 @@ COMMANDS: Final = {
     ),
     "version": Command("main", "Print the version.", "version"),
 }
-"""In the order of the help text."""
+"""All commands by name, in the order that `--help` lists them."""
 
 
 class LazyGroup(click.Group):
-    """A group that imports each command on first use."""
+    """A click command group that imports each command on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
-        """Return the names in the order of the help text."""
+        """Return the command names in the order that `--help` lists them."""
         return list(COMMANDS)
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - the same
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - click's signature
         """Import and return a command, or None if the name is unknown."""
         if (listed := COMMANDS.get(cmd_name)) is None:
             return None
@@ -166,7 +168,7 @@ class LazyGroup(click.Group):
         command.epilog = f"\b\nExamples:\n{lines}"
         return command
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - the same
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - click's signature
         """Write the list of commands without importing them."""
         with formatter.section("Commands"):
             formatter.write_dl([(name, listed.summary) for name, listed in COMMANDS.items()])
@@ -213,7 +215,7 @@ def run_cli(arguments: Sequence[str]) -> int:
         # Even checking whether a user-supplied path exists can raise this.
         return _fail(f"{exc}: run as a user with permission, or use another path", FAILED)
     except OSError as exc:
-        # Usually a full disk, under a given path or under redirected output.
+        # The usual cause is a full disk, while writing a file or redirected output.
         _drop_output()
         return _fail(
             f"{exc.filename or 'the output'} cannot be used ({exc.strerror or exc}): check its disk", FAILED

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from spegel_gossip.diagnostics.admin.shapes import FindingShape
 
 _MAX_WRAPPED_ROWS = 1_000
-"""Longer tables are printed plainly, because rich would take seconds to lay them out."""
+"""Tables with more rows than this are printed as plain text, because rich is slow to lay them out."""
 
 _LEVEL_MARKS = {"ok": ("ok    ", "green"), "warn": ("warn  ", "yellow"), "fail": ("FAIL  ", "red")}
 INDENT = " " * 6
@@ -42,7 +42,7 @@ def print_json(value: object) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    """Print a table. Only a terminal gets colours, and cells that are wrapped to its width."""
+    """Print a table. On a terminal, cells are coloured and wrapped to fit the terminal's width."""
     # Imported late: rich takes longer to import than the rest of a command takes to run.
     from rich.console import Console
     from rich.table import Table
@@ -77,7 +77,8 @@ def _print_aligned(rows: Sequence[Sequence[object]]) -> None:
 def say(text: object = "", *, err: bool = False, mark: str = "", colour: str | None = None) -> None:
     """Print one line with control characters escaped. Commands print all text through this function.
 
-    `mark` is a trusted prefix. `colour` applies to it, or to the whole line if there is none.
+    `mark` is a prefix that is printed unescaped. `colour` applies to the prefix, or to the whole line if
+    there is no prefix.
     """
     shown = printable(str(text))
     coloured = click.style(mark or shown, fg=colour) if colour else mark or shown
@@ -109,7 +110,7 @@ def human_bytes(count: int) -> str:
 
 
 def human_seconds(seconds: float) -> str:
-    """Format a duration with its two largest units."""
+    """Format a duration with its two largest units, such as `1h30m`."""
     whole = int(seconds)
     for length, unit, smaller, smaller_unit in (
         (86400, "d", 3600, "h"),
@@ -122,7 +123,7 @@ def human_seconds(seconds: float) -> str:
 
 
 class Duration(click.FloatRange):
-    """A duration in the syntax of the node's settings: `90`, `90s`, `15m`, `1h30m`."""
+    """A click parameter type for durations such as `90`, `90s`, `15m` or `1h30m`, converted to seconds."""
 
     name = "duration: write 90s, 15m or 1h"
 
@@ -145,7 +146,7 @@ def print_level(level: str, text: str) -> None:
 
 
 def print_finding(finding: FindingShape) -> None:
-    """Print a finding, followed by its remedy."""
+    """Print the result of one `doctor` check, followed by the suggested remedy."""
     age = finding["age_s"]
     since = "" if age is None else f" (for {human_seconds(age)})"
     if age is not None and finding["check"] == Check.IMAGE:
@@ -153,7 +154,7 @@ def print_finding(finding: FindingShape) -> None:
     print_level(finding["level"], f"{finding['summary']}{since}")
     if finding["remedy"]:
         say(f"{INDENT}{finding['remedy']}")
-    for line in finding.get("diff", "").splitlines():  # Older nodes send none.
+    for line in finding.get("diff", "").splitlines():  # Older releases send no diff.
         say(f"{INDENT}{line.expandtabs()}")
 
 
@@ -169,7 +170,7 @@ class ProgressView(Protocol):
 
 @contextmanager
 def view(*, is_silent: bool) -> Iterator[ProgressView]:
-    """Show progress bars on a terminal, and otherwise one line per finished item."""
+    """Yield a progress display: bars on a terminal, and otherwise one line per finished item."""
     if is_silent or not sys.stderr.isatty():
         yield _Lines(is_silent=is_silent)
         return

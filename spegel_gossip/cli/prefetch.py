@@ -25,7 +25,11 @@ _CREDENTIALS = (
 @click.command("prefetch")
 @click.argument("image", metavar="IMAGE")
 @click.option(
-    "--nodes", default="all", show_default=True, metavar="all|zone|N", help="The nodes that pull the image."
+    "--nodes",
+    default="all",
+    show_default=True,
+    metavar="all|zone|N",
+    help="Which nodes pull the image: all, those in this node's zone, or N nodes.",
 )
 @click.option(
     "--at-once",
@@ -86,7 +90,7 @@ def _summarize(answer: PrefetchShape, failed: list[PrefetchNodeShape]) -> None:
         some = ", ".join(bypassed[:5])
         say(
             f"{len(bypassed)} of {len(nodes)} nodes bypassed their mirror ({some}): run `spegel-gossip "
-            "doctor` there",
+            "doctor` on those nodes",
             err=True,
         )
 

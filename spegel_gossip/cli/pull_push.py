@@ -99,7 +99,7 @@ def credential_source(
 
     environment = os.environ if environment is None else environment
     auth_file: Path | None = flags["auth_file"]
-    # Not only a file: `<(kubectl get secret …)` is a pipe.
+    # Do not require a regular file, because `<(kubectl get secret …)` is a pipe.
     if auth_file is not None and (auth_file.is_dir() or not auth_file.exists()):
         raise ConfigError(f"--auth-file: there is no file {auth_file}: specify a docker config.json")
     files = _login_files(environment) if auth_file is None else [auth_file]
@@ -306,7 +306,10 @@ class TransferProgress:
     """A `ProgressListener` that keeps totals and updates a progress view."""
 
     def __init__(self, view: ProgressView, preposition: str, clock: Callable[[], float]) -> None:
-        """`preposition` is "from" for a pull and "to" for a push."""
+        """Start tracking a transfer.
+
+        `preposition` precedes server names in the output: "from" for a pull, "to" for a push.
+        """
         self._view = view
         self._preposition = preposition
         self._clock = clock
@@ -353,7 +356,7 @@ class TransferProgress:
 
     @property
     def unfinished(self) -> int:
-        """Bytes transferred of blobs that are still incomplete."""
+        """Number of bytes transferred so far for the blobs that are still incomplete."""
         return sum(progress.here for progress in self.blobs.values() if progress.outcome is None)
 
     def summary(self) -> str:

@@ -66,7 +66,9 @@ def ending_signals() -> list[signal.Signals]:
 
 
 def run_to_end(work: Callable[[], Awaitable[_Result]], *, last_words: Callable[[], str]) -> _Result:
-    """Run `work` and return its result. On a signal, cancel it and print `last_words()`.
+    """Run the async function `work` and return its result.
+
+    If a termination signal arrives, cancel the work and print the text that `last_words` returns.
 
     Raises:
         SpegelGossipError: the work failed.

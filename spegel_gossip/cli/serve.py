@@ -30,13 +30,13 @@ from spegel_gossip.util.health import Health
 
 DEFAULT_LISTEN = "127.0.0.1:5000"
 ANY_REGISTRY = "any.invalid"
-"""Placeholder registry for direct requests, which have no `ns` parameter."""
+"""Placeholder registry name for requests that do not name a registry in the `ns` query parameter."""
 
 ANY_REPOSITORY = ""
-"""Placeholder repository for images that have only a bare tag."""
+"""Placeholder repository for images whose only name is a tag, such as `v1`."""
 
 DRAIN_TIMEOUT = 25.0
-"""Seconds for active responses to finish after Ctrl-C. A second Ctrl-C aborts them."""
+"""Seconds allowed for active responses to finish after Ctrl-C. A second Ctrl-C aborts them."""
 
 
 @click.command("serve")
@@ -62,7 +62,7 @@ def serve(layout: Path, listen: str) -> None:
         store = ServedLayout(directory)
         listed = store.listed()
         listener = listen_at("--listen", address)
-        say(f"serving {layout} at http://{address}; Ctrl-C stops it")
+        say(f"serving {layout} at http://{address}; press Ctrl-C to stop")
         for name in listed:
             say(f"  {address}/{name}")
         with unwrap_expected_errors():
@@ -114,9 +114,9 @@ class ServedNames:
     """Looks up a layout's images by full name, short name or bare tag."""
 
     def __init__(self, images: Iterable[NamedEntry]) -> None:
-        """Index all names up front, since a layout may have tens of thousands."""
+        """Build an index of the images' names, because a layout may have tens of thousands of them."""
         self._images: dict[str, dict[str, list[NamedEntry]]] = {}
-        """By repository and tag. Under `ANY_REPOSITORY` are those that have a tag and no other name."""
+        """The images by repository and then by tag. Images named only by a tag are under `ANY_REPOSITORY`."""
         listed: list[str] = []
         for entry in sorted(images, key=lambda one: one.updated_at or 0.0, reverse=True):
             # A bare tag matches any repository only if the entry has no full name.
@@ -130,7 +130,7 @@ class ServedNames:
             full = [f"{tag.repository}:{tag.tag}" for name, tag in tags.items() if name not in bare]
             listed += [*full, *(f"any-name:{name}" for name in bare)][:1]
         self.listed = list(dict.fromkeys(listed))
-        """One name to pull each image by, without this server's address."""
+        """One `repository:tag` name for each image, as printed at startup."""
 
     def find(self, name: TagName) -> Iterator[NamedEntry]:
         """Yield the images that match a name, most specific match first, then newest first."""
@@ -142,7 +142,7 @@ class ServedNames:
         return {tag for images in self._images_of(registry, repository) for tag in images}
 
     def _images_of(self, registry: str, repository: str) -> Iterator[Mapping[str, list[NamedEntry]]]:
-        """Yield the tag tables that match a repository, most specific first."""
+        """Yield each tag-to-images mapping that applies to a repository, most specific first."""
         spellings = [f"{registry}/{repository}"]
         if registry == ANY_REGISTRY:
             # Only for direct requests: a mirror of one registry must not serve another's image.
@@ -156,16 +156,17 @@ def _is_bare(name: str) -> bool:
 
 
 def _spellings(tag: TagName) -> Iterator[tuple[str, str]]:
-    """Yield the (repository, tag) pairs that match a tag, with and without its registry."""
+    """Yield the (repository, tag) pairs under which an image is served, with and without its registry."""
     for repository in (tag.repository, tag.repository.removeprefix(HUB_PREFIX)):
         yield f"{tag.registry}/{repository}", tag.tag
         yield repository, tag.tag
 
 
 class ServedLayout(ImagesStore):
-    """A layout store that resolves every form of an image's name, without waiting for a scan.
+    """The content store behind `serve`, which finds an image by its full name, short name or bare tag.
 
-    Blobs written by other programs are verified on demand. Resolving a tag verifies only its manifest.
+    The store does not wait for the layout to be scanned. Blobs written by other programs are verified on
+    demand, and resolving a tag verifies only its manifest.
     """
 
     def __init__(self, root: Path) -> None:
@@ -178,7 +179,7 @@ class ServedLayout(ImagesStore):
         """Return the name index, rebuilt if `index.json` has changed. Call from a worker thread.
 
         Raises:
-            ContentStoreUnavailableError: it cannot be read.
+            ContentStoreUnavailableError: `index.json` cannot be read.
         """
         with self._lock:
             signature, known = self._directory.index_signature(), self._read
@@ -188,7 +189,7 @@ class ServedLayout(ImagesStore):
             return self._read[1]
 
     def listed(self) -> list[str]:
-        """Return one name to pull each image by.
+        """Return one `repository:tag` name for each image in the layout.
 
         Raises:
             ContentStoreUnavailableError: the index cannot be read.
@@ -196,7 +197,7 @@ class ServedLayout(ImagesStore):
         return self.names().listed
 
     async def tags_of(self, registry: str, repository: str) -> set[str]:
-        """Return the tags of a repository that `resolve` knows."""
+        """Return the tags that the layout has for a repository."""
         names = await in_thread(self.names)
         return names.tags_of(registry, repository)
 

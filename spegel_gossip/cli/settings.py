@@ -48,7 +48,7 @@ def setting_options(*names: str, in_help: Collection[str] = SETTINGS) -> Callabl
     """
 
     def decorate(command: _Command) -> _Command:
-        # Click puts the decorator nearest to the function last.
+        # click lists options in the reverse of the order in which their decorators are applied.
         for name in reversed(names):
             command = _option(name, SETTINGS[name], is_hidden=name not in in_help)(command)
         return click.option(
@@ -79,7 +79,7 @@ def _option(name: str, setting: Setting, *, is_hidden: bool) -> Callable[[_Comma
 
 
 def shown(value: object) -> str:
-    """Return a default as an operator would write it."""
+    """Format a setting's default value for the help text."""
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
@@ -96,7 +96,7 @@ def load_settings(flags: Mapping[str, Any], environment: Mapping[str, str] | Non
     file = _read_file(Path(config_path)) if config_path else {}
     values: dict[str, Any] = {}
     for name, setting in SETTINGS.items():
-        # The whole file is checked, whichever part of it this command needs.
+        # Check every key in the file, including those that this command does not use.
         in_file = _from_file(setting, file, config_path)
         if name not in flags:
             continue

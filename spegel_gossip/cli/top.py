@@ -52,13 +52,13 @@ def top(**flags: object) -> None:
 
 
 class Frame:
-    """Renders successive snapshots, and derives rates from the previous one."""
+    """Renders the screens of `top`, and calculates transfer rates from the change since the last screen."""
 
     def __init__(self) -> None:
         self._offsets: dict[tuple[str, str], tuple[float, int]] = {}
 
     def draw(self, status: StatusShape, activity: ActivityShape, now: float) -> RenderableType:
-        """Render one snapshot. `now` is monotonic time in seconds."""
+        """Render the node's status and active transfers. `now` is monotonic time in seconds."""
         from rich.console import Group
         from rich.table import Table
         from rich.text import Text

@@ -1,4 +1,4 @@
-"""`spegel-gossip untaint`: open a new Kubernetes node to workloads once its mirror works.
+"""`spegel-gossip untaint`: removes a new Kubernetes node's startup taint once its mirror is ready.
 
 The chart runs this as a sidecar, so the timeout also applies when the mirror keeps crashing.
 """
@@ -46,7 +46,11 @@ MAX_RETRY_INTERVAL = 10.0
     metavar="DURATION",
     help="Remove the taint after this long even if the mirror is not ready.",
 )
-@click.option("--keep-running", is_flag=True, help="Sleep instead of exiting, as a DaemonSet requires.")
+@click.option(
+    "--keep-running",
+    is_flag=True,
+    help="Sleep afterwards instead of exiting, because a DaemonSet restarts containers that exit.",
+)
 def untaint(taint: str, timeout: float, keep_running: bool, **flags: object) -> None:
     """Remove this Kubernetes node's startup taint once its mirror is ready."""
     deadline = time.monotonic() + timeout
@@ -76,7 +80,10 @@ def wait_for_mirror(status: Address, deadline: float) -> bool:
 
 
 def remove_with_retries(taints: NodeTaints, key: str, rng: random.Random) -> bool:
-    """Retry without limit, because giving up would leave the node unschedulable."""
+    """Remove the taint `key` from the node, and return whether the node had it.
+
+    Failures are retried forever, because giving up would leave the node unschedulable.
+    """
     from spegel_gossip.membership.discovery.taints import TaintError
 
     failures = 0
@@ -109,7 +116,7 @@ def _get(status: Address, path: str) -> dict[str, Any]:
 
 
 def _sleep_until_terminated() -> NoReturn:
-    """Replace this process with a bare interpreter, which frees the Kubernetes client's memory."""
+    """Wait for SIGTERM in a fresh interpreter that replaces this process, to free its memory."""
     sys.stdout.flush()
     # The signal mask survives exec, so a SIGTERM that arrives meanwhile stays pending.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])

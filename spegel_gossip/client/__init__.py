@@ -33,11 +33,11 @@ _JOINED: Final = {
     "together": "client.sources",
     "upload": "client.push",
 }
-"""Public modules of release 0.1, mapped to the modules that now hold their names."""
+"""Maps each module that was removed after release 0.1 to the module that now defines its names."""
 
 
 def _stand_in(old: str, new: str) -> ModuleType:
-    """Return an alias module that imports `new` on first attribute access."""
+    """Return a module named `old` that forwards attribute access to the module `new`, imported lazily."""
     module = ModuleType(f"{__name__}.{old}")
 
     def find(name: str) -> object:

@@ -17,7 +17,7 @@ from spegel_gossip.client.errors import CredentialsError, DeniedError, RegistryP
 from spegel_gossip.client.progress import Tell, tell_nobody
 
 MAX_CHALLENGE_LENGTH = 8192
-"""Maximum number of characters parsed per header."""
+"""Maximum number of characters parsed from one WWW-Authenticate header."""
 
 _WORD = r"[!#$%&'*+.^_`|~0-9A-Za-z-]+"
 _SCHEME = re.compile(rf"[\s,]*({_WORD})(?=\s|,|$)(?!\s*=)")
@@ -30,10 +30,10 @@ class Challenge:
     """An authentication scheme offered by a server."""
 
     scheme: str
-    """In lower case: `bearer`, `basic`."""
+    """The scheme name in lower case, such as `bearer` or `basic`."""
 
     parameters: Mapping[str, str]
-    """Parameter names are lower-cased."""
+    """The challenge's parameters, such as `realm`, with their names in lower case."""
 
 
 def parse_challenges_untrusted(headers: Iterable[str]) -> tuple[Challenge, ...]:
@@ -63,7 +63,7 @@ Scopes = tuple[str, ...]
 
 CLIENT_ID = "spegel-gossip"
 DEFAULT_LIFETIME = 60.0
-"""Token lifetime in seconds if the response has none (from the distribution token specification)."""
+"""Seconds that a token is valid if the token server does not say, per the token specification."""
 
 MAX_LIFETIME = 3600.0
 """Upper limit on a token's lifetime, in seconds."""
@@ -72,7 +72,7 @@ EARLY = 10.0
 """Seconds before expiry at which a token is discarded, to allow for request latency."""
 
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]{1,65536}=*")
-"""b64token of RFC 6750; the bound is far above any registry's tokens."""
+"""The syntax of a bearer token (RFC 6750), with a length limit far above any registry's tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class TokenRequest:
 
 
 AskForToken = Callable[[TokenRequest], Awaitable[bytes]]
-"""Sends a token request and returns the body of the 200 response."""
+"""A function that sends a token request and returns the body of the successful response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,10 @@ class Authenticator:
 
     _: KW_ONLY
     tell: Tell = tell_nobody
-    """Receives warnings. Unreadable credentials are only a warning, because most images are public."""
+    """Shows warnings to the user.
+
+    Unreadable credentials cause only a warning, because most images are public.
+    """
 
     _unread: CredentialsError | None = field(default=None, init=False)
     _tokens: dict[Scopes, _Token] = field(default_factory=dict, init=False)
@@ -123,7 +126,9 @@ class Authenticator:
     async def answer(
         self, challenges: Sequence[Challenge], scopes: Scopes, refused: str | None, ask: AskForToken
     ) -> str:
-        """Return the Authorization header to retry with after `refused` got a 401.
+        """Respond to the challenges of a 401 response, and return the Authorization header to retry with.
+
+        `refused` is the header that the server rejected, if one was sent. `ask` sends a token request.
 
         Raises:
             DeniedError: the available credentials cannot satisfy the challenge.
@@ -208,7 +213,8 @@ class Authenticator:
             raise RegistryProtocolError(
                 f"{self.endpoint.host} sent an invalid token server URL: {realm[:200]!r}"
             )
-        # A tunnel protects the traffic to a loopback registry, but not to its remote token server.
+        # A registry on loopback may be the end of an SSH tunnel or a port forward. The tunnel encrypts the
+        # traffic to the registry, but not the credentials sent to a remote token server.
         leaves_tunnel = has_login and is_loopback(self.endpoint.host) and not is_loopback(url.host)
         if url.scheme == "http" and (leaves_tunnel or self.endpoint.url.startswith("https:")):
             raise RegistryProtocolError(

@@ -12,28 +12,28 @@ MIB = 1024 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientConfig:
-    """Limits that bound the cost of a slow, failing or hostile registry."""
+    """The client's timeouts and limits, which protect it from a slow, failing or hostile registry."""
 
     blobs_at_once: int = 3
-    """Concurrent blob transfers. Matches the default of Docker and containerd."""
+    """Maximum number of concurrent blob transfers. Docker and containerd have the same default."""
 
     attempts: int = 5
-    """Consecutive failures without progress before giving up."""
+    """Number of consecutive attempts that may fail without progress before the client gives up."""
 
     attempts_to_connect: int = 3
-    """A lower limit for connection failures and timeouts, so that a mistyped port fails quickly."""
+    """Replaces `attempts` when the server is unreachable, so that a mistyped port fails quickly."""
 
     max_resumes: int = 100
     """Total failures allowed per blob, including attempts that made progress."""
 
     first_delay: float = 0.5
-    """Seconds before the second attempt, doubled for each further one."""
+    """Seconds to wait before the first retry. The delay doubles with each further retry."""
 
     max_delay: float = 15.0
     """Maximum delay between attempts, in seconds."""
 
     max_retry_after: float = 60.0
-    """Longest Retry-After to wait for, in seconds. A longer one fails the command."""
+    """The longest Retry-After delay to honour, in seconds. The command fails if a registry asks for more."""
 
     connect_timeout: float = 10.0
     """Seconds allowed to connect, including the TLS handshake."""

@@ -24,9 +24,9 @@ from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A username and password, an identity token or a registry token.
+    """Credentials for a registry: a username and password, an identity token or a registry token.
 
-    The secrets are kept out of `repr`: tracebacks are pasted into reports.
+    The secrets are left out of `repr`, because users paste tracebacks into bug reports.
     """
 
     username: str = ""
@@ -38,11 +38,11 @@ class Login:
     """A bearer token that is sent to the registry directly."""
 
     troubles: tuple[CredentialsError, ...] = field(default=(), repr=False, compare=False)
-    """Errors from higher-priority credentials that were skipped."""
+    """Errors from higher-priority credential sources that could not be read and were skipped."""
 
     @property
     def basic(self) -> str:
-        """The value of an Authorization header (RFC 7617)."""
+        """The Authorization header value for HTTP basic authentication (RFC 7617)."""
         pair = f"{self.username}:{self.password}".encode()
         return f"Basic {base64.b64encode(pair).decode('ascii')}"
 
@@ -80,10 +80,12 @@ async def find_credentials(source: CredentialSource, registry: str, repository: 
 
 
 async def _first(lookups: Iterable[Callable[[], Awaitable[Login | None]]]) -> Login | None:
-    """Return the first usable login, with the errors of any that were skipped.
+    """Try the lookups in order and return the first credentials found, or None if there are none.
+
+    The errors of earlier lookups are attached to the result.
 
     Raises:
-        CredentialsError: logins exist, but none is usable.
+        CredentialsError: a lookup failed, and no other lookup found credentials.
     """
     troubles: list[CredentialsError] = []
     for look in lookups:
@@ -98,14 +100,14 @@ async def _first(lookups: Iterable[Callable[[], Awaitable[Login | None]]]) -> Lo
 
 
 class Anonymous:
-    """A credential source that is always empty."""
+    """A credential source that never returns credentials."""
 
     async def credentials_for(self, registry: str) -> Login | None:  # noqa: ARG002 - required by the protocol
         return None
 
 
 class CredentialChain(RepositoryCredentialSource):
-    """Tries several sources in order and uses the first login found."""
+    """A credential source that tries several sources in order and returns the first credentials found."""
 
     def __init__(self, sources: Sequence[CredentialSource]) -> None:
         self._sources = sources
@@ -134,20 +136,26 @@ HELPER_TIMEOUT = 30.0
 
 _HELPER_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _HUB_KEY = "https://index.docker.io/v1/"
-"""The name by which docker keeps Docker Hub's credentials, in the file and in helpers."""
+"""The key under which Docker stores Docker Hub's credentials, in config.json and in credential helpers."""
 
 _TOKEN_USER = "<token>"  # noqa: S105 - the username that marks a secret as an identity token
 
 
 class DockerConfig(RepositoryCredentialSource):
-    """Credentials from a config.json and its helpers. The file is read lazily and may be missing."""
+    """Reads credentials from a Docker config.json and the credential helpers that it names.
+
+    The file is read on first use and may be missing.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._content: Mapping[str, Any] | None = None
 
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
-        """Return the login with the longest matching path prefix, as Podman and Kubernetes do."""
+        """Return the credentials whose key is the longest prefix of `registry/repository`.
+
+        Podman and Kubernetes use the same rule.
+        """
         if self._content is None:
             self._content = await trio.to_thread.run_sync(_read, self._path)
         entries = self._entries("auths", registry, repository)
@@ -185,7 +193,9 @@ class DockerConfig(RepositoryCredentialSource):
 
 
 def _login_of(entry: object) -> Login | None:
-    """Parse an `auths` entry. Return None if it is a placeholder for a helper's credentials.
+    """Parse one entry of the `auths` section of config.json.
+
+    Return None for an empty entry, which Docker writes when a credential helper stores the secret.
 
     Raises:
         ValueError: the entry is malformed.
@@ -194,7 +204,7 @@ def _login_of(entry: object) -> Login | None:
         entry = {"auth": entry}
     username, password = _text(entry, "username"), _text(entry, "password")
     if encoded := _text(entry, "auth"):
-        # `base64` breaks its lines after 76 characters.
+        # The `base64` command wraps its output after 76 characters, so remove whitespace first.
         decoded = base64.b64decode("".join(encoded.split()), validate=True).decode()
         username, colon, password = decoded.rstrip("\0\r\n").partition(":")
         if not colon:
@@ -226,7 +236,7 @@ def _split_key(key: str) -> tuple[str, str]:
     """
     try:
         parts = urlsplit(key if "://" in key else f"//{key}")
-        # Docker's own keys end in the version of the API.
+        # Keys written by Docker end in the API version, which is not part of the repository path.
         path = re.sub(r"^/v[12](/|$)", "/", parts.path).strip("/")
         name = parts.netloc.lower()
         return (name if "*" in name else normalize_registry(name)), path
@@ -270,13 +280,13 @@ def _read(path: Path) -> Mapping[str, Any]:
     if not isinstance(content, dict):
         raise CredentialsError(f"{path} is not a docker config.json: pass another --auth-file")
     if content and all(isinstance(value, dict) and "auth" in value for value in content.values()):
-        # The older .dockercfg, which Kubernetes still has a kind of Secret for.
+        # This is the legacy .dockercfg format, which Kubernetes Secrets may still use.
         return {"auths": content}
     return content
 
 
 async def _ask_helper(name: object, registry: str, *, named_by: str) -> Login | None:
-    """Run `docker-credential-<name> get` (docker's credential helper protocol)."""
+    """Get a registry's credentials by running the credential helper `docker-credential-<name>`."""
     if not isinstance(name, str) or _HELPER_NAME.fullmatch(name) is None:
         raise CredentialsError(f"{named_by}: invalid credential helper name: correct it")
     program = f"docker-credential-{name}"
@@ -295,7 +305,8 @@ async def _ask_helper(name: object, registry: str, *, named_by: str) -> Login | 
             f"{named_by}: {program} timed out after {HELPER_TIMEOUT:.0f} s: use --username"
         ) from exc
     if done.returncode != 0:
-        # "credentials not found in native keychain": the protocol has no other way to say none.
+        # A helper reports missing credentials only by failing with "credentials not found in native
+        # keychain".
         if b"not found" in done.stdout + done.stderr:
             return None
         raise CredentialsError(

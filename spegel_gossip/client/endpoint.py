@@ -14,7 +14,7 @@ from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
 
 DOCKER_HUB_HOST = "registry-1.docker.io"
-"""Where Docker Hub's API is; `docker.io` itself answers with its home page."""
+"""The host of Docker Hub's registry API. `docker.io` itself serves only the website."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,10 @@ class Endpoint:
     """The normalised name of the image's registry."""
 
     is_mirror: bool = False
-    """A mirror receives the registry's name in the `ns` parameter, and is skipped when it fails."""
+    """Whether this is a mirror.
+
+    A mirror gets the registry's name in the `ns` query parameter, and is skipped if it fails.
+    """
 
     is_chosen: bool = True
     """Whether the user supplied this address, rather than a redirect or a descriptor."""
@@ -45,10 +48,11 @@ class Endpoint:
 
     @property
     def roots(self) -> tuple[ApiRoot, ...]:
-        """Candidate API roots, in the order to try them.
+        """The base URLs at which this server may offer the registry API, in the order to try them.
 
-        Harbor, GitLab, ECR and Artifact Registry have a path within the API (`/v2/PATH/library/nginx`), Nexus
-        and Artifactory before it (`/PATH/v2/library/nginx`). A `/v2` in the path says which.
+        A mirror URL with a path is ambiguous. Harbor, GitLab, ECR and Artifact Registry expect
+        `/v2/PATH/library/nginx`, while Nexus and Artifactory expect `/PATH/v2/library/nginx`. Both forms are
+        returned unless the path already starts or ends with `/v2`.
         """
         parts = urlsplit(self.url)
         origin, path = f"{parts.scheme}://{parts.netloc}", parts.path.strip("/")
@@ -92,7 +96,7 @@ def endpoints_of(
 
 
 def endpoint_of_url(url: str) -> Endpoint:
-    """Return an independent endpoint for a URL that a server supplied.
+    """Return the endpoint for a URL from a redirect or a descriptor. It has its own credentials.
 
     Raises:
         RegistryProtocolError: the URL is not a valid HTTP URL.
@@ -110,7 +114,7 @@ def endpoint_of_url(url: str) -> Endpoint:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether `host`, with or without a port, is this machine itself."""
+    """Return whether `host`, with or without a port, is `localhost` or a loopback address."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
         if name == "localhost" or name.endswith(".localhost"):

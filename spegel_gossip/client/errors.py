@@ -74,7 +74,7 @@ class NoSuchPlatformError(ClientError):
 
 
 class IncompleteImageError(ClientError):
-    """Part of the image to push is missing from the layout."""
+    """A manifest or blob of the image to push is missing from the local image layout."""
 
 
 class CredentialsError(ClientError):

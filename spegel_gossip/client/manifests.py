@@ -37,7 +37,7 @@ MAX_MANIFESTS = wholeness.MAX_MANIFESTS_VISITED
 
 
 class BlobSource(Protocol):
-    """The read side of a content store."""
+    """The part of the content store interface that the client needs to read blobs."""
 
     async def open(self, digest: Digest) -> BlobReader:
         """Open a stored blob.
@@ -80,7 +80,7 @@ async def read_held(store: BlobSource, digest: Digest) -> ManifestDocument | Non
 
 
 async def read_platform(store: BlobSource, config: Descriptor) -> Platform | None:
-    """Return the platform in a stored image config, or None if either is missing."""
+    """Return the platform named in a stored image config, or None if the config is missing or names none."""
     content = await _read_held(store, config.digest)
     return None if content is None else parse_config_platform_untrusted(content)
 
@@ -119,7 +119,7 @@ def manifest_ask(
 async def fetch(
     session: Session, sources: Endpoints, repository: str, reference: str | Digest
 ) -> ManifestDocument:
-    """Return a manifest by tag or by digest from the first source that has it."""
+    """Fetch and verify a manifest, by tag or digest, from the first endpoint that has it."""
 
     async def attempt(endpoint: Endpoint) -> ManifestDocument:
         ask = manifest_ask("GET", repository, reference)
@@ -157,12 +157,16 @@ Choose = Callable[[Sequence[IndexEntry]], Awaitable[Sequence[IndexEntry]]]
 
 
 class Tree:
-    """The manifests of an image, parents before their children, and its blobs."""
+    """Collects all manifests and blobs of an image. Each index is listed before the manifests in it."""
 
     def __init__(
         self, read: Callable[[IndexEntry], Awaitable[ManifestDocument]], choose: Choose | None = None
     ) -> None:
-        """`read` loads a manifest. `choose`, if given, filters the entries of each index."""
+        """Create an empty tree.
+
+        `read` loads the manifest of an index entry. `choose`, if given, selects which entries of each index
+        to follow.
+        """
         self._read = read
         self._choose = choose
         self.manifests: dict[Digest, ManifestDocument] = {}
@@ -186,13 +190,16 @@ class Tree:
             if entry.descriptor.media_type in MANIFESTS:
                 await self.visit(await self._read(entry), depth=depth + 1)
             else:
-                # buildkit's cache is an index that names layers.
+                # A BuildKit cache is an index whose entries are layers rather than manifests.
                 self.blobs.setdefault(entry.descriptor, Role.LAYER)
 
 
 @dataclass(slots=True)
 class Selection:
-    """Selects the index entries for a platform, reading image configs if the index names no platform."""
+    """Selects the entries of an image index that match a platform.
+
+    If an entry does not state its platform, the platform is read from the entry's image config.
+    """
 
     image: str
     """The image's name, for error messages."""
@@ -208,7 +215,10 @@ class Selection:
     _looks: int = field(default=0, init=False)
 
     async def select(self, entries: Sequence[IndexEntry]) -> Sequence[IndexEntry]:
-        """Return the best entry for the platform, or else all unlabelled entries that match it.
+        """Return the index entry that best matches the wanted platform.
+
+        If no entry states a matching platform, inspect the entries that state none, and return all of them
+        that can run on the wanted platform.
 
         Raises:
             NoSuchPlatformError: no entry matches.

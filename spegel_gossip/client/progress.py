@@ -16,7 +16,7 @@ from spegel_gossip.oci.digest import Digest
 
 
 class Role(Enum):
-    """A blob's role in its image. As in containerd, an ingest is named by role and digest."""
+    """The role of a blob in its image. Partial downloads are named by role and digest, as in containerd."""
 
     INDEX = "index"
     MANIFEST = "manifest"
@@ -25,7 +25,7 @@ class Role(Enum):
 
 
 class Outcome(Enum):
-    """How a blob transfer succeeded."""
+    """How a blob reached its destination."""
 
     MOVED = "moved"
     """The blob, or its missing part, was transferred."""
@@ -41,22 +41,25 @@ class ProgressListener(Protocol):
     """Receives progress events. Methods are called from one task at a time and must not block."""
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
-        """A transfer is starting. An earlier run transferred the first `offset` bytes."""
+        """Called when a blob transfer starts. An earlier run already transferred `offset` bytes."""
 
     def move(self, digest: Digest, count: int, source: str) -> None:
-        """Another `count` bytes were transferred from or to `source`."""
+        """Called after another `count` bytes of a blob were transferred from or to the server `source`."""
 
     def restart(self, digest: Digest) -> None:
-        """A transfer is restarting from byte 0."""
+        """Called when a blob transfer restarts from byte 0."""
 
     def end(self, blob: Descriptor, role: Role, outcome: Outcome) -> None:
-        """A blob is at its destination. `begin` may have been skipped if nothing was transferred."""
+        """Called when a blob is complete at its destination.
+
+        If no bytes had to be transferred, `begin` may not have been called.
+        """
 
     def wait(self, reason: str, delay: float) -> None:
-        """An attempt failed and will be retried in `delay` seconds."""
+        """Called when an attempt has failed and will be retried in `delay` seconds."""
 
     def pass_over(self, host: str, reason: str) -> None:
-        """A mirror failed; the next source is asked instead."""
+        """Called when a mirror has failed, before the next mirror or the registry is tried."""
 
 
 Progress = ProgressListener
@@ -69,7 +72,7 @@ _Result = TypeVar("_Result")
 
 
 def tell_nobody(text: str) -> None:
-    """Discard the notice."""
+    """Discard a notice. This is the default callback for callers that show no notices."""
 
 
 async def wait_for(

@@ -1,4 +1,7 @@
-"""Pulls an image into a content store: manifests, then blobs a few at a time, the tag last."""
+"""Pulls an image into a content store.
+
+The manifests are stored first, then the blobs are downloaded concurrently, and the tag is written last.
+"""
 
 from __future__ import annotations
 
@@ -124,7 +127,7 @@ class _PulledImage:
     """Cache of manifests, some of which were read only to select a platform."""
 
     fetched: dict[Digest, None] = field(default_factory=dict)
-    """Blobs already fetched. Platform selection fetches configs early."""
+    """Digests of the blobs already fetched, so that configs read to select a platform are fetched once."""
 
     async def read(self, name: Digest | str) -> ManifestDocument:
         """Load a manifest. A digest is looked up locally first, while a tag is always resolved remotely."""
@@ -152,8 +155,10 @@ class _PulledImage:
             await ingest.write(manifest.content[ingest.offset :])
             await ingest.commit()
         except ContentMismatchError as exc:
-            # The manifest was verified, so the prefix left by an earlier run must be corrupt.
-            raise TransientError(f"an earlier attempt left a damaged {blob.digest}: try again") from exc
+            # The manifest was verified, so the partial download left by an earlier run must be corrupt.
+            raise TransientError(
+                f"an earlier pull left a damaged partial download of {blob.digest}: try again"
+            ) from exc
         finally:
             with trio.CancelScope(shield=True):
                 await ingest.keep()
@@ -186,10 +191,10 @@ class _PulledImage:
         puller.progress.end(blob, role, Outcome.MOVED)
 
     async def _open_ingest(self, blob: Descriptor, role: Role) -> Ingest | None:
-        """Open an ingest for a blob, or return None if the blob is already stored."""
+        """Start or resume writing a blob to the store. Return None if the blob is already stored."""
         ingest = await self.puller.session.wait_for(
             lambda: self.puller.writer.open_ingest(f"{role.value}-{blob.digest}", blob.digest, blob.size),
-            f"the layout: {blob.digest} is being verified, or another process is writing it",
+            f"the image layout: {blob.digest} is being verified, or another process is writing it",
         )
         if ingest is None:
             self.puller.progress.end(blob, role, Outcome.HELD)
@@ -235,14 +240,17 @@ class Download:
     role: Role
     repository: str
     ingest: Ingest | None
-    """The open ingest. None if it was discarded, or another process completed the blob."""
+    """The store's partial copy of the blob.
+
+    None if it was discarded, or another process completed the blob.
+    """
 
     @property
     def offset(self) -> int:
         return 0 if self.ingest is None else self.ingest.offset
 
     async def close(self) -> None:
-        """Close the ingest, keeping uncommitted bytes so that a later pull can resume."""
+        """Close the download, keeping the bytes received so far so that a later pull can resume."""
         if self.ingest is not None:
             with trio.CancelScope(shield=True):
                 await self.ingest.keep()
@@ -295,7 +303,8 @@ class Download:
                     await self._start_over()
                     raise TransientError(f"{endpoint.host} sent the wrong byte range of {digest}")
                 case 416:
-                    # The server's blob is shorter than our prefix, so one of them is corrupt.
+                    # The server's blob is shorter than the part already downloaded, so one of the two is
+                    # corrupt.
                     await self._start_over()
                     raise WrongBytesError(digest, endpoint.host)
                 case _:
@@ -324,7 +333,7 @@ class Download:
 
 
 def blob_ask(repository: str, digest: Digest) -> Ask:
-    """Return the request for a whole blob."""
+    """Build the GET request for a whole blob."""
     return Ask(
         method="GET",
         url=f"/v2/{repository}/blobs/{digest}",
@@ -343,7 +352,10 @@ def _continues(answer: Answer, offset: int, size: int) -> bool:
 
 
 def source_of(answer: Answer, endpoint: Endpoint) -> str:
-    """Return a printable name for a response's origin, including the node behind a mirror."""
+    """Return the name of the server that sent a response, for progress output.
+
+    If a mirror reports which node supplied the bytes, the result is "NODE through MIRROR".
+    """
     name = unquote(answer.headers.get(SOURCE_HEADER, ""))[:MAX_SOURCE_LENGTH]
     if not endpoint.is_mirror or name in _UNNAMED_SOURCES or not name or not name.isprintable():
         return endpoint.host

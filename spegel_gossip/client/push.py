@@ -1,8 +1,10 @@
-"""Pushes an image from a content store to a registry: blobs first, then manifests, the tag last.
+"""Pushes an image from a content store to a registry.
 
-A signature refers to its image in `subject`. If the registry lacks the referrers API, the client must list it
-in an index tagged with the image's digest, where verifiers look for it (distribution-spec, "Pushing Manifests
-with Subject").
+The blobs are uploaded first, then the manifests, and the tag is set last.
+
+A manifest such as a signature refers to an image through its `subject` field. If the registry lacks the
+referrers API, the client must add that manifest to an index tagged with the image's digest, so that verifiers
+can find it (distribution-spec, "Pushing Manifests with Subject").
 """
 
 from __future__ import annotations
@@ -134,8 +136,8 @@ class Pusher:
                 raise
             [(entry, only)] = here
             self.session.tell(
-                f"the layout has only {entry.platform or only.descriptor.digest}: pushing it without the "
-                "index"
+                f"the layout has only the image for {entry.platform or only.descriptor.digest}: pushing "
+                "that image without the multi-platform index"
             )
             tree = Tree(self._read_entry)
             await tree.visit(only)
@@ -179,7 +181,8 @@ class _TargetRepository:
                 # A foreign layer is not uploaded. The manifest lists its URLs.
                 return
             raise IncompleteImageError(
-                f"the layout lacks {blob.digest}, a {role.value} of the image: pull the image into it again"
+                f"the layout lacks {blob.digest}, a {role.value} of the image: pull the image into the "
+                "layout again"
             ) from exc
         upload = Upload(
             pusher.session,
@@ -197,7 +200,7 @@ class _TargetRepository:
             if await _has_digest(reader, blob.digest):
                 raise
             raise IncompleteImageError(
-                f"the layout's {blob.digest} is damaged: remove its file, and pull the image into it again"
+                f"blob {blob.digest} in the layout is damaged: remove its file, and pull the image again"
             ) from exc
         finally:
             await reader.aclose()
@@ -243,7 +246,7 @@ async def _has_digest(reader: BlobReader, digest: Digest) -> bool:
 
 
 READ_BYTES = 256 * 1024
-"""Bytes that are read from the store at a time."""
+"""Number of bytes to read from the store at a time."""
 
 _RANGE = re.compile(r"(?:bytes=)?0-([0-9]{1,19})")
 """The Range header of an upload status. Registries send it with or without `bytes=`."""
@@ -275,7 +278,7 @@ class Upload:
         """The upload session's URL. Empty if no session is open."""
         self._in_parts = False
         self._has_refused = False
-        """Whether the registry has rejected the other upload mode."""
+        """Whether the registry has already rejected one of the two upload modes, monolithic or chunked."""
         self._chunk_bytes = self.config.chunk_bytes
         self.position = 0
         """Number of bytes that the registry has acknowledged."""
@@ -316,7 +319,10 @@ class Upload:
         return True
 
     async def _begin(self, endpoint: Endpoint) -> bool:
-        """Mount the blob or open an upload session. Return whether it was mounted."""
+        """Try to mount the blob from another repository, and otherwise open an upload session.
+
+        Return whether the blob was mounted.
+        """
         url = f"/v2/{self.repository}/blobs/uploads/"
         for source in self.mount_from:
             query = [("mount", str(self.blob.digest)), ("from", source)]
@@ -346,7 +352,7 @@ class Upload:
             )
         except TransientError:
             if not self._in_parts:
-                # Chunks are smaller and can be resumed.
+                # Retry as a chunked upload, which can be resumed after another failure.
                 self._start_over(in_parts=not self._has_refused)
             raise
 
@@ -356,7 +362,7 @@ class Upload:
         self._location, self.position = "", 0
 
     async def _find_position(self, endpoint: Endpoint) -> None:
-        """Query the upload's offset, and start over if the session has expired."""
+        """Ask the registry how many bytes it has received. Start a new upload if the session has expired."""
         try:
             answer = await self._call(endpoint, "GET")
         except TransientError:
@@ -427,7 +433,8 @@ class Upload:
 class _Part(httpx.AsyncByteStream):
     """A byte range of a blob, streamed as a request body.
 
-    An async generator would be left unfinalised when the registry responds before reading the whole body.
+    This is a class because an async generator would not be closed if the registry responded before reading
+    the whole body.
     """
 
     reader: BlobReader
@@ -445,7 +452,7 @@ class _Part(httpx.AsyncByteStream):
         data = await self.reader.read_at(self.start, min(READ_BYTES, self.stop - self.start))
         if not data:
             raise IncompleteImageError(
-                f"the layout's {self.blob.digest} is truncated: pull the image into it again"
+                f"blob {self.blob.digest} in the layout is truncated: pull the image again"
             )
         self.on_read(len(data))
         self.start += len(data)

@@ -45,7 +45,7 @@ _CONTENT_PATH = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ask:
-    """One request to one registry."""
+    """An HTTP request to a registry, with the token scopes that it needs."""
 
     method: str
     url: str
@@ -115,14 +115,17 @@ class Session:
         at_most: float = math.inf,
         begins: trio.Event | None = None,
     ) -> _Result:
-        """Call `progress.wait_for` with this session's settings."""
+        """Run `step` with a timeout of `at_most` seconds, and notify the user if it is slow."""
         patient_for = self._config.patient_for
         return await wait_for(
             step, what, tell=self.tell, patient_for=patient_for, at_most=at_most, begins=begins
         )
 
     async def _find(self, endpoint: Endpoint, ask: Ask) -> Answer:
-        """Try each of the endpoint's API roots, and remember the one that works."""
+        """Send a request, trying each possible base URL of the endpoint's API.
+
+        Remember the URL that works.
+        """
         known = self._roots.get(endpoint.url)
         failures: list[ClientError] = []
         for root in endpoint.roots if known is None else (known,):
@@ -162,7 +165,7 @@ class Session:
         raise RegistryProtocolError(f"too many redirects from {endpoint.host} for {ask.what}")
 
     async def _authorized(self, server: Endpoint, ask: Ask) -> Answer:
-        """Send a request to one server, and answer its challenge."""
+        """Send a request to one server. After a 401 response, authenticate and send the request again."""
         authenticator = self._authenticator(server, ask.scopes)
         authorization = authenticator.header(ask.scopes)
         answer = await self._send(ask, authorization)
@@ -199,7 +202,10 @@ class Session:
         )
 
     async def _base(self, endpoint: Endpoint) -> httpx.URL:
-        """Return an endpoint's origin. A loopback registry is probed for TLS support."""
+        """Return an endpoint's scheme, host and port as a URL.
+
+        A registry on loopback is probed once to see whether it uses TLS.
+        """
         base = httpx.URL(endpoint.url).copy_with(path="/")
         if endpoint.is_mirror or base.scheme == "https" or not is_loopback(endpoint.host):
             return base
@@ -217,7 +223,8 @@ class Session:
         request = self._http.build_request(ask.method, url, headers=headers, content=content)
         if callable(ask.body):
             what, has_gone = f"the response of {_host(url)} to {ask.what}", trio.Event()
-            # Given as content, httpx would wrap it in a generator of its own.
+            # Set the stream directly. If it were passed as `content`, httpx would wrap it in an async
+            # generator.
             request.stream = _Body(ask.body(), has_gone)
         send = partial(transport.send, self._http, request)
         return await self.wait_for(send, what, at_most=self._config.store_timeout, begins=has_gone)

@@ -1,4 +1,4 @@
-"""Fallback and retries: each mirror is used while it makes progress, then the registry.
+"""Retries failed requests, and falls back from each mirror to the next and finally to the registry.
 
 Retries use bounded exponential backoff with jitter, unless the registry sends Retry-After.
 """
@@ -23,7 +23,7 @@ _Result = TypeVar("_Result")
 
 
 class Patience:
-    """The retry budget of one operation."""
+    """Counts the failures of one operation, and decides whether and when to retry it."""
 
     def __init__(self, config: ClientConfig, rng: random.Random) -> None:
         self._config = config
@@ -52,7 +52,10 @@ class Patience:
 
 @dataclass(slots=True)
 class Endpoints:
-    """The endpoints of one pull or push. Remembers which mirrors are unreachable."""
+    """Runs the requests of one pull or push against the mirrors and then the registry, with retries.
+
+    A mirror that was unreachable is not tried again.
+    """
 
     endpoints: Sequence[Endpoint]
     """The mirrors in order, followed by the registry."""
@@ -64,7 +67,7 @@ class Endpoints:
     _told: dict[tuple[str, type[ClientError]], None] = field(default_factory=dict, init=False)
 
     def elsewhere(self, url: str) -> Endpoints:
-        """Return endpoints for a single external URL, with the same retry settings."""
+        """Return an `Endpoints` that contacts only the server of `url`, with the same retry settings."""
         return Endpoints([endpoint_of_url(url)], self.config, self.rng, self.progress)
 
     async def get(
@@ -96,7 +99,10 @@ class Endpoints:
         *,
         is_last: bool,
     ) -> _Result:
-        """Retry one endpoint. A mirror is retried only while it makes progress."""
+        """Run `attempt` against one endpoint, with retries.
+
+        A mirror is retried only if the failed attempt transferred data.
+        """
         patience = Patience(self.config, self.rng)
         was_wrong = not is_last
         while True:
@@ -104,7 +110,7 @@ class Endpoints:
             try:
                 return await attempt(endpoint)
             except WrongBytesError:
-                # Retry once: the cause may be a corrupt prefix from an earlier run, or a proxy.
+                # Retry once: the cause may be a proxy, or a corrupt partial download from an earlier run.
                 if was_wrong:
                     raise
                 was_wrong = True
@@ -118,7 +124,7 @@ class Endpoints:
                     await trio.sleep(delay)
 
     def _pass_over(self, mirror: Endpoint, failure: ClientError) -> None:
-        """Skip a mirror, reporting each kind of failure once rather than for every blob."""
+        """Record a mirror's failure. Each kind of failure is reported once rather than for every blob."""
         if isinstance(failure, TransientError) and failure.is_unreachable:
             self._unreachable[mirror.url] = None
         kind = (mirror.url, type(failure))
@@ -127,7 +133,7 @@ class Endpoints:
             # A miss is normal on the first pull of an image.
             is_first = isinstance(failure, NotThereError)
             self.progress.pass_over(
-                mirror.host, "it does not have all of this image yet" if is_first else str(failure)
+                mirror.host, "the mirror does not have all of this image yet" if is_first else str(failure)
             )
 
 
@@ -139,7 +145,10 @@ Job = tuple[Callable[..., Awaitable[None]], *tuple[Any, ...]]
 
 
 async def run_together(jobs: Sequence[Job], *, at_once: int) -> None:
-    """Run jobs in their order, at most `at_once` of them at a time; the first failure is raised."""
+    """Run the jobs in order, at most `at_once` concurrently.
+
+    The first failure cancels the other jobs and is raised.
+    """
     waiting = iter(jobs)
 
     async def work() -> None:

@@ -22,19 +22,20 @@ from spegel_gossip.oci.reference import MAX_PORT
 from spegel_gossip.version import __version__
 
 MAX_CAUSES = 10
-"""Maximum number of chained exceptions to inspect. httpx wraps httpcore's, which wrap the OS error."""
+"""Maximum number of chained exceptions to inspect when looking for the OS error behind an httpx error."""
 
 HANDSHAKE_TIMEOUT = 2.0
-"""Timeout in seconds of the loopback TLS probe. Some plain HTTP servers wait forever for a newline."""
+"""Seconds to wait when probing a loopback port for TLS. Some HTTP servers never respond to a handshake."""
 
 _UNKNOWN_NAME = frozenset({socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)})
 
 
 class Clients:
-    """One httpx client for loopback, and one per combination of proxy and certificates.
+    """A pool of httpx clients: one for loopback, and one for each combination of proxy and certificates.
 
-    Loopback bypasses proxies, for which `127.0.0.1` is a different machine. Its certificates are not
-    verified, because a server behind `kubectl port-forward` or `ssh -L` has another name.
+    Requests to loopback never use a proxy, because the proxy would connect to its own machine. They also skip
+    certificate verification, because a server behind `kubectl port-forward` or `ssh -L` has a certificate for
+    another host name.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -179,7 +180,10 @@ class Answer:
         return data
 
     def _check_pace(self, waited: float, received: int) -> None:
-        """Treat a trickle of bytes as a stall. Only time spent waiting for the network counts."""
+        """Raise `TransientError` if data arrives so slowly that the transfer counts as stalled.
+
+        Only the time spent waiting for the network is counted.
+        """
         self._waited += waited
         self._received += received
         if self._waited >= self._config.stall_timeout:
@@ -206,11 +210,11 @@ class Answer:
         return bytes(content)
 
     async def aclose(self) -> None:
-        """Release the connection, also while this task is being cancelled."""
+        """Release the connection, even if the calling task is being cancelled."""
         with trio.CancelScope(shield=True):
             await self._response.aclose()
             if self._raw is not None:
-                # Run the suspended generator to its error now. The garbage collector would finalise it at an
+                # Finish the suspended generator now. Otherwise the garbage collector would finalise it at an
                 # arbitrary time, in an arbitrary task.
                 with suppress(httpx.HTTPError, httpx.StreamError):
                     async for _ in self._raw:
@@ -218,7 +222,7 @@ class Answer:
 
 
 async def speaks_tls(host: str, port: int) -> bool:
-    """Return whether a port of this machine answers a TLS handshake."""
+    """Return whether the server on a loopback port completes a TLS handshake."""
     with trio.move_on_after(HANDSHAKE_TIMEOUT):
         try:
             async with await trio.open_tcp_stream(host, port) as stream:
@@ -252,7 +256,8 @@ def failure_of(error: httpx.TransportError, host: str) -> ClientError:
         match cause:
             case ssl.SSLCertVerificationError(verify_code=10):  # X509_V_ERR_CERT_HAS_EXPIRED
                 return RegistryProtocolError(
-                    f"the certificate of {host} has expired: renew it there, or set this machine's clock"
+                    f"the certificate of {host} has expired: renew the certificate, or correct this "
+                    "machine's clock"
                 )
             case ssl.SSLCertVerificationError():
                 return RegistryProtocolError(
@@ -296,7 +301,7 @@ def _causes(error: BaseException) -> list[BaseException]:
         found.append(cause)
         waiting += [cause.__cause__, cause.__context__]
         if isinstance(cause, BaseExceptionGroup):
-            # One for each address that was tried.
+            # The group has one exception for each address that was tried.
             waiting += cause.exceptions[:MAX_CAUSES]
     return found
 

@@ -1,4 +1,4 @@
-"""TLS trust: the system's CAs, SSL_CERT_FILE and per-registry certificates.
+"""Builds TLS contexts from the system's CAs, SSL_CERT_FILE and per-registry certificates.
 
 Docker and Podman keep a directory per registry, named by host and port. In it, `*.crt` files are CAs for that
 registry, and `NAME.cert` with `NAME.key` is a client certificate.
@@ -19,7 +19,7 @@ from spegel_gossip.util.textfiles import byte_order_mark
 AUTHORITIES_ENVVAR = "SSL_CERT_FILE"
 
 MAX_AUTHORITIES_BYTES = 16 * 1024 * 1024
-"""Maximum number of bytes read from a CA bundle. Mozilla's has 230 KiB."""
+"""Maximum number of bytes read from a CA bundle. For comparison, Mozilla's bundle is 230 KiB."""
 
 FOLDERS = ("/etc/docker/certs.d", "~/.config/containers/certs.d", "/etc/containers/certs.d")
 
@@ -28,7 +28,7 @@ _PEM_LINE = 64
 
 
 def unchecked_tls_context() -> ssl.SSLContext:
-    """Return a TLS context without certificate verification, for loopback only."""
+    """Return a TLS context that does not verify certificates, for loopback and for `skip_verify`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -76,7 +76,10 @@ def _load_client_certificate(context: ssl.SSLContext, path: Path) -> None:
     try:
         context.load_cert_chain(path, key if key.exists() else None, password="")
     except (OSError, ValueError) as exc:
-        raise ConfigError(f"{path} with its {key.name} cannot be used ({exc}): correct or remove it") from exc
+        raise ConfigError(
+            f"cannot load the client certificate {path} with the key {key.name} ({exc}): correct or remove "
+            "these files"
+        ) from exc
 
 
 def _load(context: ssl.SSLContext, path: Path, where: str = "") -> None:
@@ -96,12 +99,13 @@ def _load(context: ssl.SSLContext, path: Path, where: str = "") -> None:
 def authorities_in(raw: bytes) -> str | bytes:
     """Extract a file's certificates in a form that OpenSSL accepts, ignoring other text.
 
-    Windows saves them as DER, and text with a byte-order mark; comments may be in any encoding.
+    This handles DER files and text files with a byte-order mark, both of which Windows writes, and comments
+    in any encoding.
     """
     mark, encoding = byte_order_mark(raw)
     text = raw[len(mark) :].decode(encoding, errors="replace")
     lines: list[str] = []
     for begin, _, content, end in _PEM.findall(text):
-        # OpenSSL is particular about the length of lines and their ends.
+        # Rewrap the base64 text, because OpenSSL is strict about line lengths and line endings.
         lines += [begin, *textwrap.wrap("".join(content.split()), _PEM_LINE), end]
     return "\n".join(lines) if lines else raw

@@ -34,7 +34,7 @@ from spegel_gossip.transfer.config import TransferConfig
 if TYPE_CHECKING:
     from spegel_gossip.net.wire.tls import TlsFiles
 
-# Read from instances: with slots a class attribute is a descriptor, not the default.
+# Defaults are read from instances, because the class attributes of a slotted dataclass are descriptors.
 _CONTAINERD: Final = ContainerdConfig()
 _TRANSFER: Final = TransferConfig()
 
@@ -140,7 +140,7 @@ class NodeConfig:
         "An existing node to join through. The port defaults to that of `--peer-listen`.",
         default=(),
         is_many=True,
-        default_text="none: a cluster of one",
+        default_text="none: start a single-node cluster",
     )
     seed_dns: str | None = setting.about(
         "seed-dns",
@@ -154,7 +154,8 @@ class NodeConfig:
         "discovery",
         values.one_of(Discovery),
         "static|dns|kubernetes",
-        "How to find seeds: only from `--seed`, or also from `--seed-dns` or `--kubernetes-service`.",
+        "How to find nodes to join through: only from `--seed`, or also from `--seed-dns` or "
+        "`--kubernetes-service`.",
         default=None,
         default_text="inferred from those settings, else static",
     )
@@ -179,21 +180,21 @@ class NodeConfig:
         "zone-from-node",
         None,
         "",
-        "Without `--zone`, ask the API server once for the Kubernetes node's zone.",
+        "If `--zone` is not set, read the Kubernetes node's zone from the API server at startup.",
         default=False,
     )
     store: Store = setting.about(
         "store",
         values.one_of(Store),
         "containerd|layout",
-        "The content to share: containerd's, or an OCI image layout directory.",
+        "The content store to share with other nodes: containerd's store, or an OCI image layout directory.",
         default=Store.CONTAINERD,
     )
     containerd_address: Path = setting.about(
         "containerd-address",
         values.parse_socket_path,
         "PATH",
-        "containerd's socket. It need not exist at startup.",
+        "Path of containerd's socket. The socket need not exist at startup.",
         default=_CONTAINERD.address,
     )
     containerd_namespace: str = setting.about(
@@ -207,14 +208,15 @@ class NodeConfig:
         "containerd-root",
         values.parse_path,
         "DIR",
-        "containerd's root directory, from whose files blobs are served.",
+        "containerd's root directory. Blobs are served directly from the files under it.",
         default=_CONTAINERD.root,
     )
     keep_layers: bool = setting.about(
         "keep-layers",
         None,
         "",
-        "Keep the layers of pulled images where containerd would discard them after unpacking.",
+        "Keep the layers of pulled images for other nodes, even if containerd is set to discard them after "
+        "unpacking.",
         default=True,
         has_negative=True,
     )
@@ -222,7 +224,7 @@ class NodeConfig:
         "keep-layers-budget",
         values.parse_size,
         "SIZE",
-        "The maximum total size of kept layers on this node, such as `50GiB`.",
+        "The maximum total size of the layers that `--keep-layers` keeps on this node, such as `50GiB`.",
         default=None,
         default_text="none: only `--min-free-space` applies",
     )
@@ -230,14 +232,15 @@ class NodeConfig:
         "min-free-space",
         values.parse_free_space,
         "PERCENT|SIZE",
-        "Minimum free space on containerd's disk. Below it, kept layers and spare copies are released.",
+        "Minimum free space on containerd's disk. If less is free, the mirror releases content kept for "
+        "`--keep-layers` and `--min-copies`.",
         default=FreeSpaceFloor(percent=25),
     )
     min_copies: int = setting.about(
         "min-copies",
         values.parse_count,
         "COUNT",
-        "Keep each image complete on at least this many nodes, by adding spare copies.",
+        "Keep each image on at least this many nodes, by storing spare copies on nodes that did not pull it.",
         default=1,
     )
     min_copies_matches: tuple[re.Pattern[str], ...] = setting.about(
@@ -253,7 +256,7 @@ class NodeConfig:
         "spare-budget",
         values.parse_size,
         "SIZE",
-        "The maximum total size of the spare copies on this node.",
+        "The maximum total size of the spare image copies that this node stores for `--min-copies`.",
         default=50 << 30,
         default_text="`50GiB`",
     )
@@ -261,7 +264,7 @@ class NodeConfig:
         "spare-delay",
         values.parse_interval,
         "DURATION",
-        "How long a copy must be missing or surplus before a spare is added or dropped.",
+        "How long an image must have too few or too many copies before a spare copy is added or removed.",
         default=30.0,
         default_text="`30s`",
     )
@@ -269,7 +272,7 @@ class NodeConfig:
         "spare-ttl",
         values.parse_interval,
         "DURATION",
-        "How long spares are kept after the last node stopped holding the image for its own use.",
+        "How long to keep spare copies of an image after every node that pulled the image has removed it.",
         default=7 * 86_400.0,
         default_text="`7d`",
     )
@@ -294,7 +297,7 @@ class NodeConfig:
         "default-registry",
         values.parse_default_registry,
         "HOST",
-        "The registry assumed for requests without an `ns` parameter.",
+        "The registry to assume when a request does not name one in its `ns` query parameter.",
         default=DOCKER_HUB,
     )
     registry_filters: tuple[re.Pattern[str], ...] = setting.about(
@@ -310,9 +313,9 @@ class NodeConfig:
         "resolve-policy",
         ResolvePolicies.parse,
         "REGEX=POLICY",
-        "When the cluster may resolve an image of a matching `registry/repository` in place of the registry: "
-        "`fallback` (imports, and outages), `registry` (never) or `cluster` (always, without a credential "
-        "check). The first match wins.",
+        "Sets when the cluster resolves image names instead of the registry, for each matching "
+        "`registry/repository`: `fallback` (during outages, and for imported images), `registry` (never) "
+        "or `cluster` (always, without a credential check). The first match wins.",
         default=ResolvePolicies(),
         is_many=True,
         default_text="none: `fallback` for all",
@@ -321,8 +324,9 @@ class NodeConfig:
         "tag-policy",
         values.parse_tag_policies,
         "REGEX=POLICY",
-        "When the cluster resolves matching tags in place of the registry: `never`, always (`cluster`), or "
-        "for a time after the registry did (`fresh:30s`), without a credential check. The first match wins.",
+        "Sets when the cluster resolves matching tags instead of the registry, without a credential check: "
+        "`never`, `cluster` (always) or `fresh:30s` (for that long after the registry last resolved the "
+        "tag). The first match wins.",
         default=TagPolicies.parse(()),
         is_many=True,
         default_text="none",
@@ -331,14 +335,15 @@ class NodeConfig:
         "repository-scope",
         None,
         "",
-        "Serve a digest under a repository only if an image of that repository on this node references it.",
+        "Serve a blob or manifest only if it belongs to an image of the requested repository on this node.",
         default=False,
     )
     hosts_dir: ConfigPath = setting.about(
         "hosts-dir",
         ConfigPath.parse,
         "DIR",
-        "containerd's `config_path`: the directory of its `hosts.toml` files, or a list, `A:B`.",
+        "containerd's `config_path`: the directory of its `hosts.toml` files, or a colon-separated list of "
+        "directories.",
         default=ConfigPath((Path("/etc/containerd/certs.d"),)),
     )
     mirror_address: Address | None = setting.about(
@@ -372,8 +377,8 @@ class NodeConfig:
         "bypass-slow-peers",
         None,
         "",
-        "Fetch a blob from the registry when every peer that has it is more than three times slower. "
-        "Turn this off if the link to the registry is metered.",
+        "Fetch a blob from the registry when every peer that has it is more than three times slower than "
+        "the registry. Turn this off if the link to the registry is metered.",
         default=True,
         has_negative=True,
     )
@@ -452,7 +457,7 @@ class NodeConfig:
     )
 
     def __post_init__(self) -> None:
-        """Refuse settings that contradict each other."""
+        """Raise `ConfigError` if settings contradict each other."""
         _ = self.peer_tls
         if self.upload_limit is not None:
             TransferConfig(upload_rate=self.upload_limit)
@@ -498,7 +503,7 @@ class NodeConfig:
 
     @property
     def containerd(self) -> ContainerdConfig:
-        """The containerd whose content is shared."""
+        """The settings for connecting to the local containerd."""
         return ContainerdConfig(
             address=self.containerd_address, namespace=self.containerd_namespace, root=self.containerd_root
         )
@@ -515,7 +520,7 @@ class NodeConfig:
 
     @property
     def seed_source(self) -> Discovery:
-        """The discovery method, configured or inferred."""
+        """The seed discovery method: `--discovery` if set, otherwise inferred from the other settings."""
         if self.discovery is not None:
             return self.discovery
         if self.kubernetes_service is not None:
@@ -527,7 +532,11 @@ class NodeConfig:
         return ContentFilter(self.registry_filters, frozenset(url.host for url in self.mirror_registries))
 
     def copies_wanted(self, name: Reference) -> int:
-        """Return how many nodes should hold an image. Spares are useless if it needs the registry anyway."""
+        """Return how many nodes should hold an image.
+
+        The result is 1 if `--min-copies` does not select the image, or if the mirror would not serve the
+        image during a registry outage.
+        """
         patterns, texts = self.min_copies_matches, (f"{name.registry}/{name.repository}", str(name))
         is_selected = not patterns or any(pattern.search(text) for pattern in patterns for text in texts)
         is_served = self.content_filter.allows(name.registry, name.repository, name.tag)
@@ -538,7 +547,7 @@ class NodeConfig:
 SETTINGS: Final[dict[str, Setting]] = {
     item.name: item.metadata[setting.KEY] for item in dataclasses.fields(NodeConfig)
 }
-"""Settings by field name, in help order."""
+"""All settings, keyed by `NodeConfig` field name, in the order that `--help` lists them."""
 
 
 def default_of(name: str) -> object:
@@ -558,7 +567,7 @@ def _check_min_copies(count: int, store: Store) -> None:
             f"--min-copies is limited to {ABUNDANT}: use `prefetch` to put an image on every node"
         )
     if count > 1 and store is not Store.CONTAINERD:
-        raise ConfigError("--min-copies needs --store containerd: leave it out on this node")
+        raise ConfigError("--min-copies needs --store containerd: remove --min-copies on this node")
 
 
 def _check_key_choice(key_file: Path | None, *, is_plaintext: bool) -> None:
@@ -571,7 +580,7 @@ def _check_key_choice(key_file: Path | None, *, is_plaintext: bool) -> None:
 
 
 def _check_discovery(source: Discovery, seed_dns: str | None, service: str | None) -> None:
-    """Reject discovery settings that the chosen method lacks or would ignore."""
+    """Raise `ConfigError` if the discovery method lacks a setting that it needs, or would ignore one."""
     if source is Discovery.DNS and seed_dns is None:
         raise ConfigError("--discovery dns needs --seed-dns: set it to a DNS name that resolves to the nodes")
     if source is Discovery.KUBERNETES and service is None:
@@ -586,7 +595,7 @@ def _check_discovery(source: Discovery, seed_dns: str | None, service: str | Non
 
 
 def _check_ports(listeners: Mapping[str, Address]) -> None:
-    """Reject listeners whose ports conflict."""
+    """Raise `ConfigError` if two listen addresses would bind the same port."""
     for (other_flag, other), (flag, address) in itertools.combinations(listeners.items(), 2):
         is_everywhere = bool(_EVERYWHERE & {address.host, other.host})
         if address.port == other.port and (is_everywhere or address.host == other.host):

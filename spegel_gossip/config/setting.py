@@ -1,4 +1,4 @@
-"""The metadata that turns a configuration field into a setting."""
+"""Attaches a flag name, a parser and a help text to each field of the node's configuration."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Setting:
     """The flag, parser and help text of one `NodeConfig` field."""
 
     flag: str
-    """The flag without its dashes; also the key of the TOML file."""
+    """The flag name without its leading dashes, which is also the setting's key in the TOML file."""
 
     parse: Callable[[Any], object] | None
     """Parses a string, or a list of strings if `is_many`. None for a boolean flag."""
@@ -31,7 +31,7 @@ class Setting:
     """Whether a boolean flag also has a `--no-` form."""
 
     default_text: str = ""
-    """Describes the default in the help, where its value would be uninformative."""
+    """Text that `--help` shows instead of the default value, such as "the host name"."""
 
     @property
     def is_switch(self) -> bool:

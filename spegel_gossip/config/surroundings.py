@@ -35,7 +35,7 @@ def check_surroundings(config: NodeConfig, *, makes_state_dir: bool = True) -> N
     if config.store is Store.LAYOUT and config.layout_root_path.parent != to_come:
         _check_layout_root(config.layout_root_path)
     if config.write_hosts:
-        # containerd skips missing directories in a list.
+        # When `config_path` lists several directories, containerd skips those that do not exist.
         directories = config.hosts_dir.directories
         for directory in [one for one in directories if _is_there("--hosts-dir", one)] or directories[:1]:
             _check_dir("--hosts-dir", directory, os.W_OK | os.X_OK)

@@ -27,7 +27,7 @@ from spegel_gossip.swim.address import MAX_PORT, Address
 T = TypeVar("T")
 
 MAX_SOCKET_PATH = 107
-"""Bytes in the path of a Unix socket (unix(7): sun_path holds 108 with its final zero)."""
+"""Maximum length of a Unix socket path in bytes. `sun_path` holds 108, including the terminating NUL."""
 
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 _LABEL = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
@@ -36,20 +36,20 @@ _HOST = re.compile(rf"(?=.{{1,253}}\Z)(?!_){_HOST_PART}(?:\.{_HOST_PART})*")
 """A DNS name, with labels of 1 to 63 characters (RFC 1035, section 2.3.4)."""
 
 _NAMESPACE = re.compile(r"(?=.{1,76}\Z)[A-Za-z0-9]+(?:[._-][A-Za-z0-9]+)*")
-"""containerd's own grammar (identifiers.Validate) and its length."""
+"""A containerd namespace name, with the syntax and length limit of containerd's `identifiers.Validate`."""
 
 _SRV_PREFIX = re.compile(r"\A_[A-Za-z0-9-]{1,62}\._(?:udp|tcp)\.")
 """The `_service._protocol.` prefix of an SRV name (RFC 2782)."""
 
 _SERVICE = re.compile(r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?/)?[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
-"""Kubernetes' DNS labels."""
+"""A Kubernetes Service name with an optional `NAMESPACE/` prefix. Both parts are DNS labels."""
 
 _SIZE = re.compile(r"([0-9]{1,15}) ?([KMGT]i?B?|B)?", re.IGNORECASE)
 _FACTORS = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 
 
 class Discovery(StrEnum):
-    """Where the addresses of seeds come from, besides `--seed` and remembered members."""
+    """How a node finds other nodes to join, besides `--seed` and the members saved from its last run."""
 
     STATIC = "static"
     DNS = "dns"
@@ -81,7 +81,7 @@ class SeedAddress:
 
     host: str
     port: int | None = None
-    """None means the same peer port as this node's."""
+    """The seed's peer port, or None to use the same port as this node."""
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -128,7 +128,7 @@ def _port(text: str) -> int:
 def _ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     if "%" in text:
         # An IPv6 scope is local to this machine, but addresses are sent to peers.
-        raise ValueError("an address with a scope")
+        raise ValueError("IPv6 addresses with a scope ID are not supported")
     return ipaddress.ip_address(text)
 
 
@@ -137,7 +137,8 @@ def parse_listen_address(text: str) -> Address:
     host, port = _split_port(text)
     if not host or not port or (text.count(":") > 1 and not text.startswith("[")):
         raise ConfigError(
-            f"{text!r} is not ADDRESS:PORT: write for example 127.0.0.1:29500, or [::]:29500 for all"
+            f"{text!r} is not ADDRESS:PORT: write for example 127.0.0.1:29500, or [::]:29500 for all "
+            "interfaces"
         )
     try:
         return Address.make(str(_ip(host)), _port(port))
@@ -169,10 +170,10 @@ def _matching(pattern: re.Pattern[str], rule: str) -> Callable[[str], str]:
 
 
 parse_node_name = _matching(
-    _NAME, "at most 253 letters, digits, '.', '_' and '-', first and last a letter or digit"
+    _NAME, "at most 253 letters, digits, '.', '_' and '-', starting and ending with a letter or digit"
 )
 parse_label = _matching(
-    _LABEL, "at most 63 letters, digits, '.', '_' and '-', first and last a letter or digit"
+    _LABEL, "at most 63 letters, digits, '.', '_' and '-', starting and ending with a letter or digit"
 )
 parse_namespace = _matching(_NAMESPACE, "a containerd namespace such as k8s.io")
 
@@ -248,13 +249,13 @@ parse_log_level = one_of(
     critical=LogLevel.ERROR,
     fatal=LogLevel.ERROR,
 )
-"""Also accepts other programs' level names, to ease migration."""
+"""Parses a log level. Level names of other programs, such as `warn`, are accepted to ease migration."""
 
 parse_log_format = one_of(LogFormat, text=LogFormat.CONSOLE)
 
 
 def named(where: str, parse: Callable[[Any], T], raw: object) -> T:
-    """Call `parse(raw)`, and prefix any `ConfigError` with `where`."""
+    """Return `parse(raw)`. If parsing fails, prefix the error message with the setting's name, `where`."""
     try:
         return parse(raw)
     except ConfigError as exc:
@@ -289,10 +290,10 @@ def parse_size(text: str) -> int:
 
 
 def parse_free_space(text: str) -> FreeSpaceFloor:
-    """Parse a percentage or a size. A bare number is refused, because it could mean either.
+    """Parse a percentage or a size. A bare number is rejected, because it could mean either.
 
     Raises:
-        ConfigError: it is neither.
+        ConfigError: the text is neither a percentage nor a size.
     """
     text = text.strip()
     if text == "0":
@@ -308,7 +309,7 @@ def parse_interval(text: str) -> float:
     """Parse a positive duration into seconds.
 
     Raises:
-        ConfigError: it is not one.
+        ConfigError: the text is not a positive duration.
     """
     if not (seconds := parse_duration(text.strip().lower())):
         raise ConfigError(f"{text[:80]!r} is not a positive duration: write it as 30s, 12h or 7d")
@@ -316,13 +317,13 @@ def parse_interval(text: str) -> float:
 
 
 def parse_image_patterns(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
-    """Compile expressions that select images.
+    """Compile the regular expressions that select images.
 
     Raises:
-        ConfigError: one is empty or invalid.
+        ConfigError: an expression is empty or invalid.
     """
     if not all(texts):
-        raise ConfigError("the expression is empty: leave the setting out to select all images")
+        raise ConfigError("the regular expression is empty: omit the setting to select all images")
     return ContentFilter.make(texts).patterns
 
 

@@ -184,7 +184,7 @@ def test_explain_shows_the_lease_holder_and_its_partial_copy(running_lab: Lab) -
     assert (lease["holder"], partial["name"], partial["reads_from"]) == ("a", "a", "")
     assert 0 < partial["offset"] <= partial["total"] == image.blobs[1].size
     assert (part["decision"]["source"], part["decision"]["members"]) == ("peer", ["a"])
-    assert "registry, lease of" in printed
+    assert "registry (fetch lease held for" in printed
     wait_until(
         lambda: not explained()["leases"] and c.holders(layer) == ["a"],
         what="the lease to end with the blob at its holder",

@@ -55,7 +55,7 @@ ASK_TIMEOUT: Final = 5.0
 """Timeout in seconds of a request to a local node."""
 
 END_TIMEOUT: Final = 20.0
-"""Seconds to wait for a process to exit. A busy machine can take more than five."""
+"""Seconds to wait for a process to exit, which can take over five seconds on a busy machine."""
 
 MAX_SOCKET_PATH: Final = 100
 """Maximum length of a Unix socket path, below the kernel's limit of 107 bytes."""
@@ -75,7 +75,7 @@ class DemoError(SpegelGossipError):
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """The three addresses of one node."""
+    """The registry, peer and status addresses that one demo node listens on."""
 
     registry: Address
     peers: Address
@@ -84,7 +84,7 @@ class NodeAddresses:
 
 @dataclass(slots=True)
 class DemoNode:
-    """A node's directory and, once started, its process."""
+    """One node of the demo: its addresses, its directory and, once started, its process."""
 
     name: str
     addresses: NodeAddresses
@@ -108,7 +108,7 @@ class DemoNode:
         return await trio.to_thread.run_sync(_read_metrics, self.addresses.status, abandon_on_cancel=True)
 
     async def pull(self, image: Reference, progress: Progress) -> None:
-        """Pull an image into its layout through its mirror, as `spegel-gossip pull --mirror` does."""
+        """Pull an image through this node's mirror into its image layout, like `pull --mirror`."""
         writer = LayoutWriter(self.layout, time.time)
         await writer.create()
         store = LayoutStore(LayoutConfig(root=self.layout))
@@ -124,11 +124,11 @@ class Cluster:
     """Starts and stops the demo's processes."""
 
     def __init__(self, folder: Path, nodes: int) -> None:
-        """`nodes` does not include the registry."""
+        """Assign addresses and directories under `folder` to a registry and `nodes` nodes."""
         self.folder = folder
         names = [REGISTRY, *(f"node-{number}" for number in range(1, nodes + 1))]
         if len(str(folder / names[-1] / "admin.sock")) > MAX_SOCKET_PATH:
-            raise DemoError(f"the path of {folder} is too long for sockets: set TMPDIR to a shorter one")
+            raise DemoError(f"the path {folder} is too long for Unix sockets: set TMPDIR to a shorter path")
         self.nodes = {
             name: DemoNode(name, addresses, folder / name)
             for name, addresses in zip(names, find_addresses(len(names)), strict=True)
@@ -202,13 +202,13 @@ def _read_metrics(address: Address) -> Counter[tuple[str, str]]:
 
 
 def find_addresses(count: int) -> Sequence[NodeAddresses]:
-    """Return unused addresses for `count` nodes.
+    """Return unused loopback addresses for `count` nodes.
 
-    All of 127.0.0.0/8 is this machine, so that every node has the same ports and an address
-    of its own, as on real machines.
+    Each node gets its own IP address in 127.0.0.0/8, so that all nodes can use the default ports, as they
+    would on separate machines.
     """
     for attempt in range(MAX_NETWORKS_TRIED):
-        # Two demos that start at once begin their search at different places.
+        # Start from the process ID, so that two demos launched together try different subnets.
         network = (os.getpid() + attempt) % _NETWORKS + 1
         nodes = [
             NodeAddresses(*(Address(f"127.29.{network}.{number}", port) for port in _PORTS))
@@ -224,7 +224,7 @@ def find_addresses(count: int) -> Sequence[NodeAddresses]:
         except OSError as exc:
             if exc.errno != errno.EADDRINUSE:
                 raise DemoError(
-                    f"cannot bind an address in 127.0.0.0/8 ({exc}): is the loopback up?"
+                    f"cannot bind an address in 127.0.0.0/8 ({exc}): check that the loopback interface is up"
                 ) from exc
         else:
             return nodes

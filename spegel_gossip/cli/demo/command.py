@@ -39,7 +39,7 @@ from spegel_gossip.cli.output import say
     "--picture",
     metavar="FILE",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Save the view at its busiest moment as an SVG.",
+    help="Save an SVG screenshot of the moment with the most concurrent transfers.",
 )
 def demo(nodes: int, size: int, seed: int, keep: bool, picture: Path | None) -> None:
     """Run a registry and a small cluster on this machine, through a roll-out and two failures.

@@ -21,7 +21,7 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.layout.writer import LayoutWriter
 
 LAYER_PARTS = (8, 4, 5, 2, 1, 4)
-"""How the size is divided among the layers: a base, some dependencies, the application."""
+"""The relative sizes of the layers, which imitate a base image, dependencies and an application."""
 
 OCI_LAYER = "application/vnd.oci.image.layer.v1.tar"
 
@@ -37,12 +37,12 @@ class DemoImage:
 
     @property
     def blobs(self) -> tuple[Descriptor, ...]:
-        """The config and layers."""
+        """The descriptors of the image's config and layers."""
         return (self.config, *self.layers)
 
     @property
     def everything(self) -> tuple[Descriptor, ...]:
-        """The manifest, config and layers."""
+        """The descriptors of the image's manifest, config and layers."""
         return (self.manifest, *self.blobs)
 
     @property

@@ -105,7 +105,7 @@ Every node has its log and its layout there; Ctrl-C here removes it all.""",
 
 
 def _sums(picture: DemoState) -> Table:
-    """Return a table of the bytes in each pull, with totals."""
+    """Return a table of how many bytes each node pulled from the registry and from other nodes."""
     table = Table(box=None, pad_edge=False, header_style="bold", show_footer=True, footer_style="bold")
     pulls = [node for node in picture.nodes.values() if node.pull_seconds]
     registry, peers = picture.moved()
@@ -125,7 +125,10 @@ def _sums(picture: DemoState) -> Table:
 
 @contextmanager
 def _folder(*, needed: int) -> Iterator[Path]:
-    """Yield a temporary directory with `needed` bytes free. After a failed check, its logs are kept."""
+    """Yield a temporary directory with at least `needed` bytes free.
+
+    The directory is removed afterwards, except that the log files are kept if a check failed.
+    """
     folder = Path(tempfile.mkdtemp(prefix=PREFIX))
     # The lock lets a later demo tell an abandoned directory from one in use.
     lock = _locked(folder)
@@ -164,7 +167,10 @@ def _locked(folder: Path) -> int:
 
 
 def _clear_after_killed(parent: Path) -> None:
-    """Remove the directories of killed demos. Those with only logs were kept on purpose."""
+    """Remove the temporary directories left behind by demos that were killed.
+
+    A directory that contains only logs is not removed, because a failed demo kept it on purpose.
+    """
     for folder in parent.glob(f"{PREFIX}*"):
         # Skip directories of other users and of running demos.
         with suppress(OSError):

@@ -23,16 +23,16 @@ CHECK_INTERVAL: Final = 0.1
 """Seconds between polls of a pending check."""
 
 START_TIMEOUT: Final = 30.0
-"""Seconds until all processes answer: Python starts slowly on a small machine."""
+"""Seconds allowed for all processes to start. Python starts slowly on a small machine."""
 
 ADVERTISE_TIMEOUT: Final = 15.0
-"""Seconds allowed for a directory update to spread. It normally takes under one."""
+"""Seconds allowed for lookups to reflect a change in a blob's holders. This normally takes under a second."""
 
 DETECTION_TIMEOUT: Final = 30.0
-"""Seconds allowed to detect a killed node. SWIM takes about five, or more on a busy machine."""
+"""Seconds allowed to detect a killed node. SWIM needs about five seconds, or more on a busy machine."""
 
 SLOWEST_BYTES_PER_SECOND: Final = 10_000_000
-"""A slower pull over loopback is considered stalled."""
+"""The lowest expected transfer rate over loopback, from which the pull timeout is calculated."""
 
 MAX_NAMES: Final = 4
 """Maximum node names in one line. Longer lists are shown as a count."""
@@ -59,7 +59,7 @@ class StepRunner:
     """Runs steps and records their checks. A failed check ends the scenario."""
 
     def __init__(self, picture: DemoState, write: Callable[[str], None], logs: Path) -> None:
-        """`write` prints one line, and `logs` is the directory named in failures."""
+        """Create a runner that prints lines with `write`. Failure messages refer to the directory `logs`."""
         self._picture = picture
         self._write = write
         self._logs = logs
@@ -124,7 +124,7 @@ class StepRunner:
 
 
 class Scenario:
-    """One run of the scenario."""
+    """Runs the demo's steps: form a cluster, pull an image, kill a node, stop the registry, add a node."""
 
     def __init__(
         self, cluster: Cluster, picture: DemoState, runner: StepRunner, rng: random.Random, size: int
@@ -206,7 +206,8 @@ class Scenario:
                 nursery.start_soon(self._pull, node, image)
         count = await self._cluster.registry.counts()
         sent = count[_SENT, "blob"] + count[_SENT, "manifest"]
-        # On a busy machine an owner may be silent for long enough that a second node fetches a blob too.
+        # On a busy machine, the node that grants a blob's fetch lease may respond so late that a second node
+        # also fetches the blob.
         again = count[_REQUESTS, "blob"] - len(image.blobs)
         how_often = (
             f"each blob once{f', {again} of them twice because the machine was busy' if again else ''}"
@@ -240,7 +241,9 @@ class Scenario:
             expected=(0, image.size),
             seen=(sources[REGISTRY], sources.total()),
         )
-        self._runner.check(f"none of it from {victim.name}", expected=0, seen=sources[victim.name])
+        self._runner.check(
+            f"no bytes came from the killed {victim.name}", expected=0, seen=sources[victim.name]
+        )
         await self._is_whole_at([newcomer], image)
 
     def _start(self, node: DemoNode, seeds: Sequence[DemoNode]) -> None:
@@ -264,7 +267,7 @@ class Scenario:
         return self._picture.nodes[node.name].by_source
 
     async def _all_see(self, nodes: Sequence[DemoNode], *, within: float = START_TIMEOUT) -> None:
-        """Check that each of `nodes` has exactly these nodes as live members and on its ring."""
+        """Check that each of `nodes` lists exactly these nodes as live members and on its hash ring."""
 
         async def look() -> object:
             return {node.name: await _seen_by(node) for node in nodes}
@@ -278,7 +281,7 @@ class Scenario:
         )
 
     async def _is_held_by(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
-        """Check that a random node's lookup of each blob returns exactly these holders."""
+        """Check that looking up each blob of the image, on a random node, returns exactly `nodes`."""
 
         async def look() -> object:
             asked = self._rng.choice(self._cluster.living())
@@ -287,14 +290,14 @@ class Scenario:
 
         names = sorted(node.name for node in nodes)
         await self._runner.check_soon(
-            f"the directory lists exactly {_some(names)} for every blob",
+            f"a lookup of each blob finds exactly {_some(names)}",
             look,
             expected=[names] * len(image.everything),
             within=ADVERTISE_TIMEOUT,
         )
 
     async def _is_whole_at(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
-        """Check that every blob on disk matches its digest."""
+        """Check that each of `nodes` has every blob of the image on disk, with the correct digest."""
         check = [partial(wrong_blobs, node.layout, image.everything) for node in nodes]
         self._runner.check(
             f"all digests verified on {_some([node.name for node in nodes])}",
@@ -306,7 +309,7 @@ class Scenario:
 async def _seen_by(node: DemoNode) -> object:
     members, ring = await node.ask("/members"), await node.ask("/ring")
     if members is None or ring is None:
-        return "no answer"
+        return "no response"
     alive = sorted(member["name"] for member in members["members"] if member["state"] == "alive")
     return alive, sorted(member["name"] for member in ring["members"])
 

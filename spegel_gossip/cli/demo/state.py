@@ -17,13 +17,16 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 
 PEERS: Final = "peers"
-"""The source shown when the mirror names no node, as for a cached manifest."""
+"""The source name shown when the mirror does not say which node sent the bytes, as for a cached manifest."""
 
 MAX_MANIFEST_SHOWN: Final = 100_000
-"""Registry traffic below this size is not shown. It is the manifest, which every node requests by tag."""
+"""Registry traffic up to this many bytes is not shown, because every node fetches the manifest by tag."""
 
 POLL_INTERVAL: Final = 0.5
-"""Seconds between polls of the nodes, short enough to catch the suspect state."""
+"""Seconds between polls of the nodes.
+
+It is short enough to show a killed node as suspect before it is dead.
+"""
 
 
 def by_number(names: Iterable[str]) -> list[str]:
@@ -78,7 +81,7 @@ class NodeState:
     """Number of running nodes that report this state."""
 
     share: float = 0.0
-    """The fraction of the ring for which this node is the first owner."""
+    """The fraction of the hash ring for which this node is the primary owner."""
 
     is_killed: bool = False
     is_pulling: bool = False
@@ -88,7 +91,7 @@ class NodeState:
 
     blobs: dict[str, BlobState] = field(default_factory=dict)
     advertised: set[str] = field(default_factory=set)
-    """Digests of the layers that the directory lists for this node."""
+    """Digests of the layers that this node has advertised, so that other nodes can find them."""
 
     names: Mapping[str, str] = field(default_factory=dict)
     """Maps source addresses to display names."""
@@ -103,7 +106,7 @@ class NodeState:
         return sum((blob.by_source for blob in self.blobs.values()), Counter())
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
-        """There is nothing to show yet."""
+        """Do nothing: a transfer is displayed only once its first bytes arrive."""
 
     def move(self, digest: Digest, count: int, source: str) -> None:
         # Reduce "NODE through ADDRESS" to the node's name.
@@ -119,10 +122,10 @@ class NodeState:
         self.blob(str(blob.digest)).is_whole = True
 
     def wait(self, reason: str, delay: float) -> None:
-        """Retries are not displayed."""
+        """Do nothing: the demo does not display retries."""
 
     def pass_over(self, host: str, reason: str) -> None:
-        """Mirror fallbacks are not displayed."""
+        """Do nothing: the demo does not display fallbacks from a mirror to the registry."""
 
 
 @dataclass(slots=True)
@@ -149,7 +152,7 @@ class DemoState:
 
 
 async def run_watch(cluster: Cluster, picture: DemoState) -> None:
-    """Poll the nodes for members, ring shares and holders until cancelled."""
+    """Poll the nodes and update the displayed member states, ring shares and layers, until cancelled."""
     while True:
         living = cluster.living()
         picture.living = len(living)

@@ -49,7 +49,7 @@ _FONTS = re.compile(r"@font-face {.*?}\s*", re.DOTALL)
 
 
 def draw(picture: DemoState, now: float, width: int) -> RenderableType:
-    """Return the whole view as it is now, in `width` columns at most."""
+    """Render the demo's current state, at most `width` columns wide."""
     return Panel(
         Group(
             draw_steps(picture.steps, now),
@@ -210,7 +210,7 @@ async def run_screen(picture: DemoState, console: Console) -> None:
 
 
 async def save_busiest_frame(picture: DemoState, path: Path) -> None:
-    """Save an SVG of the moment with the most concurrent transfers, until cancelled."""
+    """Watch the demo until cancelled, and save the frame with the most concurrent transfers as an SVG."""
     best = 0
     while True:
         view = draw(picture, trio.current_time(), VIEW_WIDTH)

@@ -172,9 +172,9 @@ async def test_explain_shows_who_fetches_and_who_reads_from_whom(
     monkeypatch.setitem(EXPLAINED, "parts", [arriving()])
     _, out = await run("explain", "nginx")
     assert out.splitlines()[-3:] == [
-        "  arriving at node-f (z): 3.1 MB of 8.4 MB from the registry, lease of 2.0 s",
+        "  arriving at node-f (z): 3.1 MB of 8.4 MB from the registry (fetch lease held for 2.0 s)",
         "  arriving at node-r (suspect): 0 B from node-f",
-        "  2 more waiting",
+        "  2 more waiting for this blob",
     ]
 
 

@@ -227,7 +227,7 @@ async def test_the_owners_of_a_key_are_shown_in_order(run: Run) -> None:
     rows = words(await run("ring", "--digest", DIGEST))
 
     assert [row[:2] for row in rows[1:]] == [["node-b", "1"], ["node-a", "2"]]
-    assert rows[1][2] == "young:"
+    assert rows[1][2:4] == ["new", "owner:"]
 
 
 @pytest.mark.parametrize(
@@ -262,7 +262,7 @@ async def test_leases_are_shown_with_how_far_they_are(run: Run) -> None:
 
 
 async def test_nobody_is_said_in_words(run: Run) -> None:
-    assert "no node holds it" in await run("holders", DIGEST)
+    assert "no node holds this content" in await run("holders", DIGEST)
 
 
 async def test_status_says_what_is_wrong(run: Run) -> None:

@@ -102,7 +102,7 @@ async def test_a_damaged_layer_is_not_called_a_fault_of_the_registry(filled: Ben
     path.write_bytes(LAYER_BYTES[:-1] + b"x")
     path.chmod(0o444)
 
-    with pytest.raises(IncompleteImageError, match=f"{LAYER.digest} is damaged"):
+    with pytest.raises(IncompleteImageError, match=f"{LAYER.digest} in the layout is damaged"):
         await filled.push(IMAGE.root.digest, f"{registry.host}/team/app:v2")
 
 

@@ -80,7 +80,7 @@ def test_a_registry_has_authorities_of_its_own_where_docker_and_podman_keep_them
 def test_a_certificate_without_its_key_is_named(tmp_path: Path) -> None:
     (tmp_path / "client.cert").write_bytes(authority())
 
-    with pytest.raises(ConfigError, match=r"client\.cert with its client\.key"):
+    with pytest.raises(ConfigError, match=r"client\.cert with the key client\.key"):
         checked_tls_context([tmp_path])
 
 
