@@ -1,9 +1,8 @@
-"""Build hook: generates the Python stubs of the part of containerd's API that is used.
+"""Build hook that generates the Python stubs for the parts of containerd's API that the mirror uses.
 
-The `.proto` files in `spegel_gossip/stores/containerd/protos/` are our own; they
-name only the fields we use. protoc maps that folder onto the import path of the
-generated package, because generated code imports absolutely. It runs for wheels
-and for editable installs alike.
+The `.proto` files in `spegel_gossip/stores/containerd/protos/` were written for this project and declare only
+the fields that it uses. protoc maps that directory onto the import path of the generated package, because
+generated code uses absolute imports. The hook runs for both wheels and editable installs.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ API = "spegel_gossip/stores/containerd/api"
 
 
 class ContainerdStubs(BuildHookInterface):  # type: ignore[type-arg]  # the config type is hatchling's affair
-    """Runs protoc before anything is packed."""
+    """Runs protoc before the wheel is built."""
 
     PLUGIN_NAME = "custom"
 
-    def initialize(self, version: str, build_data: dict[str, Any]) -> None:  # noqa: ARG002  # hatchling calls it so
-        """Generate the stubs into the tree and bind the wheel to runtimes that accept them."""
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:  # noqa: ARG002  # hatchling's signature
+        """Generate the stubs, and make the wheel require grpcio and protobuf versions that can load them."""
         generate(Path(self.root))
-        # Generated code refuses an older runtime than the tools it was made with.
+        # Generated code does not load with a runtime that is older than the generator.
         build_data["dependencies"] += [
             f"grpcio>={metadata.version('grpcio-tools')}",
             f"protobuf>={protobuf_version(Path(self.root))}",
@@ -36,7 +35,7 @@ class ContainerdStubs(BuildHookInterface):  # type: ignore[type-arg]  # the conf
 
 
 def protobuf_version(root: Path) -> str:
-    """Return the oldest protobuf runtime that loads what protoc has just written."""
+    """Return the oldest protobuf version that can load the generated stubs."""
     match = re.search(
         r"^# Protobuf Python Version: (\S+)$", (root / API / "types_pb2.py").read_text(), re.MULTILINE
     )
@@ -49,7 +48,9 @@ def generate(root: Path) -> None:
     Raises:
         RuntimeError: protoc rejected a file, and printed the details to stderr.
     """
-    from grpc_tools import protoc  # build dependency: absent where only this module is read
+    from grpc_tools import (
+        protoc,
+    )  # Imported late, because grpc_tools is installed only in the build environment.
 
     api = root / API
     api.mkdir(parents=True, exist_ok=True)

@@ -11,12 +11,12 @@ unset PYTHONDONTWRITEBYTECODE
 say() { printf '\033[1m==>\033[0m %s\n' "$*"; }
 fail() { printf '%s: %s\n' "$(basename "$0")" "$*" >&2; exit 1; }
 
-# again COMMAND...: runs a command that needs the network, with up to three attempts.
-again() {
-    for again_in in 5 15; do
+# retry COMMAND...: runs a command that needs the network, with up to three attempts.
+retry() {
+    for retry_delay in 5 15; do
         "$@" && return 0
-        say "failed; retrying in $again_in s: $*" >&2
-        sleep "$again_in"
+        say "failed; retrying in $retry_delay s: $*" >&2
+        sleep "$retry_delay"
     done
     "$@"
 }
@@ -38,7 +38,7 @@ need_packages() {
     fi
     say "installing$missing"
     # shellcheck disable=SC2086 # a list of words
-    again apt_install --no-install-recommends $missing || fail "apt-get install$missing failed; run it by hand to see why."
+    retry apt_install --no-install-recommends $missing || fail "apt-get install$missing failed; run it by hand to see why."
 }
 
 # need_lab [PROGRAM=PACKAGE...]: requires root and the packages for nodes in network namespaces. Assumes procps and util-linux.
@@ -64,7 +64,7 @@ ensure_venv() {
     if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
         if is_root && command -v apt-get >/dev/null 2>&1; then
             say "installing python3-venv"
-            again apt_install python3-venv || fail "apt-get install python3-venv failed; run it by hand to see why."
+            retry apt_install python3-venv || fail "apt-get install python3-venv failed; run it by hand to see why."
         else
             fail "Python's venv module is incomplete. Run: sudo apt-get install python3-venv"
         fi
@@ -85,7 +85,7 @@ ensure_venv() {
         what=.
     fi
     [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
-    again "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -e "$what" ||
+    retry "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -e "$what" ||
         fail "pip could not install the project; the lines above say why."
     printf '%s' "$state" >"$stamp"
 }

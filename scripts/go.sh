@@ -1,7 +1,7 @@
 # Sourced after common.sh by the scripts that build programs from Go modules into .tools/. They share Go's own build
 # cache and can run concurrently: a lock per program prevents duplicate builds.
 
-# missing FILE: whether this program has yet to be built; waits while another script builds it.
+# missing FILE: succeeds if the program FILE still has to be built. Waits while another script builds it.
 missing() {
     [ ! -x "$1" ] || return 1
     mkdir -p "$root/.tools"
@@ -40,7 +40,7 @@ go_build() (
     done
     packages=${own:-$packages}
     mkdir "$work/bin"
-    again go_get_and_build >"$work/log" 2>&1 || {
+    retry go_get_and_build >"$work/log" 2>&1 || {
         tail -n 20 "$work/log" >&2
         fail "the build of $* failed; the lines above say why. Is the Go module proxy reachable?"
     }

@@ -1,7 +1,8 @@
-"""Prints a CycloneDX document about an OCI archive, from the package metadata that is in its layers.
+"""Prints the CycloneDX SBOM of an OCI archive, based on the package metadata in its layers.
 
-Debian's packages are known by the control files in var/lib/dpkg/status.d, Python's by the METADATA of their
-dist-info. Both come from the archive that is shipped, so a package that was left out is not listed.
+Debian packages are identified by the control files in var/lib/dpkg/status.d, and Python packages by their
+dist-info METADATA. Both are read from the archive itself, so packages removed during the build are not
+listed.
 """
 
 from __future__ import annotations
@@ -39,13 +40,13 @@ def main(path: str) -> int:
 
 
 def document(digest: str, components: list[Component]) -> dict[str, Any]:
-    """The document: our own package is what it is about, the others are its components."""
-    listed = sorted(components, key=lambda one: str(one["purl"]))
-    subject = next(one for one in listed if one["name"] == PROGRAM)
+    """Build the SBOM, with spegel-gossip as its subject and all other packages as its components."""
+    listed = sorted(components, key=lambda component: str(component["purl"]))
+    subject = next(component for component in listed if component["name"] == PROGRAM)
     return {
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
-        # The same image has the same SBOM, to the byte.
+        # Derive the serial number from the digest, so that the SBOM is reproducible.
         "serialNumber": f"urn:uuid:{uuid.uuid5(uuid.NAMESPACE_URL, digest)}",
         "version": 1,
         "metadata": {
@@ -91,7 +92,7 @@ def _python(fields: Message) -> Component:
         "version": version,
         "purl": purl,
     }
-    # An expression is SPDX's (PEP 639); the older field is free text, sometimes a whole licence.
+    # Prefer the SPDX expression (PEP 639). The older field is free text, sometimes a whole licence.
     if expression := fields["License-Expression"]:
         component["licenses"] = [{"expression": expression}]
     elif (text := fields["License"]) and "\n" not in text:

@@ -7,7 +7,7 @@ image:
   pullPolicy: IfNotPresent
   # -- Defaults to the chart's appVersion.
   tag: ""
-  # -- sha256:... Takes precedence over the tag.
+  # -- The image digest, as sha256:... It takes precedence over the tag.
   digest: ""
 imagePullSecrets: []
 nameOverride: ""
@@ -61,7 +61,7 @@ cluster:
 discovery:
   # -- dns: resolve the headless Service. kubernetes: also watch its EndpointSlices. static: use only `seeds`.
   kind: dns
-  # -- Additional seeds, as HOST or HOST:PORT.
+  # -- Additional nodes to join through, as HOST or HOST:PORT.
   seeds: []
 clusterDomain: cluster.local.
 
@@ -77,9 +77,10 @@ spegelGossip:
   mirroredRegistries: []
   # -- Regular expressions; matching images are neither served nor advertised.
   registryFilters: []
-  # -- REGEX=fallback|registry|cluster: who resolves image names (docs/resolution.md). The first match wins.
+  # -- Whether the registry or the cluster resolves image names, as REGEX=fallback|registry|cluster. The first match
+  # wins (docs/resolution.md).
   resolvePolicies: []
-  # -- REGEX=never|cluster|fresh:TTL; the first match wins.
+  # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.
   tagPolicies: []
   defaultRegistry: null
   containerdSock: /run/containerd/containerd.sock
@@ -95,19 +96,19 @@ spegelGossip:
   containerdConfigPathLink: false
   # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them. On by default.
   keepLayers: null
-  # -- The most disk space that kept layers may use, such as 50GiB.
+  # -- Maximum disk space per node for the layers that keepLayers keeps, such as 50GiB.
   keepLayersBudget: null
   # -- Release kept layers and spare copies when free disk space falls below this, such as 25% or 10GiB.
   minFreeSpace: null
-  # -- Keep every image on at least this many nodes (docs/spares.md).
+  # -- Keep every image on at least this many nodes, by storing spare copies (docs/spares.md).
   minCopies: null
   # -- Regular expressions that limit minCopies to matching images.
   minCopiesMatches: []
-  # -- The most disk space that spare copies may use on a node, such as 50GiB.
+  # -- Maximum disk space per node for spare copies, such as 50GiB.
   spareBudget: null
-  # -- How long an image may lack copies before a spare is added, such as 30s.
+  # -- How long an image must have too few or too many copies before a spare copy is added or removed, such as 30s.
   spareDelay: null
-  # -- How long spares outlive the last use of their image, such as 7d.
+  # -- How long to keep spare copies after every node that pulled the image has removed it, such as 7d.
   spareTtl: null
   persistence:
     hostPath: /var/lib/spegel-gossip
@@ -155,7 +156,7 @@ updateStrategy:
 terminationGracePeriodSeconds: 40
 priorityClassName: system-node-critical
 # -- Create a ResourceQuota for the priority class. GKE admits system-critical pods only in namespaces that have one.
-# null: only if the API server's version names GKE.
+# If null, the quota is created only when the API server's version indicates GKE.
 priorityClassQuota: null
 nodeSelector:
   kubernetes.io/os: linux
@@ -173,7 +174,7 @@ daemonsetAnnotations: {}
 podAnnotations: {}
 podLabels: {}
 podSecurityContext: {}
-# -- For instance {type: spc_t} where SELinux is enforcing.
+# -- SELinux options for the pods, such as {type: spc_t} where SELinux is enforcing.
 seLinuxOptions: {}
 securityContext:
   # containerd's socket and content are owned by root, so root needs no capabilities to access them.
@@ -189,7 +190,7 @@ livenessProbe:
   enabled: true
 # -- Additional environment variables for the mirror and its startupTaint sidecar.
 extraEnv: []
-# -- These run before the chart's init container.
+# -- Additional init containers, which run before the chart's init container.
 extraInitContainers: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -37,7 +37,7 @@ spec:
     - fromEndpoints:
         {{- range . }}
         {{- if or .ipBlock (dig "namespaceSelector" "matchExpressions" list .) (dig "podSelector" "matchExpressions" list .) }}
-        {{- fail "networkPolicy.metricsFrom supports only matchLabels with networkPolicy.cilium.enabled: other selectors would let everybody in." }}
+        {{- fail "networkPolicy.metricsFrom supports only matchLabels with networkPolicy.cilium.enabled: other selectors would allow all sources." }}
         {{- end }}
         - matchLabels:
             {{- with .namespaceSelector }}
