@@ -17,7 +17,7 @@ from typing import Any
 
 import click
 
-from spegel_gossip.cli.output import Duration, say
+from spegel_gossip.cli.output import Duration, print_line
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.version import __version__
@@ -32,7 +32,10 @@ INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 POD_SECURITY = "pod-security.kubernetes.io/enforce"
 
 CHECK_TIMEOUT = 45.0
-"""Seconds for which a failing check is repeated: new pods wait for DNS, which caches for up to 30 s."""
+"""Seconds to keep retrying a failed `helm test`.
+
+New pods find their peers by DNS, which caches for up to 30 s.
+"""
 
 PLATFORM_MARKERS = {
     "bottlerocket": "Bottlerocket",
@@ -43,14 +46,17 @@ PLATFORM_MARKERS = {
     "gke": "-gke.",
     "microk8s": "microk8s.io/cluster",
 }
-"""Text in a Node's OS image, kubelet version or label names. The first match wins."""
+"""Substrings of a Node's OS image, kubelet version or label names that identify its platform.
+
+The first match wins.
+"""
 
 Node = Mapping[str, Any]
 
 
 def step(text: str) -> None:
     """Announce the next step."""
-    say(f"==> {text}")
+    print_line(f"==> {text}")
 
 
 def run(*argv: str | Path, remedy: str, capture: bool = False) -> str:
@@ -63,18 +69,19 @@ def run(*argv: str | Path, remedy: str, capture: bool = False) -> str:
 
 @dataclass(frozen=True)
 class Cluster:
-    """A namespace of one kubeconfig context, which stays fixed if the user switches during the build."""
+    """Runs kubectl and helm in one namespace and kubeconfig context.
+
+    The context is passed explicitly, in case the user switches contexts during the build.
+    """
 
     context: str
     namespace: str
 
     def kubectl(self, *arguments: str, remedy: str = "check your kubeconfig", capture: bool = True) -> str:
-        """Run kubectl."""
         target = (f"--context={self.context}", f"--namespace={self.namespace}")
         return run("kubectl", *arguments, *target, remedy=remedy, capture=capture)
 
     def helm(self, *arguments: str, remedy: str = "check your kubeconfig", capture: bool = True) -> str:
-        """Run helm."""
         target = (f"--kube-context={self.context}", f"--namespace={self.namespace}")
         return run("helm", *arguments, *target, remedy=remedy, capture=capture)
 
@@ -85,7 +92,10 @@ class Cluster:
         return self.helm("get", "values", RELEASE, "--output=yaml")
 
     def prepare_namespace(self) -> None:
-        """Create the namespace and admit privileged pods, unless it is shared or has a policy."""
+        """Create the namespace, and label it to admit privileged pods.
+
+        A namespace that is shared or already has a Pod Security level is not labelled.
+        """
         found = self.kubectl("get", "namespace", self.namespace, "--ignore-not-found", "--output=json")
         if not found:
             self.kubectl("create", "namespace", self.namespace)
@@ -139,10 +149,18 @@ def supported_nodes(nodes: Sequence[Node]) -> list[Node]:
         if info["operatingSystem"] != "linux":
             continue
         if architecture not in ARCHITECTURES or not runtime.startswith("containerd:"):
-            say(f"warning: {name} runs {runtime} on {architecture}: exclude it with nodeSelector", err=True)
+            print_line(
+                f"warning: {name} runs {runtime} on {architecture}: exclude it with nodeSelector", err=True
+            )
             continue
-        if any(one["status"] == "Unknown" for one in node["status"]["conditions"] if one["type"] == "Ready"):
-            say(f"warning: {name} is unreachable: the rollout waits until it returns or is deleted", err=True)
+        if any(
+            condition["status"] == "Unknown"
+            for condition in node["status"]["conditions"]
+            if condition["type"] == "Ready"
+        ):
+            print_line(
+                f"warning: {name} is unreachable: the rollout waits until it returns or is deleted", err=True
+            )
         supported.append(node)
     if not supported:
         raise click.ClickException("no node runs containerd on amd64 or arm64 Linux: check the context")
@@ -185,7 +203,9 @@ def merge_archives(archives: Mapping[str, Path], layout: Path) -> str:
     for architecture, path in sorted(archives.items()):
         with tarfile.open(path) as archive:
             files = {
-                Path(one.name).name: file.read() for one in archive if (file := archive.extractfile(one))
+                Path(member.name).name: file.read()
+                for member in archive
+                if (file := archive.extractfile(member))
             }
         (layout / "oci-layout").write_bytes(files.pop("oci-layout"))
         (manifest,) = json.loads(files.pop("index.json"))["manifests"]
@@ -206,7 +226,10 @@ def _index(manifests: Sequence[object]) -> bytes:
 
 
 def push_image(archives: Mapping[str, Path], repository: str, *, plain_http: bool) -> str:
-    """Push the image and return its tag, which depends on the content because nodes cache tags."""
+    """Push the image and return its tag.
+
+    The tag is derived from the content, because nodes pull a tag only once.
+    """
     with tempfile.TemporaryDirectory() as layout:
         tag = f"{__version__}-{merge_archives(archives, Path(layout))[:12]}"
         step(f"pushing {repository}:{tag}")
@@ -217,7 +240,10 @@ def push_image(archives: Mapping[str, Path], repository: str, *, plain_http: boo
 
 
 def parse_repository(text: str) -> str:
-    """Return a repository that names its registry, so that nothing goes to Docker Hub by accident."""
+    """Validate the REPOSITORY argument.
+
+    It must name a registry, so that nothing is pushed to Docker Hub by accident.
+    """
     registry, _, path = text.rstrip("/").partition("/")
     names_registry = registry == "localhost" or "." in registry or ":" in registry
     if not names_registry or "://" in text or ":" in path or "@" in path:
@@ -236,7 +262,11 @@ def parse_repository(text: str) -> str:
 @click.argument("repository", type=parse_repository)
 @click.option("--context", metavar="NAME", help="The kubeconfig context. Defaults to the current one.")
 @click.option("-n", "--namespace", metavar="NAME", default=RELEASE, show_default=True)
-@click.option("--platform", type=click.Choice(list(PLATFORMS)), help="Detected from the nodes by default.")
+@click.option(
+    "--platform",
+    type=click.Choice(list(PLATFORMS)),
+    help="The platform whose chart values to use. Detected from the nodes by default.",
+)
 @click.option(
     "--arch",
     type=click.Choice(sorted(ARCHITECTURES)),
@@ -244,7 +274,11 @@ def parse_repository(text: str) -> str:
     help="Also build for an architecture that no node has yet.",
 )
 @click.option(
-    "-f", "--values", type=click.Path(exists=True, dir_okay=False), multiple=True, help="Chart values."
+    "-f",
+    "--values",
+    type=click.Path(exists=True, dir_okay=False),
+    multiple=True,
+    help="A file of chart values, as in Helm.",
 )
 @click.option("--set", "settings", metavar="KEY=VALUE", multiple=True, help="A chart value, as in Helm.")
 @click.option("--plain-http", is_flag=True, help="Push without TLS.")
@@ -292,12 +326,14 @@ def install(
         chart += [f"--set={setting}" for setting in settings]
         cluster.helm("template", *chart, "--set=cluster.key.existingSecret=any", remedy="correct the values")
 
-        tag = push_image({one: build_image(one) for one in architectures}, repository, plain_http=plain_http)
+        tag = push_image(
+            {name: build_image(name) for name in architectures}, repository, plain_http=plain_http
+        )
 
         step(f"installing the chart in namespace {namespace}")
         cluster.prepare_namespace()
         image = f"--set-string=image.repository={repository},image.tag={tag},image.digest="
-        cluster.helm("upgrade", "--install", *chart, image, remedy="fix that and run this again")
+        cluster.helm("upgrade", "--install", *chart, image, remedy="fix the error above and run this again")
     cluster.wait_for_rollout(timeout)
 
     step("checking the cluster")

@@ -5,8 +5,8 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 
-# The same commit has the same result: property tests draw the same examples each time.
-# `scripts/search` looks for new ones.
+# Property tests use the same examples on every run, so that results are reproducible. `scripts/search` tries
+# new examples.
 settings.register_profile(
     "fixed", derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -25,7 +25,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # CI's `timeout` sends SIGTERM: taken as Ctrl-C, the labs are taken down before the end.
+    # CI's `timeout` sends SIGTERM. Treat it as Ctrl-C, so that the labs are torn down before exit.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")
     config.addinivalue_line("markers", "slow: takes more than ten seconds; left out of scripts/test")

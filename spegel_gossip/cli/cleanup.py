@@ -21,7 +21,7 @@ import click
 
 from spegel_gossip.cli.cleanup_wait import cleanup_wait
 from spegel_gossip.cli.hosts import HOSTS_SETTINGS, hosts_config, remove_and_report
-from spegel_gossip.cli.output import say
+from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
 from spegel_gossip.config.values import parse_listen_address
@@ -91,12 +91,12 @@ def cleanup_node(
             _release_content(containerd)
         else:
             # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
-            say(f"{containerd.address} does not exist, so no content was released", err=True)
+            print_line(f"{containerd.address} does not exist, so no content was released", err=True)
     if remove_state:
         _empty(state_dir)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.create_server((address.host, address.port), family=family) as listener:
-        say(f"cleanup is done; listening on {address}")
+        print_line(f"cleanup is done; listening on {address}")
         while True:
             listener.accept()[0].close()
 
@@ -116,7 +116,7 @@ def remove_hosts_until_stable(config: HostsConfig) -> None:
         if not changes:
             return
         repairs += 1
-    say("a mirror still runs on this node and keeps restoring hosts.toml", err=True)
+    print_line("a mirror still runs on this node and keeps restoring hosts.toml", err=True)
 
 
 def _containerd(flags: Mapping[str, object]) -> ContainerdConfig:
@@ -130,11 +130,11 @@ def _release_content(config: ContainerdConfig) -> None:
     from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
     from spegel_gossip.stores.containerd.spares import remove_all
 
-    if (trouble := socket_trouble(config.address)) is not None:
-        raise SpegelGossipError(trouble)
+    if (problem := socket_trouble(config.address)) is not None:
+        raise SpegelGossipError(problem)
     with closing(ContainerdService(config)) as service:
-        say(f"spare copies removed: {remove_all(service)}")
-        say(f"layer labels removed: {release_all(service)}")
+        print_line(f"spare copies removed: {remove_all(service)}")
+        print_line(f"layer labels removed: {release_all(service)}")
 
 
 def _exit(_number: int, _frame: FrameType | None) -> NoReturn:

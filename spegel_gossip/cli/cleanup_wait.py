@@ -16,7 +16,7 @@ from itertools import compress
 
 import click
 
-from spegel_gossip.cli.output import Duration, say
+from spegel_gossip.cli.output import Duration, print_line
 from spegel_gossip.config.values import SeedAddress
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 
@@ -54,7 +54,7 @@ def cleanup_wait(nodes: str, timeout: float) -> None:
     if service.port is None:
         raise ConfigError(f"--nodes: {nodes!r} has no port: write NAME:PORT")
     cleaned = wait_for_nodes(partial(_resolve, service.host), partial(_accepts, port=service.port), timeout)
-    say(f"{len(cleaned)} nodes are cleaned")
+    print_line(f"{len(cleaned)} nodes are cleaned")
 
 
 def wait_for_nodes(
@@ -78,13 +78,13 @@ def wait_for_nodes(
                 return cleaned
             if not quiet_rounds and time.monotonic() > deadline:
                 raise NotCleanedError(
-                    f"clean-up is incomplete after {timeout:g} s ({_obstacle(listed, cleaned)}): "
+                    f"clean-up is incomplete after {timeout:g} s ({_describe_delay(listed, cleaned)}): "
                     "raise the timeout, or run `hosts remove` on the remaining nodes"
                 )
             time.sleep(ROUND_INTERVAL)  # noqa: TID251 - this command has no event loop
 
 
-def _obstacle(listed: set[str], cleaned: set[str]) -> str:
+def _describe_delay(listed: set[str], cleaned: set[str]) -> str:
     if pending := sorted(listed - cleaned):
         return f"{len(pending)} pending, including {', '.join(pending[:MAX_NAMED_NODES])}"
     return "pods are still starting" if listed else "the name in --nodes does not resolve"

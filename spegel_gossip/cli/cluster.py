@@ -7,8 +7,16 @@ from collections.abc import Sequence
 
 import click
 
-from spegel_gossip.cli.inspect import ask, inspecting
-from spegel_gossip.cli.output import INDENT, Cell, human_bytes, print_json, print_level, print_table, say
+from spegel_gossip.cli.inspect import admin_options, node_get
+from spegel_gossip.cli.output import (
+    INDENT,
+    Cell,
+    human_bytes,
+    print_json,
+    print_level,
+    print_line,
+    print_table,
+)
 from spegel_gossip.diagnostics.cluster.shapes import (
     CatalogShape,
     CheckShape,
@@ -41,26 +49,28 @@ def print_health(health: HealthShape) -> None:
         [f"{version or 'unknown'} on {count:,}" for version, count in health["versions"].items()]
     )
     checked = f"{health['responded']:,} of {_count(health['members'], 'member')} checked"
-    say(f"cluster {health['cluster']}, seen from {health['node']}: {checked}; release {versions}")
-    say()
+    print_line(f"cluster {health['cluster']}, seen from {health['node']}: {checked}; release {versions}")
+    print_line()
     group_of = {check: group for group, checks in _GROUPS.items() for check in checks}
     for group in (*_GROUPS, _DEFAULT_GROUP):
-        if checks := [one for one in health["checks"] if group_of.get(one["check"], _DEFAULT_GROUP) == group]:
+        if checks := [
+            check for check in health["checks"] if group_of.get(check["check"], _DEFAULT_GROUP) == group
+        ]:
             _print_group(group, checks)
     if health["findings"]:
-        say()
+        print_line()
         _print_problems(health["findings"])
-    say()
-    levels = Counter(one["level"] for one in health["findings"])
+    print_line()
+    levels = Counter(finding["level"] for finding in health["findings"])
     if levels["fail"]:
-        say(
+        print_line(
             f"unhealthy: {_count(levels['fail'], 'failure')}, {_count(levels['warn'], 'warning')}",
             colour="red",
         )
     elif levels["warn"]:
-        say(f"working, with {_count(levels['warn'], 'warning')}", colour="yellow")
+        print_line(f"working, with {_count(levels['warn'], 'warning')}", colour="yellow")
     else:
-        say(f"healthy: all {len(health['checks'])} checks passed", colour="green")
+        print_line(f"healthy: all {len(health['checks'])} checks passed", colour="green")
 
 
 def _print_group(group: str, checks: Sequence[CheckShape]) -> None:
@@ -68,7 +78,7 @@ def _print_group(group: str, checks: Sequence[CheckShape]) -> None:
         bad = check["warn"] + check["fail"]
         return f"{check['check']} ({check['ok']}/{check['ok'] + bad} ok)" if bad else check["check"]
 
-    ordered = sorted(checks, key=lambda one: (-one["fail"], -one["warn"]))
+    ordered = sorted(checks, key=lambda check: (-check["fail"], -check["warn"]))
     level = "fail" if ordered[0]["fail"] else "warn" if ordered[0]["warn"] else "ok"
     print_level(level, f"{group:<12}{', '.join(map(label, ordered))}")
 
@@ -84,11 +94,11 @@ def _print_problems(problems: Sequence[ProblemShape]) -> None:
         print_level(problem["level"], f"{problem['check']}: {problem['title']}")
         if printed < MAX_DETAILED:
             if not problem["title"].startswith(problem["summary"]):
-                say(f"{INDENT}{problem['nodes'][0]}: {problem['summary']}")
-            say(INDENT + problem["remedy"])
-            say(INDENT + problem["link"])
+                print_line(f"{INDENT}{problem['nodes'][0]}: {problem['summary']}")
+            print_line(INDENT + problem["remedy"])
+            print_line(INDENT + problem["link"])
     if len(problems) > MAX_DETAILED:
-        say(f"{INDENT}use --json to see all {len(problems):,} problems with their remedies")
+        print_line(f"{INDENT}use --json to see all {len(problems):,} problems with their remedies")
 
 
 @click.command("images")
@@ -98,32 +108,32 @@ def _print_problems(problems: Sequence[ProblemShape]) -> None:
     is_flag=True,
     help="List only images that have a single copy, or fewer copies than --min-copies.",
 )
-@inspecting
+@admin_options
 def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -> None:
     """List the images in the cluster with their size, platforms, copies and zones.
 
     PATTERN matches any part of the name, ignoring case. It may contain the wildcards * and ?, or a digest.
     """
     query = {"pattern": pattern or ""} | ({"at_risk": "1"} if at_risk else {})
-    catalog: CatalogShape = ask(flags, "/cluster/images", query)
+    catalog: CatalogShape = node_get(flags, "/cluster/images", query)
     if as_json:
         print_json(catalog)
     elif catalog["images"]:
         columns = ("IMAGE", "DIGEST", "SIZE", "PLATFORMS", "COPIES", "ZONES", "NOTE")
         print_table(columns, list(map(_image_row, catalog["images"])))
-        say(f"{_count(catalog['total'], 'image')}, {catalog['at_risk']:,} at risk", err=True)
+        print_line(f"{_count(catalog['total'], 'image')}, {catalog['at_risk']:,} at risk", err=True)
     elif pattern:
-        say(
+        print_line(
             f"no image{' at risk' if at_risk else ''} matches {pattern!r}; the wildcards are * and ?",
             err=True,
         )
     else:
-        say("no image is at risk" if at_risk else "the cluster holds no images", err=True)
+        print_line("no image is at risk" if at_risk else "the cluster holds no images", err=True)
     if catalog["missing"]:
         missing = some_of([f"{name} ({reason})" for name, reason in catalog["missing"].items()])
-        say(f"warning: images on these members are not counted: {missing}", err=True)
+        print_line(f"warning: images on these members are not counted: {missing}", err=True)
     if catalog["truncated"]:
-        say("warning: the cluster has too many images to list them all; use `holders IMAGE`", err=True)
+        print_line("warning: the cluster has too many images to list them all; use `holders IMAGE`", err=True)
 
 
 def _image_row(image: ClusterImageShape) -> tuple[object, ...]:

@@ -12,7 +12,7 @@ import click
 
 from spegel_gossip.cli.cluster import print_health
 from spegel_gossip.cli.inspect import key_argument
-from spegel_gossip.cli.output import print_finding, print_json, say
+from spegel_gossip.cli.output import print_finding, print_json, print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import SETTINGS, admin_socket_path
 from spegel_gossip.diagnostics.admin.client import AdminError, NodeNotRunningError, admin_get
@@ -58,20 +58,20 @@ def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None,
         raise click.UsageError("--cluster cannot be combined with IMAGE or --bundle, which concern one node")
     if image is not None:
         key_argument(image)
-    where = load_settings({name: flags[name] for name in _LOCATION_FLAGS})
-    socket = admin_socket_path(where["admin_socket"], where["state_dir"])
+    location = load_settings({name: flags[name] for name in _LOCATION_FLAGS})
+    socket = admin_socket_path(location["admin_socket"], location["state_dir"])
     if cluster:
         _check_cluster(socket, as_json=as_json)
         return
-    answer = _examine(socket, image, flags)
+    response = _examine(socket, image, flags)
     if as_json:
-        print_json(answer)
+        print_json(response)
     else:
-        _print(answer["findings"])
+        _print(response["findings"])
     if bundle is not None:
-        _write_bundle(bundle, socket, answer, flags)
-        say(f"wrote {bundle}; review its contents before you share it", err=True)
-    if any(one["level"] == Level.FAIL for one in answer["findings"]):
+        _write_bundle(bundle, socket, response, flags)
+        print_line(f"wrote {bundle}; review its contents before you share it", err=True)
+    if any(finding["level"] == Level.FAIL for finding in response["findings"]):
         raise click.exceptions.Exit(1)
 
 
@@ -87,20 +87,27 @@ def _check_cluster(socket: Path, *, as_json: bool) -> None:
 
 def _examine(socket: Path, image: str | None, flags: Mapping[str, Any]) -> FindingsShape:
     try:
-        answer: FindingsShape = admin_get(socket, "/findings", timeout=FINDINGS_TIMEOUT)
+        response: FindingsShape = admin_get(socket, "/findings", timeout=FINDINGS_TIMEOUT)
         if image is not None:
             # Findings about other images are irrelevant here.
-            answer["findings"] = [one for one in answer["findings"] if one["check"] != Check.IMAGE]
-            told = {one["remedy"] for one in answer["findings"]}
-            answer["findings"] += [finding_shape(one) for one in _of_image(image, socket, told)]
+            response["findings"] = [
+                finding for finding in response["findings"] if finding["check"] != Check.IMAGE
+            ]
+            known_remedies = {finding["remedy"] for finding in response["findings"]}
+            response["findings"] += [
+                finding_shape(finding) for finding in _check_image(image, socket, known_remedies)
+            ]
     except NodeNotRunningError as exc:
-        return {"node": "", "findings": [finding_shape(one) for one in in_order(_from_outside(exc, flags))]}
+        return {
+            "node": "",
+            "findings": [finding_shape(finding) for finding in in_order(_check_host(exc, flags))],
+        }
     except AdminError as exc:
-        return {"node": "", "findings": [finding_shape(_complaint(Check.NODE, exc))]}
-    return answer
+        return {"node": "", "findings": [finding_shape(_error_finding(Check.NODE, exc))]}
+    return response
 
 
-def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Finding]:
+def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> Iterator[Finding]:
     # Imported here to keep plain `doctor` fast.
     from spegel_gossip.diagnostics.doctor.image import MB, RegistryReport, image_findings, missing_bytes
     from spegel_gossip.diagnostics.doctor.machine import full_disk
@@ -115,10 +122,10 @@ def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Findin
             return RegistryReport()  # a bare digest names no registry
         return check_registry(Reference.parse(explained["image"]), settings, method)
 
-    found = list(image_findings(explained, told, machine=platform.machine(), check_registry=check))
+    found = list(image_findings(explained, known_remedies, machine=platform.machine(), check_registry=check))
     yield from found
     missing, limit = missing_bytes(explained), settings.get("upload_limit", "None")
-    if limit != "None" and not missing and all(one.level is Level.OK for one in found):
+    if limit != "None" and not missing and all(finding.level is Level.OK for finding in found):
         # Show the upload limit, because `doctor` on a slow peer tells the operator to check this node.
         yield Finding(
             check=Check.IMAGE,
@@ -127,26 +134,26 @@ def _of_image(image: str, socket: Path, told: Container[str]) -> Iterator[Findin
             remedy="raise --upload-limit if peers pull slowly from this node",
         )
     full = full_disk(Path(settings["containerd_root"]), missing)
-    if full is not None and full.remedy not in told:
+    if full is not None and full.remedy not in known_remedies:
         yield full
 
 
-def _from_outside(why: NodeNotRunningError, flags: Mapping[str, Any]) -> list[Finding]:
+def _check_host(error: NodeNotRunningError, flags: Mapping[str, Any]) -> list[Finding]:
     from spegel_gossip.diagnostics.doctor.machine import examine
 
     findings = [
         Check.NODE.fail(
-            f"the mirror is not running: {str(why).partition(': ')[0]}",
+            f"the mirror is not running: {str(error).partition(': ')[0]}",
             "start the mirror; if it exited, see the other failed checks and the end of its log",
         )
     ]
     try:
         return [*findings, *examine(load_settings(flags))]
     except ConfigError as exc:
-        return [*findings, _complaint(Check.SETTINGS, exc)]
+        return [*findings, _error_finding(Check.SETTINGS, exc)]
 
 
-def _complaint(check: Check, error: SpegelGossipError) -> Finding:
+def _error_finding(check: Check, error: SpegelGossipError) -> Finding:
     from spegel_gossip.diagnostics.doctor.machine import finding_from_error
 
     return finding_from_error(check, str(error))
@@ -155,20 +162,20 @@ def _complaint(check: Check, error: SpegelGossipError) -> Finding:
 def _print(findings: Sequence[FindingShape]) -> None:
     """Print the check results, with failures last so that they stay visible in a terminal."""
 
-    def place(finding: FindingShape) -> tuple[bool, bool, int]:
+    def sort_key(finding: FindingShape) -> tuple[bool, bool, int]:
         level, check = finding["level"], finding["check"]
         at = _CHECKS.index(check) if check in _CHECKS else len(_CHECKS)
         return level == Level.FAIL, level != Level.OK, at
 
-    for finding in sorted(findings, key=place):
+    for finding in sorted(findings, key=sort_key):
         print_finding(finding)
 
 
-def _write_bundle(path: Path, socket: Path, answer: FindingsShape, flags: Mapping[str, Any]) -> None:
+def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapping[str, Any]) -> None:
     from spegel_gossip.diagnostics.doctor.bundle import files_of_machine, write_bundle
     from spegel_gossip.version import __version__
 
-    files = {"version.txt": __version__, "findings.json": json.dumps(answer, indent=2)}
+    files = {"version.txt": __version__, "findings.json": json.dumps(response, indent=2)}
     for route in _ROUTES:
         try:
             value = admin_get(socket, f"/{route}")
@@ -183,7 +190,7 @@ def _write_bundle(path: Path, socket: Path, answer: FindingsShape, flags: Mappin
     try:
         settings = _settings(socket, flags)
         files["settings.txt"] = "\n".join(f"{name} = {value}" for name, value in settings.items())
-        hosts_dirs = [Path(one) for one in settings["hosts_dir"].split(":")]
+        hosts_dirs = [Path(directory) for directory in settings["hosts_dir"].split(":")]
     except ConfigError as exc:
         files["settings.txt"] = str(exc)
     files |= dict(files_of_machine(hosts_dirs))

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
-from spegel_gossip.cli.inspect import ask, inspecting, key_argument
+from spegel_gossip.cli.inspect import admin_options, key_argument, node_get
 from spegel_gossip.cli.output import (
     human_bytes,
     human_seconds,
     print_json,
-    say,
+    print_line,
 )
 from spegel_gossip.diagnostics.admin.shapes import (
     ExplainedHolderShape,
@@ -26,24 +26,26 @@ _SHOWN_HOLDERS = 4
 
 @click.command("explain")
 @click.argument("image", metavar="IMAGE|DIGEST")
-@inspecting
+@admin_options
 def explain(image: str, as_json: bool, **flags: object) -> None:
     """Show what a pull of IMAGE on this node would do now, for its tag and each of its blobs, and why."""
     key_argument(image)
-    answer: ExplainShape = ask(flags, "/explain", {"image": without_transport(image)})
+    response: ExplainShape = node_get(flags, "/explain", {"image": without_transport(image)})
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
-    say(f"{answer['image']} on {answer['node']}: {summarize(answer)}")
-    if "tag" in answer:
-        say()
-        _print_tag(answer["tag"])
-    for part in answer["parts"]:
-        say()
-        _print_part(part, is_as_tag="tag" in answer and part["decision"] == answer["tag"]["decision"])
+    print_line(f"{response['image']} on {response['node']}: {summarize(response)}")
+    if "tag" in response:
+        print_line()
+        _print_tag(response["tag"])
+    for part in response["parts"]:
+        print_line()
+        _print_part(
+            part, has_tag_decision="tag" in response and part["decision"] == response["tag"]["decision"]
+        )
 
 
-def _print_part(part: ExplainedPartShape, *, is_as_tag: bool) -> None:
+def _print_part(part: ExplainedPartShape, *, has_tag_decision: bool) -> None:
     """Print where a pull would get one blob, and why.
 
     The digest is shown in full, so that it can be passed to other commands.
@@ -51,39 +53,42 @@ def _print_part(part: ExplainedPartShape, *, is_as_tag: bool) -> None:
     decision = part["decision"]
     name = f"{part['role']} {part['platform']}".strip()
     size = f"  {human_bytes(part['size'])}" if part["size"] else ""
-    say(f"{name} {part['digest']}{size}")
-    source = _some(decision["members"]) if decision["members"] else decision["source"]
-    say(f"  from {source}: {'same reason as the tag' if is_as_tag else decision['why']}")
-    if decision.get("remedy") and not is_as_tag:
-        say(f"  {decision['remedy']}")
-    holders = _some([_holder(one) for one in part["holders"] if one["kind"] == "complete"])
+    print_line(f"{name} {part['digest']}{size}")
+    source = _abbreviate(decision["members"]) if decision["members"] else decision["source"]
+    print_line(f"  from {source}: {'same reason as the tag' if has_tag_decision else decision['why']}")
+    if decision.get("remedy") and not has_tag_decision:
+        print_line(f"  {decision['remedy']}")
+    holders = _abbreviate([_holder(holder) for holder in part["holders"] if holder["kind"] == "complete"])
     owners = ", ".join(_owner(owner) for owner in part["owners"]) or "none"
-    say(f"  holders {holders}; owners {owners}")
+    print_line(f"  holders {holders}; owners {owners}")
     ages = {lease["holder"]: lease["age"] for lease in part["leases"]}
-    for one in part["partials"]:
-        has = human_bytes(one["offset"]) + (f" of {human_bytes(one['total'])}" if one["total"] else "")
-        reads_from = one["reads_from"] or "no source yet"
-        if one["name"] in ages:
-            reads_from = f"the registry (fetch lease held for {ages[one['name']]:.1f} s)"
-        say(f"  arriving at {_node(one['name'], one['zone'], one['state'])}: {has} from {reads_from}")
+    for download in part["partials"]:
+        node = _node(download["name"], download["zone"], download["state"])
+        progress = human_bytes(download["offset"])
+        if download["total"]:
+            progress += f" of {human_bytes(download['total'])}"
+        reads_from = download["reads_from"] or "no source yet"
+        if download["name"] in ages:
+            reads_from = f"the registry (fetch lease held for {ages[download['name']]:.1f} s)"
+        print_line(f"  arriving at {node}: {progress} from {reads_from}")
     if part["waiting"]:
-        say(f"  {part['waiting']} more waiting for this blob")
+        print_line(f"  {part['waiting']} more waiting for this blob")
 
 
 def _print_tag(tag: ExplainedTagShape) -> None:
     decision = tag["decision"]
-    say(f"tag {tag['name']} -> {tag['digest'] or 'unknown'}")
-    say(f"  from {decision['source']}: {decision['why']}")
+    print_line(f"tag {tag['name']} -> {tag['digest'] or 'unknown'}")
+    print_line(f"  from {decision['source']}: {decision['why']}")
     if decision.get("remedy"):
-        say(f"  {decision['remedy']}")
-    say(f"  owners {', '.join(_owner(owner) for owner in tag['owners']) or 'none'}")
+        print_line(f"  {decision['remedy']}")
+    print_line(f"  owners {', '.join(_owner(owner) for owner in tag['owners']) or 'none'}")
     if tag["purged_at"]:
-        say("  the tag was purged: digests recorded before the purge are ignored")
+        print_line("  the tag was purged: digests recorded before the purge are ignored")
     for naming in tag["namings"] if len(tag["namings"]) > 1 else ():
-        newest = max(one["observed_at"] for one in tag["namings"])
+        newest = max(other["observed_at"] for other in tag["namings"])
         behind = human_seconds(newest - naming["observed_at"]) if naming["observed_at"] else "an unknown time"
         when = "the newest" if naming["observed_at"] == newest else f"older by {behind}"
-        say(f"  conflict: {naming['digest']} at {_some(naming['holders'])}, {when}")
+        print_line(f"  conflict: {naming['digest']} at {_abbreviate(naming['holders'])}, {when}")
 
 
 def _owner(owner: ExplainedOwnerShape) -> str:
@@ -106,6 +111,6 @@ def _node(name: str, zone: str, state: str, *more: str) -> str:
     return name + (f" ({', '.join(notes)})" if notes else "")
 
 
-def _some(names: list[str]) -> str:
+def _abbreviate(names: list[str]) -> str:
     shown = ", ".join(names[:_SHOWN_HOLDERS])
     return f"{shown} and {len(names) - _SHOWN_HOLDERS} more" if len(names) > _SHOWN_HOLDERS else shown or "-"

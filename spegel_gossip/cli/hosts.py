@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.output import print_json, print_table, say
+from spegel_gossip.cli.output import print_json, print_line, print_table
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, show_hosts, write_hosts
@@ -51,16 +51,16 @@ def write(context: click.Context, /, lenient: bool, link: bool, **flags: object)
     print_changes(config, changes)
     for entry in entries:
         if entry.note:
-            say(f"{entry.directory}/{entry.folder}: {entry.note}", err=True)
+            print_line(f"{entry.directory}/{entry.folder}: {entry.note}", err=True)
     is_complete = all(entry.state is HostsState.CURRENT for entry in entries if entry.is_wanted)
     address = load_settings(flags)["containerd_address"]
     if link:
         try:
             _link(address, config)
         except SpegelGossipError as exc:
-            say(exc, err=True)
+            print_line(exc, err=True)
             is_complete = False
-    _print_unread(address, config)
+    _print_bypass_reasons(address, config)
     if not (is_complete or lenient):
         context.exit(1)
 
@@ -110,17 +110,17 @@ def _link(address: Path, config: HostsConfig) -> None:
     from spegel_gossip.stores.containerd.hosts_check import read_configuration
     from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
 
-    if (trouble := socket_trouble(address)) is not None:
-        raise LinkError(f"--link needs a running containerd: {trouble}")
+    if (problem := socket_trouble(address)) is not None:
+        raise LinkError(f"--link needs a running containerd: {problem}")
     with closing(ContainerdService(ContainerdConfig(address=address))) as service:
         configuration = read_configuration(service, address, config.hosts_dir.directories)
     known = configuration.known if configuration and configuration.has_cri else None
     first = config.hosts_dir.first
     if known and known.link_target == first and create_link(known.config_path, node_root(first)):
-        say(f"linked {known.config_path} to {first}")
+        print_line(f"linked {known.config_path} to {first}")
 
 
-def _print_unread(address: Path, config: HostsConfig) -> None:
+def _print_bypass_reasons(address: Path, config: HostsConfig) -> None:
     """If containerd is running but would bypass the mirror, print the reason and the fix."""
     with suppress(PermissionError):
         if not address.exists():
@@ -131,9 +131,9 @@ def _print_unread(address: Path, config: HostsConfig) -> None:
     for finding in containerd(ContainerdConfig(address=address), config.hosts_dir.directories):
         # Warnings about the content store are not relevant to this command.
         if finding.remedy and finding.level is Level.FAIL:
-            say(f"{finding.summary}: {finding.remedy}", err=True)
+            print_line(f"{finding.summary}: {finding.remedy}", err=True)
             for line in finding.diff.splitlines():
-                say(line, err=True)
+                print_line(line, err=True)
 
 
 def remove_and_report(config: HostsConfig) -> bool:
@@ -144,21 +144,21 @@ def remove_and_report(config: HostsConfig) -> bool:
     changes, left = remove_hosts(config)
     print_changes(config, changes)
     for file, reason in left.items():
-        say(f"{file} may still list the mirror: {reason}", err=True)
+        print_line(f"{file} may still list the mirror: {reason}", err=True)
     try:
         for link in remove_links(config.hosts_dir.first, node_root(config.hosts_dir.first)):
-            say(f"removed {link}")
+            print_line(f"removed {link}")
     except LinkError as exc:
-        say(exc, err=True)
+        print_line(exc, err=True)
         return False
     return not left
 
 
 def print_changes(config: HostsConfig, changes: list[Change]) -> None:
     for change in changes:
-        say(f"{'removed' if change.is_removed else 'wrote'} {change.file}")
+        print_line(f"{'removed' if change.is_removed else 'wrote'} {change.file}")
     if not changes:
-        say(f"nothing to change in {config.hosts_dir}")
+        print_line(f"nothing to change in {config.hosts_dir}")
 
 
 def _registry(entry: HostsEntry) -> str:

@@ -15,11 +15,11 @@ from spegel_gossip.cli.output import (
     Cell,
     human_bytes,
     human_seconds,
-    print_facts,
+    print_fields,
     print_finding,
     print_json,
+    print_line,
     print_table,
-    say,
 )
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import admin_socket_path
@@ -48,19 +48,19 @@ _SIZE_ATTEMPTS = 3
 _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}
 
 
-def inspecting(command: _Command) -> _Command:
+def admin_options(command: _Command) -> _Command:
     """Decorate a command with `--json` and the flags that select the running node's admin socket."""
     as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
     return setting_options("admin_socket", "state_dir")(as_json(command))
 
 
-def ask(flags: Mapping[str, object], route: str, query: Mapping[str, str] | None = None) -> Any:  # noqa: ANN401 - JSON
+def node_get(flags: Mapping[str, object], route: str, query: Mapping[str, str] | None = None) -> Any:  # noqa: ANN401 - JSON
     """Send a GET request to the running node's admin socket, and return the JSON response."""
     values = load_settings(flags)
     return admin_get(admin_socket_path(values["admin_socket"], values["state_dir"]), route, query)
 
 
-def tell(flags: Mapping[str, object], route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
+def node_post(flags: Mapping[str, object], route: str, arguments: Mapping[str, str]) -> Any:  # noqa: ANN401 - JSON
     """Send a POST request to the running node's admin socket, and return the JSON response."""
     values = load_settings(flags)
     return admin_post(admin_socket_path(values["admin_socket"], values["state_dir"]), route, arguments)
@@ -79,34 +79,34 @@ def key_argument(text: str) -> str:
 
 
 @click.command("status")
-@inspecting
+@admin_options
 def status(as_json: bool, **flags: object) -> None:
     """Show this node's state and problems; the exit code is 1 while it is not ready."""
-    answer: StatusShape = ask(flags, "/status")
+    response: StatusShape = node_get(flags, "/status")
     if as_json:
-        print_json(answer)
+        print_json(response)
     else:
-        _print_status(answer)
-    if not answer["ready"]:
+        _print_status(response)
+    if not response["ready"]:
         raise click.exceptions.Exit(1)
 
 
-def _print_status(answer: StatusShape) -> None:
-    print_facts(
+def _print_status(response: StatusShape) -> None:
+    print_fields(
         {
-            "node": f"{answer['node']} in cluster {answer['cluster']}, version {answer['version']}",
-            "ready": "; ".join(["yes" if answer["ready"] else "no", *answer["reasons"]]),
-            "up": human_seconds(answer["uptime_s"]),
-            "store": _store_line(answer["store"]),
-            "members": _counts(answer["members"]),
-            "records": _counts(answer["records"]),
-            "listens": ", ".join(f"{name} {address}" for name, address in answer["listen"].items()),
-            "memory": human_bytes(answer["resident_bytes"]),
-            "zero copy": "yes" if answer["zero_copy"] else "no: blobs are copied through Python",
+            "node": f"{response['node']} in cluster {response['cluster']}, version {response['version']}",
+            "ready": "; ".join(["yes" if response["ready"] else "no", *response["reasons"]]),
+            "up": human_seconds(response["uptime_s"]),
+            "store": _store_line(response["store"]),
+            "members": _counts(response["members"]),
+            "records": _counts(response["records"]),
+            "listens": ", ".join(f"{name} {address}" for name, address in response["listen"].items()),
+            "memory": human_bytes(response["resident_bytes"]),
+            "zero copy": "yes" if response["zero_copy"] else "no: blobs are copied through Python",
         }
     )
     # Older releases send no findings.
-    for finding in answer.get("findings", []):
+    for finding in response.get("findings", []):
         if finding["level"] != "ok":
             print_finding(finding)
 
@@ -124,14 +124,14 @@ def _counts(counts: Mapping[str, int]) -> str:
 
 
 @click.command("members")
-@inspecting
+@admin_options
 def members(as_json: bool, **flags: object) -> None:
     """List the cluster's members and their states, as this node sees them."""
-    answer: MembersShape = ask(flags, "/members")
+    response: MembersShape = node_get(flags, "/members")
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
-    living = {one["address"]: one["name"] for one in answer["members"] if one["state"] == "alive"}
+    alive = {peer["address"]: peer["name"] for peer in response["members"] if peer["state"] == "alive"}
     print_table(
         ("NAME", "STATE", "ZONE", "ADDRESSES", "RTT", "SINCE", "VERSION", "NOTE"),
         [
@@ -143,25 +143,25 @@ def members(as_json: bool, **flags: object) -> None:
                 "-" if member["rtt_ms"] is None else f"{member['rtt_ms']:.1f} ms",
                 human_seconds(member["state_age_s"]),
                 member["version"] or "-",
-                _note_of_member(member, living, local_health=answer["local_health"]),
+                _member_note(member, alive, local_health=response["local_health"]),
             )
-            for member in answer["members"]
+            for member in response["members"]
         ],
     )
-    for conflict in answer["conflicts"]:
-        say(
-            f"warning: another process at {conflict['address']} also uses the name {answer['self']}: give "
+    for conflict in response["conflicts"]:
+        print_line(
+            f"warning: another process at {conflict['address']} also uses the name {response['self']}: give "
             "each node its own --node-name",
             err=True,
         )
 
 
-def _note_of_member(member: MemberShape, living: Mapping[str, str], *, local_health: int) -> str:
+def _member_note(member: MemberShape, alive: Mapping[str, str], *, local_health: int) -> str:
     if member["is_self"]:
         return "this node" if local_health == 0 else f"this node, local health {local_health}"
     notes = []
-    if member["state"] == "dead" and member["address"] in living:
-        notes.append(f"now called {living[member['address']]}")
+    if member["state"] == "dead" and member["address"] in alive:
+        notes.append(f"now called {alive[member['address']]}")
     if member["suspected_by"]:
         notes.append(f"suspected by {', '.join(member['suspected_by'])}")
     if member["udp_blocked"]:
@@ -181,17 +181,17 @@ def _note_of_member(member: MemberShape, living: Mapping[str, str], *, local_hea
     metavar="DIGEST|IMAGE",
     help="Show the ring owners of this digest or tag: the nodes that track where it is stored.",
 )
-@inspecting
+@admin_options
 def ring(key: str | None, as_json: bool, **flags: object) -> None:
     """Show each member's share of the hash ring, or the ring owners of a digest or tag.
 
     The ring owners of a digest or tag track which nodes hold the content. They need not hold the content
     themselves.
     """
-    answer: RingShape = ask(flags, "/ring", {"key": key_argument(key)} if key else None)
+    response: RingShape = node_get(flags, "/ring", {"key": key_argument(key)} if key else None)
     if as_json:
-        print_json(answer)
-    elif "key" in answer:
+        print_json(response)
+    elif "key" in response:
         print_table(
             ("OWNER", "ORDER", "NOTE"),
             [
@@ -200,58 +200,60 @@ def ring(key: str | None, as_json: bool, **flags: object) -> None:
                     order,
                     "new owner: still learning which nodes hold the content" if owner["young"] else "",
                 )
-                for order, owner in enumerate(answer["key"]["owners"], start=1)
+                for order, owner in enumerate(response["key"]["owners"], start=1)
             ],
         )
     else:
         print_table(
             ("NAME", "SHARE", "TOKENS"),
-            [(member["name"], f"{member['share']:.1%}", member["tokens"]) for member in answer["members"]],
+            [(member["name"], f"{member['share']:.1%}", member["tokens"]) for member in response["members"]],
         )
 
 
 @click.command("holders")
 @click.argument("key", metavar="IMAGE|DIGEST")
-@inspecting
+@admin_options
 def holders(key: str, as_json: bool, **flags: object) -> None:
     """List the nodes that hold an image or a digest."""
-    answer: HoldersShape = ask(flags, "/holders", {"key": key_argument(key)})
-    if image_size := _image_size(answer, flags):
-        answer["image_size"] = image_size
+    response: HoldersShape = node_get(flags, "/holders", {"key": key_argument(key)})
+    if image_size := _image_size(response, flags):
+        response["image_size"] = image_size
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
-    named = f" ({answer['digest']})" if "digest" in answer else ""
-    owners = ", ".join(answer["owners"]) or "nobody"
-    say(f"{answer['key']}{named}, owned by {owners}")
-    if not answer["holders"]:
-        say("no node holds this content: a pull goes to the registry")
+    named = f" ({response['digest']})" if "digest" in response else ""
+    owners = ", ".join(response["owners"]) or "nobody"
+    print_line(f"{response['key']}{named}, owned by {owners}")
+    if not response["holders"]:
+        print_line("no node holds this content: a pull goes to the registry")
         return
     print_table(
-        ("HOLDER", "ZONE", "KIND", "MANIFEST SIZE" if "digest" in answer and not image_size else "SIZE"),
+        ("HOLDER", "ZONE", "KIND", "MANIFEST SIZE" if "digest" in response and not image_size else "SIZE"),
         [
             (holder["name"], holder["zone"] or "-", holder["kind"], human_bytes(image_size or holder["size"]))
-            for holder in answer["holders"]
+            for holder in response["holders"]
         ],
     )
 
 
-def _image_size(answer: HoldersShape, flags: Mapping[str, object]) -> int | None:
+def _image_size(response: HoldersShape, flags: Mapping[str, object]) -> int | None:
     """Return an image's total size as reported by a node that holds it, or None if no node reports it.
 
     The response to a holder lookup includes only the size of the manifest.
     """
-    digest = answer.get("digest", answer["key"])
+    digest = response.get("digest", response["key"])
     with suppress(AdminError):  # The node may run an older release.
-        for holder in answer["holders"][:_SIZE_ATTEMPTS]:
-            catalog: CatalogShape = ask(flags, "/cluster/images", {"pattern": digest, "node": holder["name"]})
+        for holder in response["holders"][:_SIZE_ATTEMPTS]:
+            catalog: CatalogShape = node_get(
+                flags, "/cluster/images", {"pattern": digest, "node": holder["name"]}
+            )
             if catalog["images"]:
                 return catalog["images"][0]["size"]
     return None
 
 
 @click.command("leases")
-@inspecting
+@admin_options
 def leases(as_json: bool, **flags: object) -> None:
     """Show the fetch leases that this node has granted or holds.
 
@@ -259,13 +261,13 @@ def leases(as_json: bool, **flags: object) -> None:
     by its primary owner on the hash ring, so one node shows only some of the cluster's leases. Totals are
     counted since this node started.
     """
-    answer: LeasesShape = ask(flags, "/leases")
+    response: LeasesShape = node_get(flags, "/leases")
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
-    fetched = ", ".join(answer["fetching"]) or "nothing"
-    say(f"fetching from the registry: {fetched}; pending requests: {answer['waiting']}")
-    if answer["granted"]:
+    fetched = ", ".join(response["fetching"]) or "nothing"
+    print_line(f"fetching from the registry: {fetched}; pending requests: {response['waiting']}")
+    if response["granted"]:
         print_table(
             ("BLOB", "FETCHED BY", "RECEIVED", "SIZE", "AGE", "RECEIVERS"),
             [
@@ -277,44 +279,45 @@ def leases(as_json: bool, **flags: object) -> None:
                     f"{lease['age']:.1f} s",
                     lease["receivers"],
                 )
-                for lease in answer["granted"]
+                for lease in response["granted"]
             ],
         )
-    print_facts(_facts_of_leases(answer))
+    print_fields(_lease_totals(response))
 
 
-def _facts_of_leases(answer: LeasesShape) -> dict[str, str]:
-    counts, held, arrived = answer["counts"], answer["held"], answer["bytes"]
+def _lease_totals(response: LeasesShape) -> dict[str, str]:
+    counts, held, received = response["counts"], response["held"], response["bytes"]
     lost = ", ".join(f"{count} {why}" for why, count in counts["lost"].items())
-    whole = arrived["upstream"] + arrived["saved"]
-    share = f" ({100 * arrived['saved'] / whole:.0f} %)" if whole else ""
+    total = received["upstream"] + received["saved"]
+    share = f" ({100 * received['saved'] / total:.0f} %)" if total else ""
     return {
         "leases granted": f"{counts['granted']}; lost: {lost}; refused {counts['refused']}",
         "referred to peers": f"{counts['attached']}",
-        "requests waiting": f"{held['now']} now, {held['total']} in total; slots yielded {answer['yields']}",
-        "from the registry": human_bytes(arrived["upstream"]),
-        "from peers": f"{human_bytes(arrived['complete'])} from complete copies, "
-        f"{human_bytes(arrived['partial'])} from partial copies",
-        "traffic saved": f"{human_bytes(arrived['saved'])}{share}",
+        "requests waiting": f"{held['now']} now, {held['total']} in total; "
+        f"slots yielded {response['yields']}",
+        "from the registry": human_bytes(received["upstream"]),
+        "from peers": f"{human_bytes(received['complete'])} from complete copies, "
+        f"{human_bytes(received['partial'])} from partial copies",
+        "traffic saved": f"{human_bytes(received['saved'])}{share}",
     }
 
 
 @click.command("purge")
 @click.argument("tag", metavar="TAG")
-@inspecting
+@admin_options
 def purge(tag: str, as_json: bool, **flags: object) -> None:
     """Make the cluster forget which digest TAG points to, so that the next pull asks the registry.
 
     Unreachable nodes receive the purge if they return within 24 hours. Images are not deleted, and are still
     served by digest.
     """
-    answer: PurgeShape = tell(flags, "/purge", {"tag": key_argument(tag)})
+    response: PurgeShape = node_post(flags, "/purge", {"tag": key_argument(tag)})
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
-    say(f"{answer['tag']} purged: {answer['told']} of {answer['members']} members acknowledged")
-    if answer["told"] < answer["members"]:
-        say(
+    print_line(f"{response['tag']} purged: {response['told']} of {response['members']} members acknowledged")
+    if response["told"] < response["members"]:
+        print_line(
             "the other members receive the purge once they are reachable; a node whose clock is off by a "
             "day rejects the purge (see `members`)"
         )

@@ -7,8 +7,8 @@ from typing import BinaryIO
 
 import click
 
-from spegel_gossip.cli.inspect import ask, inspecting, tell
-from spegel_gossip.cli.output import print_json, print_table, say
+from spegel_gossip.cli.inspect import admin_options, node_get, node_post
+from spegel_gossip.cli.output import print_json, print_line, print_table
 from spegel_gossip.diagnostics.admin.shapes import KeyringShape
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.keyring import new_key
@@ -35,7 +35,7 @@ def keyring() -> None:
 def new(output: str | None) -> None:
     """Generate a key and print it."""
     if output is None:
-        say(new_key())
+        print_line(new_key())
         return
     path = Path(output)
     try:
@@ -48,15 +48,15 @@ def new(output: str | None) -> None:
 
 
 @keyring.command("list")
-@inspecting
+@admin_options
 def show(as_json: bool, **flags: object) -> None:
     """List the fingerprints of the running node's keys."""
-    _print(ask(flags, "/keyring"), as_json=as_json)
+    _print(node_get(flags, "/keyring"), as_json=as_json)
 
 
 @keyring.command("add")
 @click.argument("file", type=click.File("rb"))
-@inspecting
+@admin_options
 def add(file: BinaryIO, as_json: bool, **flags: object) -> None:
     """Add the key in FILE to the running node, for decryption. Use `-` for standard input."""
     # The key is not an argument, because it would show in the process list and the shell history.
@@ -64,30 +64,30 @@ def add(file: BinaryIO, as_json: bool, **flags: object) -> None:
         key = decode_text(file.read(_MAX_KEY_TEXT))
     except TextFileError as exc:
         raise click.BadParameter(f"{file.name} {exc}", param_hint="FILE") from exc
-    _print(tell(flags, "/keyring/add", {"key": key}), as_json=as_json)
+    _print(node_post(flags, "/keyring/add", {"key": key}), as_json=as_json)
 
 
 @keyring.command("use")
 @click.argument("fingerprint")
-@inspecting
+@admin_options
 def use(fingerprint: str, as_json: bool, **flags: object) -> None:
     """Make the running node encrypt with the key FINGERPRINT."""
-    _print(tell(flags, "/keyring/use", {"fingerprint": fingerprint}), as_json=as_json)
+    _print(node_post(flags, "/keyring/use", {"fingerprint": fingerprint}), as_json=as_json)
 
 
 @keyring.command("remove")
 @click.argument("fingerprint")
-@inspecting
+@admin_options
 def remove(fingerprint: str, as_json: bool, **flags: object) -> None:
     """Remove the key FINGERPRINT from the running node. It must not be the encryption key."""
-    _print(tell(flags, "/keyring/remove", {"fingerprint": fingerprint}), as_json=as_json)
+    _print(node_post(flags, "/keyring/remove", {"fingerprint": fingerprint}), as_json=as_json)
 
 
-def _print(answer: KeyringShape, *, as_json: bool) -> None:
+def _print(response: KeyringShape, *, as_json: bool) -> None:
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
     print_table(
         ("FINGERPRINT", "USE"),
-        [(key["fingerprint"], "encrypts" if key["encrypts"] else "decrypts") for key in answer["keys"]],
+        [(key["fingerprint"], "encrypts" if key["encrypts"] else "decrypts") for key in response["keys"]],
     )

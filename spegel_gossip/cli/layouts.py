@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.output import Duration, human_bytes, print_json, say
+from spegel_gossip.cli.output import Duration, human_bytes, print_json, print_line
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, TagName
@@ -26,7 +26,7 @@ STANDARD_INPUT = Path("/dev/stdin")
 HUB_PREFIX = "library/"
 """Docker Hub's implicit namespace for single-component repositories."""
 
-PATIENT_FOR = 5.0
+NOTICE_DELAY = 5.0
 """Seconds after which a "still waiting" notice is printed while an archive is being unpacked."""
 
 MAX_LISTED = 10
@@ -61,7 +61,7 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
     # Imported late, so that argument errors are reported quickly.
     import trio
 
-    from spegel_gossip.cli.run import run_to_end
+    from spegel_gossip.cli.run import run_interruptible
     from spegel_gossip.client.progress import tell_nobody, wait_for
     from spegel_gossip.stores.layout.archive import unpack
 
@@ -76,19 +76,21 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
                     lambda: unpack(path, Path(directory), check_cancelled=check), abandon_on_cancel=is_pipe
                 ),
                 f"{path} to be unpacked",
-                tell=tell_nobody if is_silent else partial(say, err=True),
-                patient_for=PATIENT_FOR,
+                tell=tell_nobody if is_silent else partial(print_line, err=True),
+                patient_for=NOTICE_DELAY,
             )
 
-        run_to_end(work, last_words=lambda: "interrupted: the unpacked files were removed")
+        run_interruptible(work, interrupt_message=lambda: "interrupted: the unpacked files were removed")
         yield Path(directory)
 
 
-def find_image(layout: Path, reference: Reference, image: str | None, *, called: str = "") -> NamedEntry:
+def find_image(
+    layout: Path, reference: Reference, image: str | None, *, display_name: str = ""
+) -> NamedEntry:
     """Return the image in a layout that `push` should upload.
 
     `image`, if given, is the image's name or digest in the layout. Otherwise the image whose name matches
-    `reference` is chosen, or else the layout's only image. `called` is the layout's name in messages.
+    `reference` is chosen, or else the layout's only image. `display_name` is the layout's name in messages.
 
     Raises:
         ConfigError: no image or several images match.
@@ -97,10 +99,10 @@ def find_image(layout: Path, reference: Reference, image: str | None, *, called:
     directory = LayoutDirectory(layout)
     index = directory.read_index()
     for fault in index.faults[:MAX_LISTED]:
-        say(f"{called or layout}: index.json: {fault}", err=True)
+        print_line(f"{display_name or layout}: index.json: {fault}", err=True)
     entries = images_of(index, directory.content)
     if image is not None:
-        found = [entry for entry in (*entries, *index.entries) if _is_called(entry, image)]
+        found = [entry for entry in (*entries, *index.entries) if _has_name(entry, image)]
     else:
         tag = reference.tag_name
         found = (
@@ -114,11 +116,13 @@ def find_image(layout: Path, reference: Reference, image: str | None, *, called:
     if len({entry.target.digest for entry in found}) == 1:
         return found[0]
     listed = [(*entry.names, str(entry.target.digest))[0] for entry in entries]
-    there = ", ".join(listed[:MAX_LISTED]) + (" ..." if len(listed) > MAX_LISTED else "") or "none"
-    raise ConfigError(f"--image: specify which image of {called or layout} to push; available: {there}")
+    available = ", ".join(listed[:MAX_LISTED]) + (" ..." if len(listed) > MAX_LISTED else "") or "none"
+    raise ConfigError(
+        f"--image: specify which image of {display_name or layout} to push; available: {available}"
+    )
 
 
-def _is_called(entry: NamedEntry, image: str) -> bool:
+def _has_name(entry: NamedEntry, image: str) -> bool:
     if image in {*entry.names, str(entry.target.digest)}:
         return True
     return short_tag_of(image) in _tags_of(entry)
@@ -178,12 +182,12 @@ def gc(layout: Path, grace: float, as_json: bool) -> None:
         raise ConfigError(f"{layout} is a file: unpack the archive, and pass the directory")
     if not layout.is_dir():
         raise ConfigError(f"there is no directory {layout}: specify an image layout")
-    from spegel_gossip.cli.run import run_to_end
+    from spegel_gossip.cli.run import run_interruptible
     from spegel_gossip.stores.layout.writer import LayoutWriter
 
-    collected = run_to_end(
+    collected = run_interruptible(
         lambda: LayoutWriter(layout, time.time).gc(grace=grace),
-        last_words=lambda: "interrupted: no referenced content was removed",
+        interrupt_message=lambda: "interrupted: no referenced content was removed",
     )
     if as_json:
         print_json(
@@ -194,7 +198,7 @@ def gc(layout: Path, grace: float, as_json: bool) -> None:
             }
         )
     else:
-        say(
+        print_line(
             f"{layout}: removed {len(collected.blobs)} blobs ({human_bytes(collected.bytes)}) and "
             f"{len(collected.ingests)} interrupted downloads"
         )

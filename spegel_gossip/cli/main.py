@@ -14,14 +14,14 @@ from typing import Final
 
 import click
 
-from spegel_gossip.cli.output import say
+from spegel_gossip.cli.output import print_line
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.version import __version__
 
 PROGRAM: Final = "spegel-gossip"
 
 FAILED: Final = 1
-WRONG_SETTING: Final = 2
+INVALID_USAGE: Final = 2
 BROKEN_PIPE: Final = 141
 """The exit code after a write to a closed pipe: 128 + SIGPIPE, by shell convention."""
 
@@ -199,13 +199,13 @@ def run_cli(arguments: Sequence[str]) -> int:
         sys.stdout.flush()
     except click.exceptions.NoArgsIsHelpError as exc:
         exc.show()
-        return WRONG_SETTING
+        return INVALID_USAGE
     except click.UsageError as exc:
-        return _fail(_usage(exc), WRONG_SETTING)
+        return _fail(_usage(exc), INVALID_USAGE)
     except click.ClickException as exc:
         return _fail(exc.format_message(), exc.exit_code)
     except ConfigError as exc:
-        return _fail(str(exc), WRONG_SETTING)
+        return _fail(str(exc), INVALID_USAGE)
     except SpegelGossipError as exc:
         return _fail(str(exc), FAILED)
     except BrokenPipeError:
@@ -238,11 +238,11 @@ def _usage(error: click.UsageError) -> str:
 
 def _fail(message: str, code: int) -> int:
     # File names and library messages may contain newlines.
-    say(f"{PROGRAM}: {' '.join(message.split())}", err=True)
+    print_line(f"{PROGRAM}: {' '.join(message.split())}", err=True)
     return code
 
 
 @click.command("version")
 def version() -> None:
     """Print the version."""
-    say(__version__)
+    print_line(__version__)

@@ -74,15 +74,15 @@ def _print_aligned(rows: Sequence[Sequence[object]]) -> None:
     click.echo("\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells))
 
 
-def say(text: object = "", *, err: bool = False, mark: str = "", colour: str | None = None) -> None:
+def print_line(text: object = "", *, err: bool = False, mark: str = "", colour: str | None = None) -> None:
     """Print one line with control characters escaped. Commands print all text through this function.
 
     `mark` is a prefix that is printed unescaped. `colour` applies to the prefix, or to the whole line if
     there is no prefix.
     """
-    shown = printable(str(text))
-    coloured = click.style(mark or shown, fg=colour) if colour else mark or shown
-    click.echo(coloured + shown if mark else coloured, err=err)
+    escaped = printable(str(text))
+    coloured = click.style(mark or escaped, fg=colour) if colour else mark or escaped
+    click.echo(coloured + escaped if mark else coloured, err=err)
 
 
 def printable(text: str) -> str:
@@ -132,17 +132,17 @@ class Duration(click.FloatRange):
         return super().convert(value if seconds is None else seconds, param, ctx)
 
 
-def print_facts(facts: Mapping[str, str]) -> None:
+def print_fields(facts: Mapping[str, str]) -> None:
     """Print one `name: value` per line, with the values aligned."""
     width = max(len(name) for name in facts) + 1
     for name, value in facts.items():
-        say(f"{name + ':':<{width}} {value}")
+        print_line(f"{name + ':':<{width}} {value}")
 
 
 def print_level(level: str, text: str) -> None:
     """Print a line that starts with ok, warn or FAIL."""
     mark, colour = _LEVEL_MARKS.get(level, ("?     ", "yellow"))
-    say(text, mark=mark, colour=colour)
+    print_line(text, mark=mark, colour=colour)
 
 
 def print_finding(finding: FindingShape) -> None:
@@ -153,15 +153,15 @@ def print_finding(finding: FindingShape) -> None:
         since = f", {human_seconds(age)} ago"
     print_level(finding["level"], f"{finding['summary']}{since}")
     if finding["remedy"]:
-        say(f"{INDENT}{finding['remedy']}")
+        print_line(f"{INDENT}{finding['remedy']}")
     for line in finding.get("diff", "").splitlines():  # Older releases send no diff.
-        say(f"{INDENT}{line.expandtabs()}")
+        print_line(f"{INDENT}{line.expandtabs()}")
 
 
 class ProgressView(Protocol):
     """Shows progress on standard error, leaving standard output for the result."""
 
-    def update(self, name: str, words: str, *, here: int, total: int | None, is_done: bool) -> None:
+    def update(self, name: str, detail: str, *, completed: int, total: int | None, is_done: bool) -> None:
         """Update one item's progress. `total` is None while the size is unknown."""
 
     def note(self, text: str) -> None:
@@ -183,7 +183,7 @@ def view(*, is_silent: bool) -> Iterator[ProgressView]:
         BarColumn(),
         DownloadColumn(),
         TransferSpeedColumn(),
-        TextColumn("{task.fields[words]}", markup=False),
+        TextColumn("{task.fields[detail]}", markup=False),
     )
     with Progress(*columns, console=Console(stderr=True, highlight=False)) as progress:
         yield _Bars(progress)
@@ -194,14 +194,14 @@ class _Lines:
         self._is_silent = is_silent
         self._done: dict[str, None] = {}
 
-    def update(self, name: str, words: str, *, here: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - required by ProgressView
+    def update(self, name: str, detail: str, *, completed: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - required by ProgressView
         if is_done and name not in self._done:
             self._done[name] = None
-            self.note(f"{name}: {words}")
+            self.note(f"{name}: {detail}")
 
     def note(self, text: str) -> None:
         if not self._is_silent:
-            say(text, err=True)
+            print_line(text, err=True)
 
 
 class _Bars:
@@ -209,11 +209,11 @@ class _Bars:
         self._progress = progress
         self._rows: dict[str, rich.progress.TaskID] = {}
 
-    def update(self, name: str, words: str, *, here: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - required by ProgressView
+    def update(self, name: str, detail: str, *, completed: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - required by ProgressView
         if name not in self._rows:
-            self._rows[name] = self._progress.add_task(printable(name), total=total, words="")
+            self._rows[name] = self._progress.add_task(printable(name), total=total, detail="")
         row = self._rows[name]
-        self._progress.update(row, total=total, completed=here, words=printable(words), refresh=False)
+        self._progress.update(row, total=total, completed=completed, detail=printable(detail), refresh=False)
 
     def note(self, text: str) -> None:
         self._progress.console.print(printable(text), markup=False)

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import click
 
-from spegel_gossip.cli.inspect import ask, inspecting, tell
-from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, say, view
+from spegel_gossip.cli.inspect import admin_options, node_get, node_post
+from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, print_line, view
 from spegel_gossip.cli.pull_push import reference_argument
 from spegel_gossip.diagnostics.admin.shapes import PrefetchNodeShape, PrefetchShape
 
@@ -38,7 +38,7 @@ _CREDENTIALS = (
     show_default=True,
     help="How many nodes pull at the same time.",
 )
-@inspecting
+@admin_options
 def prefetch(image: str, nodes: str, at_once: int, as_json: bool, **flags: object) -> None:
     """Pull IMAGE onto all nodes, those in this node's zone, or N nodes spread over the zones.
 
@@ -49,46 +49,46 @@ def prefetch(image: str, nodes: str, at_once: int, as_json: bool, **flags: objec
     Ctrl-C cancels the prefetch. The exit code is 1 if any node fails.
     """
     arguments = {"image": str(reference_argument(image)), "nodes": nodes, "at_once": str(at_once)}
-    answer: PrefetchShape = tell(flags, "/prefetch", arguments)
-    answer = _follow(flags, answer, is_silent=as_json)
-    failed = [node for node in answer["nodes"] if node["state"] == "failed"]
+    response: PrefetchShape = node_post(flags, "/prefetch", arguments)
+    response = _follow(flags, response, is_silent=as_json)
+    failed = [node for node in response["nodes"] if node["state"] == "failed"]
     if as_json:
-        print_json(answer)
+        print_json(response)
     else:
-        _summarize(answer, failed)
-    if failed or not answer["nodes"]:
+        _summarize(response, failed)
+    if failed or not response["nodes"]:
         raise click.exceptions.Exit(1)
 
 
-def _follow(flags: dict[str, Any], answer: PrefetchShape, *, is_silent: bool) -> PrefetchShape:
-    id_ = answer["id"]
-    with view(is_silent=is_silent) as shown:
+def _follow(flags: dict[str, Any], response: PrefetchShape, *, is_silent: bool) -> PrefetchShape:
+    id_ = response["id"]
+    with view(is_silent=is_silent) as display:
         try:
             while True:
-                for node in answer["nodes"]:
-                    _show(shown, node)
-                if answer["ended"]:
-                    return answer
+                for node in response["nodes"]:
+                    _show(display, node)
+                if response["ended"]:
+                    return response
                 time.sleep(POLL_INTERVAL)  # noqa: TID251 - no event loop runs in this process
-                answer = ask(flags, "/prefetch", {"id": id_})
+                response = node_get(flags, "/prefetch", {"id": id_})
         except KeyboardInterrupt:
-            tell(flags, "/prefetch/stop", {"id": id_})
+            node_post(flags, "/prefetch/stop", {"id": id_})
             raise
 
 
-def _summarize(answer: PrefetchShape, failed: list[PrefetchNodeShape]) -> None:
-    nodes = answer["nodes"]
+def _summarize(response: PrefetchShape, failed: list[PrefetchNodeShape]) -> None:
+    nodes = response["nodes"]
     upstream, peers = (sum(node[origin] for node in nodes) for origin in ("upstream", "peers"))
-    say(
-        f"{answer['image']}: {len(nodes) - len(failed)} of {len(nodes)} nodes have it; "
+    print_line(
+        f"{response['image']}: {len(nodes) - len(failed)} of {len(nodes)} nodes have it; "
         f"{human_bytes(upstream)} from the registry, {human_bytes(peers)} from other nodes"
     )
     if any(node["problem"] == "unauthorised" for node in failed):
-        say(_CREDENTIALS, err=True)
+        print_line(_CREDENTIALS, err=True)
     bypassed = [node["name"] for node in nodes if _has_bypassed(node)]
     if bypassed:
         some = ", ".join(bypassed[:5])
-        say(
+        print_line(
             f"{len(bypassed)} of {len(nodes)} nodes bypassed their mirror ({some}): run `spegel-gossip "
             "doctor` on those nodes",
             err=True,
@@ -99,13 +99,13 @@ def _has_bypassed(node: PrefetchNodeShape) -> bool:
     return node["state"] == "done" and node["total"] > 0 and not node["upstream"] + node["peers"]
 
 
-def _show(shown: ProgressView, node: PrefetchNodeShape) -> None:
+def _show(display: ProgressView, node: PrefetchNodeShape) -> None:
     if node["state"] == "waiting":
         return
     # A total of 0 draws a full bar, which is only right if there was nothing to download.
     total = node["total"] or {"pulling": None, "failed": 1}.get(node["state"], 0)
-    shown.update(
-        node["name"], describe(node), here=node["here"], total=total, is_done=node["state"] in _ENDED
+    display.update(
+        node["name"], describe(node), completed=node["here"], total=total, is_done=node["state"] in _ENDED
     )
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from spegel_gossip.cli.layouts import find_image, mount_candidates, opened_layout
-from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, say, view
+from spegel_gossip.cli.output import ProgressView, human_bytes, print_json, print_line, view
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -42,7 +42,7 @@ PODMAN_RUNTIME = Path("/run/containers")
 """Where Podman stores credentials when XDG_RUNTIME_DIR is unset, as under sudo."""
 
 _SHOWN_HEX = 12
-_WORDS = {"held": "already there", "mounted": "mounted"}
+_OUTCOME_LABELS = {"held": "already there", "mounted": "mounted"}
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -121,12 +121,12 @@ def _login_files(environment: Mapping[str, str]) -> list[Path]:
     docker = home / ".docker" / "config.json"
     if environment.get("REGISTRY_AUTH_FILE"):
         return [docker, Path(environment["REGISTRY_AUTH_FILE"])]
-    lasting = home / ".config" / "containers" / "auth.json"
+    persistent = home / ".config" / "containers" / "auth.json"
     if environment.get("XDG_RUNTIME_DIR"):
-        return [docker, Path(environment["XDG_RUNTIME_DIR"]) / "containers" / "auth.json", lasting]
+        return [docker, Path(environment["XDG_RUNTIME_DIR"]) / "containers" / "auth.json", persistent]
     shared = PODMAN_RUNTIME / str(os.getuid()) / "auth.json"
     # Podman running as root may have made the parent directory inaccessible.
-    return [docker, shared, lasting] if os.access(shared, os.R_OK) else [docker, lasting]
+    return [docker, shared, persistent] if os.access(shared, os.R_OK) else [docker, persistent]
 
 
 def _password(username: str, environment: Mapping[str, str], *, from_stdin: bool) -> str:
@@ -144,8 +144,8 @@ def _password(username: str, environment: Mapping[str, str], *, from_stdin: bool
     if environment.get(PASSWORD_ENVVAR):
         return environment[PASSWORD_ENVVAR]
     if sys.stdin.isatty():
-        answer: str = click.prompt(f"Password for {username}", hide_input=True, err=True)
-        return answer
+        response: str = click.prompt(f"Password for {username}", hide_input=True, err=True)
+        return response
     raise ConfigError(f"--username needs a password: use --password-stdin, or set {PASSWORD_ENVVAR}")
 
 
@@ -197,11 +197,11 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
         puller = Puller(session, store, writer, ClientConfig(), progress, random.Random())
         return await puller.pull(reference, endpoints, platform)
 
-    def last_words(progress: TransferProgress) -> str:
+    def interrupt_message(progress: TransferProgress) -> str:
         kept = f"{human_bytes(progress.unfinished)} of unfinished blobs stay in {layout / 'ingest'}"
         return f"interrupted: {kept}; run the same command to resume"
 
-    _transfer(reference, layout, flags, "from", work, last_words, done=f"is in {layout}")
+    _transfer(reference, layout, flags, "from", work, interrupt_message, done=f"is in {layout}")
 
 
 @click.command("push")
@@ -236,7 +236,7 @@ def push(layout: Path, ref: str, **flags: Any) -> None:  # noqa: ANN401 - click'
         from spegel_gossip.stores.layout.store import ImagesStore
 
         platform = None if flags["platform"] is None else platform_option(flags["platform"])
-        entry = find_image(directory, reference, flags["image"], called=str(layout))
+        entry = find_image(directory, reference, flags["image"], display_name=str(layout))
         mount_from = [*flags["mount_from"], *mount_candidates(directory, entry, reference)]
         (endpoint,) = endpoints_of(reference.registry, plain_http=flags["plain_http"])
 
@@ -246,10 +246,10 @@ def push(layout: Path, ref: str, **flags: Any) -> None:  # noqa: ANN401 - click'
                 entry.target.digest, reference, endpoint, platform=platform, mount_from=mount_from
             )
 
-        def last_words(_progress: TransferProgress) -> str:
+        def interrupt_message(_progress: TransferProgress) -> str:
             return "interrupted: run the same command to upload the remaining blobs"
 
-        _transfer(reference, layout, flags, "to", work, last_words, done="is pushed")
+        _transfer(reference, layout, flags, "to", work, interrupt_message, done="is pushed")
 
 
 def _transfer(
@@ -258,32 +258,32 @@ def _transfer(
     flags: Mapping[str, Any],
     preposition: str,
     work: Callable[[Session, TransferProgress], Awaitable[Descriptor]],
-    last_words: Callable[[TransferProgress], str],
+    interrupt_message: Callable[[TransferProgress], str],
     *,
     done: str,
 ) -> None:
     """Run a pull or push, showing its progress and then its result."""
-    from spegel_gossip.cli.run import run_to_end
+    from spegel_gossip.cli.run import run_interruptible
     from spegel_gossip.client.config import ClientConfig
     from spegel_gossip.client.session import Session
 
     credentials = credential_source(reference.registry, flags)
-    with view(is_silent=flags["quiet"] or flags["as_json"]) as shown:
-        progress = TransferProgress(shown, preposition, time.monotonic)
+    with view(is_silent=flags["quiet"] or flags["as_json"]) as display:
+        progress = TransferProgress(display, preposition, time.monotonic)
 
         async def transfer() -> Descriptor:
-            async with Session(ClientConfig(), credentials, tell=shown.note) as session:
+            async with Session(ClientConfig(), credentials, tell=display.note) as session:
                 return await work(session, progress)
 
-        target = run_to_end(transfer, last_words=lambda: last_words(progress))
+        target = run_interruptible(transfer, interrupt_message=lambda: interrupt_message(progress))
     if flags["as_json"]:
         named = {"image": str(reference), "digest": str(target.digest), "layout": str(layout)}
         print_json({**named, "media_type": target.media_type, **progress.as_json()})
     elif flags["quiet"]:
-        say(f"{reference.registry}/{reference.repository}@{target.digest}")
+        print_line(f"{reference.registry}/{reference.repository}@{target.digest}")
     else:
-        say(f"{reference} {done}: {progress.summary()}")
-        say(f"digest: {target.digest}", err=True)
+        print_line(f"{reference} {done}: {progress.summary()}")
+        print_line(f"digest: {target.digest}", err=True)
 
 
 @dataclass(slots=True)
@@ -291,10 +291,10 @@ class BlobProgress:
     blob: Descriptor
     role: Role
     resumed_at: int = 0
-    here: int = 0
+    completed: int = 0
     """Bytes present at the destination."""
 
-    moved: int = 0
+    transferred: int = 0
     """Bytes transferred, including retries."""
 
     source: str = ""
@@ -313,7 +313,7 @@ class TransferProgress:
         self._view = view
         self._preposition = preposition
         self._clock = clock
-        self._begun_at = clock()
+        self._started_at = clock()
         self.blobs: dict[Digest, BlobProgress] = {}
         self.by_source: dict[str, int] = {}
 
@@ -323,20 +323,20 @@ class TransferProgress:
     def move(self, digest: Digest, count: int, source: str) -> None:
         self.by_source[source] = self.by_source.get(source, 0) + count
         if (progress := self.blobs.get(digest)) is not None:
-            progress.here += count
-            progress.moved += count
+            progress.completed += count
+            progress.transferred += count
             progress.source = source
             self._show(progress)
 
     def restart(self, digest: Digest) -> None:
         if (progress := self.blobs.get(digest)) is not None:
-            progress.here = progress.resumed_at = 0
+            progress.completed = progress.resumed_at = 0
             self._show(progress)
 
     def end(self, blob: Descriptor, role: Role, outcome: Outcome) -> None:
         progress = self._get(blob, role)
         progress.outcome = outcome.value
-        progress.here = blob.size
+        progress.completed = blob.size
         self._show(progress)
 
     def wait(self, reason: str, delay: float) -> None:
@@ -347,38 +347,38 @@ class TransferProgress:
 
     @property
     def seconds(self) -> float:
-        return self._clock() - self._begun_at
+        return self._clock() - self._started_at
 
     @property
-    def moved(self) -> int:
+    def transferred(self) -> int:
         """Total bytes transferred."""
         return sum(self.by_source.values())
 
     @property
     def unfinished(self) -> int:
         """Number of bytes transferred so far for the blobs that are still incomplete."""
-        return sum(progress.here for progress in self.blobs.values() if progress.outcome is None)
+        return sum(progress.completed for progress in self.blobs.values() if progress.outcome is None)
 
     def summary(self) -> str:
         """Return a one-line summary of bytes, duration and servers."""
-        rate = self.moved / max(self.seconds, 0.001)
-        parts = [f"{human_bytes(self.moved)} in {self.seconds:.1f} s ({human_bytes(int(rate))}/s)"]
+        rate = self.transferred / max(self.seconds, 0.001)
+        parts = [f"{human_bytes(self.transferred)} in {self.seconds:.1f} s ({human_bytes(int(rate))}/s)"]
         parts += [
             f"{human_bytes(count)} {self._preposition} {source}" for source, count in self.by_source.items()
         ]
         resumed = sum(progress.resumed_at for progress in self.blobs.values())
         if resumed:
             parts.append(f"{human_bytes(resumed)} from an earlier run")
-        for outcome, words in _WORDS.items():
+        for outcome, detail in _OUTCOME_LABELS.items():
             count = sum(progress.outcome == outcome for progress in self.blobs.values())
             if count:
-                parts.append(f"{count} of {len(self.blobs)} blobs {words}")
+                parts.append(f"{count} of {len(self.blobs)} blobs {detail}")
         return ", ".join(parts)
 
     def as_json(self) -> dict[str, Any]:
         """Return the `--json` result. Keys may be added but never removed."""
         return {
-            "bytes": self.moved,
+            "bytes": self.transferred,
             "seconds": round(self.seconds, 3),
             "sources": self.by_source,
             "blobs": [
@@ -388,7 +388,7 @@ class TransferProgress:
                     "media_type": progress.blob.media_type,
                     "role": progress.role.value,
                     "outcome": progress.outcome,
-                    "bytes": progress.moved,
+                    "bytes": progress.transferred,
                     "resumed_at": progress.resumed_at,
                     "source": progress.source,
                 }
@@ -399,13 +399,17 @@ class TransferProgress:
     def _get(self, blob: Descriptor, role: Role, *, resumed_at: int = 0) -> BlobProgress:
         progress = self.blobs.get(blob.digest)
         if progress is None:
-            progress = self.blobs[blob.digest] = BlobProgress(blob, role, resumed_at, here=resumed_at)
+            progress = self.blobs[blob.digest] = BlobProgress(blob, role, resumed_at, completed=resumed_at)
         return progress
 
     def _show(self, progress: BlobProgress) -> None:
         blob, outcome = progress.blob, progress.outcome
-        words = f"{self._preposition} {progress.source}" if progress.source else ""
+        detail = f"{self._preposition} {progress.source}" if progress.source else ""
         if outcome is not None:
-            words = f"{human_bytes(blob.size)} {_WORDS.get(outcome) or words or 'from an earlier run'}"
+            detail = (
+                f"{human_bytes(blob.size)} {_OUTCOME_LABELS.get(outcome) or detail or 'from an earlier run'}"
+            )
         name = f"{progress.role.value} {blob.digest.hex[:_SHOWN_HEX]}"
-        self._view.update(name, words, here=progress.here, total=blob.size, is_done=outcome is not None)
+        self._view.update(
+            name, detail, completed=progress.completed, total=blob.size, is_done=outcome is not None
+        )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from spegel_gossip.cli.output import say
+from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.pull_push import pull
 from spegel_gossip.client.errors import DeniedError, NotThereError
 from spegel_gossip.errors import SpegelGossipError
@@ -15,7 +15,7 @@ def main() -> None:
     try:
         pull.main()
     except (SpegelGossipError, OSError) as exc:
-        say(" ".join(str(exc).split()), err=True)
+        print_line(" ".join(str(exc).split()), err=True)
         sys.exit(_exit_status(exc))
 
 

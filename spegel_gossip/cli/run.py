@@ -22,17 +22,17 @@ finally:
     if _rich is not None:
         sys.modules["rich"] = _rich
 
-from spegel_gossip.cli.output import printable, say
+from spegel_gossip.cli.output import print_line, printable
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import SETTINGS, NodeConfig
-from spegel_gossip.config.surroundings import check_surroundings
+from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import LogFormat, LogLevel
 from spegel_gossip.diagnostics.admin.server import keep_line
 from spegel_gossip.errors import unwrap_expected_errors
 
 _Result = TypeVar("_Result")
 
-_OF_MANY_LINES = frozenset({"exception", "stack"})
+_MULTILINE_FIELDS = frozenset({"exception", "stack"})
 
 _SIGNALLED = 128
 """By shell convention, a process ended by a signal exits with 128 plus the signal number."""
@@ -48,7 +48,7 @@ def run(**flags: object) -> None:
     newlines if there are any.
     """
     config = NodeConfig(**load_settings(flags))
-    check_surroundings(config)
+    check_paths(config)
     configure_logs(config.log_level, config.log_format)
     # Imported late, so that invalid settings are reported quickly.
     import trio
@@ -59,16 +59,18 @@ def run(**flags: object) -> None:
         trio.run(run_node, config)
 
 
-def ending_signals() -> list[signal.Signals]:
+def termination_signals() -> list[signal.Signals]:
     """Return the signals that stop a command. SIGHUP is included unless `nohup` ignores it."""
-    asked = [signal.SIGINT, signal.SIGTERM]
-    return asked if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [*asked, signal.SIGHUP]
+    signals = [signal.SIGINT, signal.SIGTERM]
+    return signals if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [*signals, signal.SIGHUP]
 
 
-def run_to_end(work: Callable[[], Awaitable[_Result]], *, last_words: Callable[[], str]) -> _Result:
+def run_interruptible(
+    work: Callable[[], Awaitable[_Result]], *, interrupt_message: Callable[[], str]
+) -> _Result:
     """Run the async function `work` and return its result.
 
-    If a termination signal arrives, cancel the work and print the text that `last_words` returns.
+    If a termination signal arrives, cancel the work and print the text that `interrupt_message` returns.
 
     Raises:
         SpegelGossipError: the work failed.
@@ -82,7 +84,7 @@ def run_to_end(work: Callable[[], Awaitable[_Result]], *, last_words: Callable[[
     results: list[_Result] = []
 
     async def main() -> None:
-        with trio.open_signal_receiver(*ending_signals()) as signals:
+        with trio.open_signal_receiver(*termination_signals()) as signals:
             async with trio.open_nursery() as nursery:
 
                 async def wait_for_signal() -> None:
@@ -104,7 +106,7 @@ def run_to_end(work: Callable[[], Awaitable[_Result]], *, last_words: Callable[[
         raise BrokenPipeError from group
     if results:
         return results[0]
-    say(last_words(), err=True)
+    print_line(interrupt_message(), err=True)
     raise click.exceptions.Exit(_SIGNALLED + received[0])
 
 
@@ -157,6 +159,6 @@ def _escape(
     """Escape control characters in log values, which may come from peers. Tracebacks keep newlines."""
     for key, value in event.items():
         if isinstance(value, str):
-            lines = value.split("\n") if key in _OF_MANY_LINES else [value]
+            lines = value.split("\n") if key in _MULTILINE_FIELDS else [value]
             event[key] = "\n".join(map(printable, lines))
     return event

@@ -11,8 +11,8 @@ import click
 import trio
 
 from spegel_gossip.cli.layouts import HUB_PREFIX, opened_layout, short_tag_of
-from spegel_gossip.cli.output import say
-from spegel_gossip.cli.run import configure_logs, ending_signals
+from spegel_gossip.cli.output import print_line
+from spegel_gossip.cli.run import configure_logs, termination_signals
 from spegel_gossip.config.values import LogFormat, LogLevel, named, parse_listen_address
 from spegel_gossip.errors import unwrap_expected_errors
 from spegel_gossip.net.splice.pump import Pump
@@ -62,9 +62,9 @@ def serve(layout: Path, listen: str) -> None:
         store = ServedLayout(directory)
         listed = store.listed()
         listener = listen_at("--listen", address)
-        say(f"serving {layout} at http://{address}; press Ctrl-C to stop")
+        print_line(f"serving {layout} at http://{address}; press Ctrl-C to stop")
         for name in listed:
-            say(f"  {address}/{name}")
+            print_line(f"  {address}/{name}")
         with unwrap_expected_errors():
             trio.run(_run, store, listener)
 
@@ -83,22 +83,22 @@ async def _run(store: ServedLayout, listener: socket.socket) -> None:
         tags_of=store.tags_of,
     )
     try:
-        with trio.open_signal_receiver(*ending_signals()) as signals:
+        with trio.open_signal_receiver(*termination_signals()) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(store.run, _ignore)
                 await nursery.start(registry.run)
                 await anext(signals)
-                nursery.start_soon(_wind_up, registry, nursery.cancel_scope)
+                nursery.start_soon(_drain, registry, nursery.cancel_scope)
                 await anext(signals)
                 nursery.cancel_scope.cancel()
     finally:
         pump.close()
 
 
-async def _wind_up(registry: RegistryServer, everything: trio.CancelScope) -> None:
+async def _drain(registry: RegistryServer, scope: trio.CancelScope) -> None:
     with trio.move_on_after(DRAIN_TIMEOUT):
         await registry.drain()
-    everything.cancel()
+    scope.cancel()
 
 
 async def _ignore(event: ContentEvent) -> None:
@@ -118,7 +118,7 @@ class ServedNames:
         self._images: dict[str, dict[str, list[NamedEntry]]] = {}
         """The images by repository and then by tag. Images named only by a tag are under `ANY_REPOSITORY`."""
         listed: list[str] = []
-        for entry in sorted(images, key=lambda one: one.updated_at or 0.0, reverse=True):
+        for entry in sorted(images, key=lambda image: image.updated_at or 0.0, reverse=True):
             # A bare tag matches any repository only if the entry has no full name.
             bare = (entry.names or [DEFAULT_TAG]) if all(map(_is_bare, entry.names)) else []
             bare = [name for name in bare if short_tag_of(f"any-name:{name}") is not None]

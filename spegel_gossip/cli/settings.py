@@ -34,7 +34,7 @@ Raw = str | bool | Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)
-class _Given:
+class _RawValue:
     raw: Raw
     where: str
     """The setting's flag and source, for error messages."""
@@ -62,7 +62,7 @@ def setting_options(*names: str, in_help: Collection[str] = SETTINGS) -> Callabl
 
 
 def _option(name: str, setting: Setting, *, is_hidden: bool) -> Callable[[_Command], _Command]:
-    default = setting.default_text or shown(default_of(name))
+    default = setting.default_text or format_default(default_of(name))
     text = f"{setting.help}  [{setting.envvar}; default: {default}]".replace("`", "")
     if setting.is_switch:
         flags = f"--{setting.flag}/--no-{setting.flag}" if setting.has_negative else f"--{setting.flag}"
@@ -78,7 +78,7 @@ def _option(name: str, setting: Setting, *, is_hidden: bool) -> Callable[[_Comma
     )
 
 
-def shown(value: object) -> str:
+def format_default(value: object) -> str:
     """Format a setting's default value for the help text."""
     return str(value).lower() if isinstance(value, bool) else str(value)
 
@@ -105,22 +105,22 @@ def load_settings(flags: Mapping[str, Any], environment: Mapping[str, str] | Non
     return values
 
 
-def _from_flag(setting: Setting, raw: Raw | None) -> _Given | None:
-    return None if raw is None or raw == () else _Given(raw, f"--{setting.flag}")
+def _from_flag(setting: Setting, raw: Raw | None) -> _RawValue | None:
+    return None if raw is None or raw == () else _RawValue(raw, f"--{setting.flag}")
 
 
-def _from_environment(setting: Setting, environment: Mapping[str, str]) -> _Given | None:
+def _from_environment(setting: Setting, environment: Mapping[str, str]) -> _RawValue | None:
     text = environment.get(setting.envvar, "")
     where = f"--{setting.flag} (from {setting.envvar})"
     if not text.strip():
         # Charts and unit files often set empty variables. Treat them as unset.
         return None
     if setting.is_switch:
-        return _Given(_switch(text, where), where)
-    return _Given(split_list(text) if setting.is_many else text, where)
+        return _RawValue(_parse_bool(text, where), where)
+    return _RawValue(split_list(text) if setting.is_many else text, where)
 
 
-def _switch(text: str, where: str) -> bool:
+def _parse_bool(text: str, where: str) -> bool:
     word = text.strip().lower()
     if word not in _TRUE | _FALSE:
         raise ConfigError(f"{where}: {text[:80]!r} is neither true nor false")
@@ -136,17 +136,17 @@ def split_list(text: str) -> list[str]:
     return [part.strip() for part in parts if part.strip()]
 
 
-def _from_file(setting: Setting, file: Mapping[str, object], path: str | None) -> _Given | None:
+def _from_file(setting: Setting, file: Mapping[str, object], path: str | None) -> _RawValue | None:
     if setting.flag not in file:
         return None
     raw = file[setting.flag]
     where = f"--{setting.flag} (from {path})"
     if setting.is_switch:
-        return _Given(raw if isinstance(raw, bool) else _switch(_text(raw, where), where), where)
+        return _RawValue(raw if isinstance(raw, bool) else _parse_bool(_text(raw, where), where), where)
     if setting.is_many:
         items = raw if isinstance(raw, list) else [raw]
-        return _Given([_text(item, where) for item in items], where) if items else None
-    return _Given(_text(raw, where), where)
+        return _RawValue([_text(item, where) for item in items], where) if items else None
+    return _RawValue(_text(raw, where), where)
 
 
 def _text(raw: object, where: str) -> str:
@@ -168,7 +168,7 @@ def _toml_type(raw: object) -> str:
             return "a date or time"
 
 
-def _parsed(setting: Setting, given: _Given) -> object:
+def _parsed(setting: Setting, given: _RawValue) -> object:
     if setting.parse is None:
         return given.raw
     # Values that a shell or ConfigMap reads from a file end with a newline.
@@ -195,11 +195,13 @@ def _read_file(path: Path) -> dict[str, object]:
     known = {setting.flag for setting in SETTINGS.values()}
     for key in table:
         if key not in known:
-            raise ConfigError(f"--config: {path} has the unknown key {key[:80]!r}: {_nearest(key, known)}")
+            raise ConfigError(
+                f"--config: {path} has the unknown key {key[:80]!r}: {_suggest_key(key, known)}"
+            )
     return table
 
 
-def _nearest(key: str, known: set[str]) -> str:
+def _suggest_key(key: str, known: set[str]) -> str:
     folded = key[:80].replace("_", "-").lower()
     near = difflib.get_close_matches(folded, sorted(known), n=1)
     return (

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from spegel_gossip.cli.inspect import ask
+from spegel_gossip.cli.inspect import node_get
 from spegel_gossip.cli.output import human_bytes, human_seconds, printable
 from spegel_gossip.cli.settings import setting_options
 from spegel_gossip.diagnostics.admin.client import AdminError
@@ -35,14 +35,14 @@ def top(**flags: object) -> None:
     frame = Frame()
 
     def render() -> RenderableType:
-        return frame.draw(ask(flags, "/status"), ask(flags, "/activity"), time.monotonic())
+        return frame.draw(node_get(flags, "/status"), node_get(flags, "/activity"), time.monotonic())
 
     # Fail if no node is running now. Later errors are displayed, so the view survives a restart.
-    picture = render()
+    screen = render()
     if not console.is_terminal:
-        console.print(picture)
+        console.print(screen)
         return
-    with Live(picture, console=console, screen=True, auto_refresh=False) as live:
+    with Live(screen, console=console, screen=True, auto_refresh=False) as live:
         while True:
             try:
                 live.update(render(), refresh=True)
@@ -84,32 +84,33 @@ class Frame:
         table = Table(box=None, pad_edge=False, header_style="bold")
         for column in ("BLOB", "FROM", "TO", "RECEIVED", "", "RATE"):
             table.add_column(column, no_wrap=column != "FROM")
-        for one in activity["moving"]:
-            table.add_row(*(Text(printable(cell)) for cell in self._row(one, now)))
+        for transfer in activity["moving"]:
+            table.add_row(*(Text(printable(cell)) for cell in self._row(transfer, now)))
         self._offsets = {
-            (one["digest"], one["target"]): (now, one["offset"])
-            for one in activity["moving"]
-            if one["offset"] is not None
+            (transfer["digest"], transfer["target"]): (now, transfer["offset"])
+            for transfer in activity["moving"]
+            if transfer["offset"] is not None
         }
-        moving = table if activity["moving"] else Text("no active transfers")
+        transfers = table if activity["moving"] else Text("no active transfers")
         return Group(
-            *lines, Text(), moving, *([Text(f"{activity['more']} more")] if activity["more"] else [])
+            *lines, Text(), transfers, *([Text(f"{activity['more']} more")] if activity["more"] else [])
         )
 
-    def _row(self, one: TransferShape, now: float) -> tuple[str, ...]:
-        offset, total = one["offset"], one["total"]
-        digest, source = one["digest"].rpartition(":")[2][:_SHOWN_HEX], one["source"] or one["origin"]
+    def _row(self, transfer: TransferShape, now: float) -> tuple[str, ...]:
+        offset, total = transfer["offset"], transfer["total"]
+        digest = transfer["digest"].rpartition(":")[2][:_SHOWN_HEX]
+        source = transfer["source"] or transfer["origin"]
         if offset is None:
-            return digest, source, one["target"], f"of {human_bytes(total)}", "", ""
-        has = human_bytes(offset) + (f" of {human_bytes(total)}" if total else "")
+            return digest, source, transfer["target"], f"of {human_bytes(total)}", "", ""
+        progress = human_bytes(offset) + (f" of {human_bytes(total)}" if total else "")
         done = int(_BAR_WIDTH * offset / total) if total else 0
-        seen_at, before = self._offsets.get((one["digest"], one["target"]), (now, offset))
+        seen_at, before = self._offsets.get((transfer["digest"], transfer["target"]), (now, offset))
         rate = f"{human_bytes(int((offset - before) / (now - seen_at)))}/s" if now > seen_at else ""
         return (
             digest,
             source,
-            one["target"],
-            has,
+            transfer["target"],
+            progress,
             "━" * done + "─" * (_BAR_WIDTH - done) if total else "",
             rate,
         )

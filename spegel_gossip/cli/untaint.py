@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from spegel_gossip.cli.output import Duration, say
+from spegel_gossip.cli.output import Duration, print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
@@ -63,9 +63,9 @@ def untaint(taint: str, timeout: float, keep_running: bool, **flags: object) -> 
     node = settings["node_name"]
     taints = NodeTaints(node)
     if not wait_for_mirror(settings["status_listen"], deadline):
-        say(f"the mirror is not ready after {timeout:g} s: check its log, or run `doctor`", err=True)
+        print_line(f"the mirror is not ready after {timeout:g} s: check its log, or run `doctor`", err=True)
     was_tainted = remove_with_retries(taints, taint, random.Random())
-    say(f"removed taint {taint} from {node}" if was_tainted else f"{node} has no taint {taint}")
+    print_line(f"removed taint {taint} from {node}" if was_tainted else f"{node} has no taint {taint}")
     if keep_running:
         _sleep_until_terminated()
 
@@ -91,7 +91,7 @@ def remove_with_retries(taints: NodeTaints, key: str, rng: random.Random) -> boo
         try:
             return taints.remove(key)
         except TaintError as exc:
-            say(f"cannot remove the taint, retrying: {exc}", err=True)
+            print_line(f"cannot remove the taint, retrying: {exc}", err=True)
         interval = backoff(failures, first=POLL_INTERVAL, longest=MAX_RETRY_INTERVAL)
         time.sleep(rng.uniform(interval / 2, interval))  # noqa: TID251 - this command has no event loop
         failures += 1

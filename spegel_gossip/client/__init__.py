@@ -23,7 +23,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Final
 
-_JOINED: Final = {
+_MOVED_MODULES: Final = {
     "answers": "client.errors",
     "challenge": "client.auth",
     "docker_config": "client.credentials",
@@ -36,7 +36,7 @@ _JOINED: Final = {
 """Maps each module that was removed after release 0.1 to the module that now defines its names."""
 
 
-def _stand_in(old: str, new: str) -> ModuleType:
+def _alias_module(old: str, new: str) -> ModuleType:
     """Return a module named `old` that forwards attribute access to the module `new`, imported lazily."""
     module = ModuleType(f"{__name__}.{old}")
 
@@ -49,5 +49,5 @@ def _stand_in(old: str, new: str) -> ModuleType:
     return module
 
 
-for _old, _new in _JOINED.items():
-    sys.modules[f"{__name__}.{_old}"] = globals()[_old] = _stand_in(_old, _new)
+for _old, _new in _MOVED_MODULES.items():
+    sys.modules[f"{__name__}.{_old}"] = globals()[_old] = _alias_module(_old, _new)

@@ -92,7 +92,7 @@ AskForToken = Callable[[TokenRequest], Awaitable[bytes]]
 @dataclass(frozen=True, slots=True)
 class _Token:
     header: str = field(repr=False)
-    good_until: float
+    expires_at: float
 
 
 @dataclass(slots=True, eq=False)
@@ -110,7 +110,7 @@ class Authenticator:
     Unreadable credentials cause only a warning, because most images are public.
     """
 
-    _unread: CredentialsError | None = field(default=None, init=False)
+    _load_error: CredentialsError | None = field(default=None, init=False)
     _tokens: dict[Scopes, _Token] = field(default_factory=dict, init=False)
     _basic: str | None = field(default=None, init=False)
     _credentials: Login | None = field(default=None, init=False)
@@ -119,7 +119,7 @@ class Authenticator:
     def header(self, scopes: Scopes) -> str | None:
         """Return the cached Authorization header for `scopes`, if any."""
         token = self._tokens.get(scopes)
-        if token is not None and trio.current_time() < token.good_until:
+        if token is not None and trio.current_time() < token.expires_at:
             return token.header
         return self._basic
 
@@ -153,17 +153,17 @@ class Authenticator:
             return self._basic
 
     async def _login(self) -> Login | None:
-        if self._unread is not None:
+        if self._load_error is not None:
             return None
         try:
             found = await self.credentials()
         except CredentialsError as exc:
-            self._unread = exc
+            self._load_error = exc
             self.tell(f"{exc}; continuing without credentials")
             return None
         if found is not None and found != self._credentials:
-            for trouble in found.troubles:
-                self.tell(f"{trouble}; continuing with other credentials")
+            for error in found.troubles:
+                self.tell(f"{error}; continuing with other credentials")
             host = self.endpoint.host
             if self.endpoint.url.startswith("http:") and not is_loopback(host):
                 self.tell(f"sending credentials to {host} without TLS: they can be read in transit")
@@ -189,17 +189,17 @@ class Authenticator:
         service = challenge.parameters.get("service")
         offered = challenge.parameters.get("scope", "").split()
         wanted = list(dict.fromkeys([*scopes, *offered]))
-        about = [("service", service)] if service else []
+        service_fields = [("service", service)] if service else []
         if credentials is not None and credentials.identity_token:
             form = [
                 ("grant_type", "refresh_token"),
                 ("client_id", CLIENT_ID),
                 ("refresh_token", credentials.identity_token),
-                *about,
+                *service_fields,
                 ("scope", " ".join(wanted)),
             ]
             return TokenRequest(realm, form=form)
-        query = [*about, *(("scope", scope) for scope in wanted)]
+        query = [*service_fields, *(("scope", scope) for scope in wanted)]
         if credentials is None:
             return TokenRequest(realm, query=query)
         query = [("account", credentials.username), ("client_id", CLIENT_ID), *query]
@@ -240,12 +240,12 @@ class Authenticator:
     def denied(self) -> DeniedError:
         """Return the error for a failed authentication."""
         host, name = self.endpoint.host, self.endpoint.credentials_name
-        if self._unread is not None:
-            return DeniedError(f"{host} requires credentials, which could not be loaded: {self._unread}")
+        if self._load_error is not None:
+            return DeniedError(f"{host} requires credentials, which could not be loaded: {self._load_error}")
         if self._credentials is None:
             return DeniedError(
                 f"{host} requires credentials, or has no such repository: check the name, and use `docker "
                 f"login {name}` or --username"
             )
-        who = self._credentials.username or "the token"
-        return DeniedError(f"{host} rejected the credentials of {who}: log in again")
+        identity = self._credentials.username or "the token"
+        return DeniedError(f"{host} rejected the credentials of {identity}: log in again")

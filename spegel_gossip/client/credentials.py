@@ -87,15 +87,15 @@ async def _first(lookups: Iterable[Callable[[], Awaitable[Login | None]]]) -> Lo
     Raises:
         CredentialsError: a lookup failed, and no other lookup found credentials.
     """
-    troubles: list[CredentialsError] = []
-    for look in lookups:
+    errors: list[CredentialsError] = []
+    for lookup in lookups:
         try:
-            if (found := await look()) is not None:
-                return replace(found, troubles=(*troubles, *found.troubles))
+            if (found := await lookup()) is not None:
+                return replace(found, troubles=(*errors, *found.troubles))
         except CredentialsError as exc:
-            troubles.append(exc)
-    if troubles:
-        raise troubles[0]
+            errors.append(exc)
+    if errors:
+        raise errors[0]
     return None
 
 
@@ -113,7 +113,9 @@ class CredentialChain(RepositoryCredentialSource):
         self._sources = sources
 
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
-        return await _first(partial(find_credentials, one, registry, repository) for one in self._sources)
+        return await _first(
+            partial(find_credentials, source, registry, repository) for source in self._sources
+        )
 
 
 class GivenCredentials(RepositoryCredentialSource):
@@ -162,13 +164,13 @@ class DockerConfig(RepositoryCredentialSource):
         parts = [partial(self._parse, key, entry) for key, path, entry in entries if path]
         whole = [partial(self._parse, key, entry) for key, path, entry in entries if not path]
         # A path-scoped entry is more specific than a registry-wide helper.
-        return await _first([*parts, partial(self._ask_helper, registry, repository), *whole])
+        return await _first([*parts, partial(self._run_helper, registry, repository), *whole])
 
-    async def _ask_helper(self, registry: str, repository: str) -> Login | None:
+    async def _run_helper(self, registry: str, repository: str) -> Login | None:
         helpers = [(key, helper) for key, _, helper in self._entries("credHelpers", registry, repository)]
         for key, helper in [*helpers, ("credsStore", (self._content or {}).get("credsStore"))]:
             if helper:
-                return await _ask_helper(helper, registry, named_by=f'{self._path}, "{key}"')
+                return await _run_helper(helper, registry, named_by=f'{self._path}, "{key}"')
         return None
 
     def _entries(self, section: str, registry: str, repository: str) -> list[tuple[str, str, object]]:
@@ -182,7 +184,7 @@ class DockerConfig(RepositoryCredentialSource):
             for name, path in [_split_key(key)]
             if _matches(registry, name) and f"{repository}/".startswith(f"{path}/" if path else "")
         ]
-        return sorted(found, key=lambda one: ("*" in one[0], -len(one[1])))
+        return sorted(found, key=lambda entry: ("*" in entry[0], -len(entry[1])))
 
     async def _parse(self, key: str, entry: object) -> Login | None:
         try:
@@ -285,7 +287,7 @@ def _read(path: Path) -> Mapping[str, Any]:
     return content
 
 
-async def _ask_helper(name: object, registry: str, *, named_by: str) -> Login | None:
+async def _run_helper(name: object, registry: str, *, named_by: str) -> Login | None:
     """Get a registry's credentials by running the credential helper `docker-credential-<name>`."""
     if not isinstance(name, str) or _HELPER_NAME.fullmatch(name) is None:
         raise CredentialsError(f"{named_by}: invalid credential helper name: correct it")
@@ -313,9 +315,9 @@ async def _ask_helper(name: object, registry: str, *, named_by: str) -> Login | 
             f"{named_by}: {program} failed with exit code {done.returncode}: use --username"
         )
     try:
-        answer = json.loads(done.stdout)
+        response = json.loads(done.stdout)
     except (ValueError, RecursionError):
-        answer = None
-    if not isinstance(answer, dict):
+        response = None
+    if not isinstance(response, dict):
         raise CredentialsError(f"{named_by}: {program} did not print a JSON object: use --username")
-    return _credentials(_text(answer, "Username"), _text(answer, "Secret"))
+    return _credentials(_text(response, "Username"), _text(response, "Secret"))

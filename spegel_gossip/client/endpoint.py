@@ -89,10 +89,10 @@ def endpoints_of(
     Raises:
         ConfigError: a mirror URL is invalid.
     """
-    asked = [Endpoint(_mirror_url(mirror), registry, is_mirror=True) for mirror in mirrors]
+    mirror_endpoints = [Endpoint(_mirror_url(mirror), registry, is_mirror=True) for mirror in mirrors]
     host = DOCKER_HUB_HOST if registry == DOCKER_HUB else registry
     scheme = "http" if plain_http or is_loopback(host) else "https"
-    return (*asked, Endpoint(f"{scheme}://{host}", registry))
+    return (*mirror_endpoints, Endpoint(f"{scheme}://{host}", registry))
 
 
 def endpoint_of_url(url: str) -> Endpoint:

@@ -99,8 +99,8 @@ def error_of(
     `what` describes the request, as in "manifest v1 of team/app". A date in `retry_after` is compared with
     `now`, in Unix seconds.
     """
-    said = registry_reason(body)
-    quoted = f' ("{said}")' if said else ""
+    reason = registry_reason(body)
+    quoted = f' ("{reason}")' if reason else ""
     delay = parse_retry_after(retry_after, now)
     when = "later" if delay is None else f"in {delay:.0f} s"
     if status == HTTPStatus.TOO_MANY_REQUESTS:

@@ -122,19 +122,19 @@ async def fetch(
     """Fetch and verify a manifest, by tag or digest, from the first endpoint that has it."""
 
     async def attempt(endpoint: Endpoint) -> ManifestDocument:
-        ask = manifest_ask("GET", repository, reference)
-        answer, content = await session.call(endpoint, ask, max_bytes=MAX_MANIFEST_BYTES)
-        media_type = answer.headers.get("content-type", "").partition(";")[0].strip().lower()
+        request = manifest_ask("GET", repository, reference)
+        response, content = await session.call(endpoint, request, max_bytes=MAX_MANIFEST_BYTES)
+        media_type = response.headers.get("content-type", "").partition(";")[0].strip().lower()
         if is_schema_1(content, media_type):
             raise RegistryProtocolError(f"{endpoint.host} has no usable manifest {reference}: {SCHEMA_1}")
-        promised = str(answer.headers.get("docker-content-digest", ""))
+        expected = str(response.headers.get("docker-content-digest", ""))
         if isinstance(reference, Digest):
-            promised = str(reference)
+            expected = str(reference)
         try:
-            digest = Digest.parse(promised) if promised else Digest.of(content)
+            digest = Digest.parse(expected) if expected else Digest.of(content)
         except InvalidDigestError as exc:
             raise RegistryProtocolError(
-                f"{endpoint.host} sent an invalid digest: {promised[:100]!r}"
+                f"{endpoint.host} sent an invalid digest: {expected[:100]!r}"
             ) from exc
         if not digest.matches(content):
             raise WrongBytesError(digest, endpoint.host)
@@ -212,7 +212,7 @@ class Selection:
     platform_of: Callable[[Descriptor], Awaitable[Platform | None]]
     """Returns the platform in an image config, if any."""
 
-    _looks: int = field(default=0, init=False)
+    _manifests_read: int = field(default=0, init=False)
 
     async def select(self, entries: Sequence[IndexEntry]) -> Sequence[IndexEntry]:
         """Return the index entry that best matches the wanted platform.
@@ -236,13 +236,13 @@ class Selection:
         if chosen is not None:
             return (chosen,)
         unnamed = [entry for entry in entries if entry.platform is None and not entry.is_attestation]
-        return [entry for entry in unnamed if await self._fits(entry, depth)]
+        return [entry for entry in unnamed if await self._matches_platform(entry, depth)]
 
-    async def _fits(self, entry: IndexEntry, depth: int) -> bool:
+    async def _matches_platform(self, entry: IndexEntry, depth: int) -> bool:
         if entry.descriptor.media_type not in MANIFESTS:
             return True
-        _check_size(self._looks, depth)
-        self._looks += 1
+        _check_size(self._manifests_read, depth)
+        self._manifests_read += 1
         manifest = await self.read(entry)
         if manifest is None:
             return False

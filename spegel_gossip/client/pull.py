@@ -287,14 +287,14 @@ class Download:
 
     async def _receive(self, endpoint: Endpoint, url: str) -> None:
         offset, digest = self.offset, self.blob.digest
-        ask = blob_ask(self.repository, digest)
-        ask = replace(
-            ask,
-            url=url or ask.url,
+        request = blob_ask(self.repository, digest)
+        request = replace(
+            request,
+            url=url or request.url,
             wanted=frozenset({200, 206, 416}),
             headers={"Range": f"bytes={offset}-"} if offset else {},
         )
-        async with self.session.open(endpoint, ask) as answer:
+        async with self.session.open(endpoint, request) as answer:
             match answer.status:
                 case 200 if offset:
                     # The server ignored the Range header and is sending the whole blob.
@@ -318,18 +318,18 @@ class Download:
             )
 
     async def _write_body(self, answer: Answer, ingest: Ingest, source: str) -> None:
-        gathered = bytearray()
+        buffer = bytearray()
         try:
             while chunk := await answer.read_some():
                 self.progress.move(self.blob.digest, len(chunk), source)
-                gathered += chunk
-                if len(gathered) >= WRITE_BYTES:
-                    data, gathered = gathered, bytearray()
+                buffer += chunk
+                if len(buffer) >= WRITE_BYTES:
+                    data, buffer = buffer, bytearray()
                     await ingest.write(bytes(data))
         except TransientError:
-            await ingest.write(bytes(gathered))
+            await ingest.write(bytes(buffer))
             raise
-        await ingest.write(bytes(gathered))
+        await ingest.write(bytes(buffer))
 
 
 def blob_ask(repository: str, digest: Digest) -> Ask:

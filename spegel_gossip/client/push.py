@@ -131,10 +131,10 @@ class Pusher:
         except IncompleteImageError:
             # `docker save` writes the multi-platform index but only the local platform's image.
             images = [entry for entry in top.parsed.manifests if not entry.is_attestation]
-            here = [(entry, found) for entry in images if (found := await self._find(entry)) is not None]
-            if len(here) != 1:
+            stored = [(entry, found) for entry in images if (found := await self._find(entry)) is not None]
+            if len(stored) != 1:
                 raise
-            [(entry, only)] = here
+            [(entry, only)] = stored
             self.session.tell(
                 f"the layout has only the image for {entry.platform or only.descriptor.digest}: pushing "
                 "that image without the multi-platform index"
@@ -211,15 +211,15 @@ class _TargetRepository:
         session, repository = self.pusher.session, self.repository
 
         async def attempt(endpoint: Endpoint) -> Outcome:
-            is_there = await self._names_it(endpoint, reference, blob.digest)
-            if is_there and subject is None:
+            exists = await self._resolves_to(endpoint, reference, blob.digest)
+            if exists and subject is None:
                 return Outcome.HELD
             # Only a PUT response shows whether the registry supports referrers. Repeat the push by digest,
             # because tags may be immutable.
-            name = str(blob.digest) if is_there else reference
-            ask = manifest_ask("PUT", repository, name, content=manifest.content, kind=blob.media_type)
-            answer, _ = await session.call(endpoint, ask, max_bytes=MAX_ERROR_BYTES)
-            if subject is not None and not answer.headers.get("oci-subject"):
+            name = str(blob.digest) if exists else reference
+            request = manifest_ask("PUT", repository, name, content=manifest.content, kind=blob.media_type)
+            response, _ = await session.call(endpoint, request, max_bytes=MAX_ERROR_BYTES)
+            if subject is not None and not response.headers.get("oci-subject"):
                 await _add_referrer(session, endpoint, repository, manifest, subject.digest)
             progress.move(blob.digest, blob.size, endpoint.host)
             return Outcome.MOVED
@@ -227,14 +227,14 @@ class _TargetRepository:
         progress.begin(blob, manifest.role, offset=0)
         progress.end(blob, manifest.role, await self.sources.get(attempt))
 
-    async def _names_it(self, endpoint: Endpoint, reference: str, digest: Digest) -> bool:
-        ask = manifest_ask("HEAD", self.repository, reference)
+    async def _resolves_to(self, endpoint: Endpoint, reference: str, digest: Digest) -> bool:
+        request = manifest_ask("HEAD", self.repository, reference)
         try:
-            answer, _ = await self.pusher.session.call(endpoint, ask, max_bytes=MAX_ERROR_BYTES)
+            response, _ = await self.pusher.session.call(endpoint, request, max_bytes=MAX_ERROR_BYTES)
         except (NotThereError, DeniedError):
             # Push permission does not imply pull permission.
             return False
-        return bool(answer.headers.get("docker-content-digest") == str(digest))
+        return bool(response.headers.get("docker-content-digest") == str(digest))
 
 
 async def _has_digest(reader: BlobReader, digest: Digest) -> bool:
@@ -276,7 +276,7 @@ class Upload:
     def __post_init__(self) -> None:
         self._location = ""
         """The upload session's URL. Empty if no session is open."""
-        self._in_parts = False
+        self._is_chunked = False
         self._has_refused = False
         """Whether the registry has already rejected one of the two upload modes, monolithic or chunked."""
         self._chunk_bytes = self.config.chunk_bytes
@@ -293,7 +293,7 @@ class Upload:
         """
         if self._location:
             await self._find_position(endpoint)
-        elif await self._is_there(endpoint):
+        elif await self._exists(endpoint):
             self.outcome = Outcome.HELD
             return
         elif await self._begin(endpoint):
@@ -306,11 +306,11 @@ class Upload:
             if self._has_refused:
                 raise
             self._has_refused = True
-            self._start_over(in_parts=not self._in_parts)
+            self._start_over(chunked=not self._is_chunked)
             await self._begin(endpoint)
             await self._send(endpoint)
 
-    async def _is_there(self, endpoint: Endpoint) -> bool:
+    async def _exists(self, endpoint: Endpoint) -> bool:
         try:
             await self._call(endpoint, "HEAD", f"/v2/{self.repository}/blobs/{self.blob.digest}")
         except (NotThereError, DeniedError):
@@ -327,67 +327,67 @@ class Upload:
         for source in self.mount_from:
             query = [("mount", str(self.blob.digest)), ("from", source)]
             try:
-                answer = await self._call(endpoint, "POST", url, query=query, also=source)
+                response = await self._call(endpoint, "POST", url, query=query, mount_source=source)
             except DeniedError:
                 # We may lack read access to the source repository.
                 continue
-            if answer.status == HTTPStatus.CREATED:
+            if response.status == HTTPStatus.CREATED:
                 return True
             break
         else:
-            answer = await self._call(endpoint, "POST", url)
-        self._follow(endpoint, answer)
+            response = await self._call(endpoint, "POST", url)
+        self._follow(endpoint, response)
         return False
 
     async def _send(self, endpoint: Endpoint) -> None:
         size = self.blob.size
         try:
-            while self._in_parts and self.position < size:
+            while self._is_chunked and self.position < size:
                 stop = min(self.position + self._chunk_bytes, size)
-                answer = await self._call(endpoint, "PATCH", part=(self.position, stop))
-                self._follow(endpoint, answer)
+                response = await self._call(endpoint, "PATCH", part=(self.position, stop))
+                self._follow(endpoint, response)
                 self.position = stop
             await self._call(
                 endpoint, "PUT", query=[("digest", str(self.blob.digest))], part=(self.position, size)
             )
         except TransientError:
-            if not self._in_parts:
+            if not self._is_chunked:
                 # Retry as a chunked upload, which can be resumed after another failure.
-                self._start_over(in_parts=not self._has_refused)
+                self._start_over(chunked=not self._has_refused)
             raise
 
-    def _start_over(self, *, in_parts: bool) -> None:
+    def _start_over(self, *, chunked: bool) -> None:
         self.progress.restart(self.blob.digest)
-        self._in_parts = in_parts
+        self._is_chunked = chunked
         self._location, self.position = "", 0
 
     async def _find_position(self, endpoint: Endpoint) -> None:
         """Ask the registry how many bytes it has received. Start a new upload if the session has expired."""
         try:
-            answer = await self._call(endpoint, "GET")
+            response = await self._call(endpoint, "GET")
         except TransientError:
             raise
         except ClientError:
-            self._start_over(in_parts=True)
+            self._start_over(chunked=True)
             await self._begin(endpoint)
             return
-        match = _RANGE.fullmatch(answer.headers.get("range", ""))
-        taken = 0 if match is None else int(match[1]) + 1
+        match = _RANGE.fullmatch(response.headers.get("range", ""))
+        received = 0 if match is None else int(match[1]) + 1
         # `0-0` can mean one byte or none. Assume none.
-        self.position = taken if 1 < taken <= self.blob.size else 0
-        self._follow(endpoint, answer)
+        self.position = received if 1 < received <= self.blob.size else 0
+        self._follow(endpoint, response)
 
-    def _follow(self, endpoint: Endpoint, answer: Answer) -> None:
-        location = answer.headers.get("location") or self._location
+    def _follow(self, endpoint: Endpoint, response: Answer) -> None:
+        location = response.headers.get("location") or self._location
         if not location:
             raise RegistryProtocolError(f"{endpoint.host} sent no Location header for the upload")
         try:
-            self._location = str(answer.url.join(location))
+            self._location = str(response.url.join(location))
         except httpx.InvalidURL as exc:
             raise RegistryProtocolError(f"{endpoint.host} sent an invalid URL for the upload") from exc
-        least = answer.headers.get("oci-chunk-min-length", "")
-        if least.isascii() and least.isdigit() and len(least) < 12:
-            self._chunk_bytes = max(self._chunk_bytes, int(least))
+        minimum = response.headers.get("oci-chunk-min-length", "")
+        if minimum.isascii() and minimum.isdigit() and len(minimum) < 12:
+            self._chunk_bytes = max(self._chunk_bytes, int(minimum))
 
     async def _call(
         self,
@@ -397,7 +397,7 @@ class Upload:
         *,
         query: Sequence[tuple[str, str]] = (),
         part: tuple[int, int] | None = None,
-        also: str = "",
+        mount_source: str = "",
     ) -> Answer:
         """Send a request to `url` or the upload session, with the byte range `part` as its body."""
         headers = {"Content-Length": "0"} if method == "POST" else {}
@@ -415,18 +415,18 @@ class Upload:
                 stop,
                 on_read=lambda count: self.progress.move(self.blob.digest, count, endpoint.host),
             )
-        repositories = (f"{self.repository}:pull,push", *([f"{also}:pull"] if also else []))
-        ask = Ask(
+        repositories = (f"{self.repository}:pull,push", *([f"{mount_source}:pull"] if mount_source else []))
+        request = Ask(
             method=method,
             url=url or self._location,
             what=f"the upload of {self.blob.digest} to {self.repository}",
-            scopes=tuple(f"repository:{one}" for one in repositories),
+            scopes=tuple(f"repository:{name}" for name in repositories),
             headers=headers,
             query=query,
             body=body,
         )
-        answer, _ = await self.session.call(endpoint, ask, max_bytes=MAX_ERROR_BYTES)
-        return answer
+        response, _ = await self.session.call(endpoint, request, max_bytes=MAX_ERROR_BYTES)
+        return response
 
 
 @dataclass(eq=False)
@@ -466,19 +466,19 @@ async def _add_referrer(
     tag = f"{subject.algorithm}-{subject.hex[:MAX_HEX]}"
     content = json.dumps({"schemaVersion": 2, "mediaType": types.OCI_INDEX, "manifests": []}).encode()
     with suppress(NotThereError):
-        ask = manifest_ask("GET", repository, tag)
-        _, content = await session.call(endpoint, ask, max_bytes=MAX_MANIFEST_BYTES)
+        request = manifest_ask("GET", repository, tag)
+        _, content = await session.call(endpoint, request, max_bytes=MAX_MANIFEST_BYTES)
     if not _is_index(content):
         raise RegistryProtocolError(
             f"the referrers tag {repository}:{tag} on {endpoint.host} is not an image index: remove that tag"
         )
     document, entry = json.loads(content), _entry(manifest)
     listed = document["manifests"] or []
-    if any(isinstance(one, dict) and one.get("digest") == entry["digest"] for one in listed):
+    if any(isinstance(referrer, dict) and referrer.get("digest") == entry["digest"] for referrer in listed):
         return
     index = json.dumps({**document, "manifests": [*listed, entry]}).encode()
-    ask = manifest_ask("PUT", repository, tag, content=index, kind=types.OCI_INDEX)
-    await session.call(endpoint, ask, max_bytes=MAX_ERROR_BYTES)
+    request = manifest_ask("PUT", repository, tag, content=index, kind=types.OCI_INDEX)
+    await session.call(endpoint, request, max_bytes=MAX_ERROR_BYTES)
 
 
 def _is_index(content: bytes) -> bool:

@@ -91,11 +91,11 @@ class Session:
             TransientError: the request failed and may be retried.
             ClientError: the request failed permanently.
         """
-        answer = await self._find(endpoint, ask)
+        response = await self._find(endpoint, ask)
         try:
-            yield answer
+            yield response
         finally:
-            await answer.aclose()
+            await response.aclose()
 
     async def call(self, endpoint: Endpoint, ask: Ask, *, max_bytes: int) -> tuple[Answer, bytes]:
         """Send a request and read the whole response.
@@ -104,8 +104,8 @@ class Session:
             RegistryProtocolError: the body exceeds `max_bytes`.
             ClientError: as for `open`.
         """
-        async with self.open(endpoint, ask) as answer:
-            return answer, await self._read(answer, max_bytes, what=f"{ask.what} from {answer.host}")
+        async with self.open(endpoint, ask) as response:
+            return response, await self._read(response, max_bytes, what=f"{ask.what} from {response.host}")
 
     async def wait_for(
         self,
@@ -130,20 +130,20 @@ class Session:
         failures: list[ClientError] = []
         for root in endpoint.roots if known is None else (known,):
             try:
-                answer = await self._follow(endpoint, root, ask)
+                response = await self._follow(endpoint, root, ask)
             except TransientError:
                 raise
             except ClientError as exc:
                 failures.append(exc)
                 continue
             # A wrong root may return an HTML page with status 200 for every path.
-            if answer.status in ask.wanted and not (failures and answer.is_page):
+            if response.status in ask.wanted and not (failures and response.is_page):
                 self._roots[endpoint.url] = root
-                return answer
+                return response
             try:
-                failures.append(await _error(answer, what=ask.what))
+                failures.append(await _error(response, what=ask.what))
             finally:
-                await answer.aclose()
+                await response.aclose()
         raise failures[0]
 
     async def _follow(self, endpoint: Endpoint, root: ApiRoot, ask: Ask) -> Answer:
@@ -155,32 +155,32 @@ class Session:
             is_own = _origin(url) == _origin(base)
             server = endpoint if is_own else endpoint_of_url(str(url))
             ask = replace(ask, url=str(url), scopes=own_scopes if is_own else _scopes_of(url))
-            answer = await self._authorized(server, ask)
-            following = answer.redirected
-            if following is None or ask.body is not None:
-                return answer
-            await answer.aclose()
-            url = _keep_tls(url, following.url, host=endpoint.host)
-            ask = replace(ask, method=following.method)
+            response = await self._authorized(server, ask)
+            redirect = response.redirected
+            if redirect is None or ask.body is not None:
+                return response
+            await response.aclose()
+            url = _keep_tls(url, redirect.url, host=endpoint.host)
+            ask = replace(ask, method=redirect.method)
         raise RegistryProtocolError(f"too many redirects from {endpoint.host} for {ask.what}")
 
     async def _authorized(self, server: Endpoint, ask: Ask) -> Answer:
         """Send a request to one server. After a 401 response, authenticate and send the request again."""
         authenticator = self._authenticator(server, ask.scopes)
         authorization = authenticator.header(ask.scopes)
-        answer = await self._send(ask, authorization)
-        if answer.status != httpx.codes.UNAUTHORIZED:
-            return answer
-        challenges = parse_challenges_untrusted(answer.headers.get_list("www-authenticate"))
+        response = await self._send(ask, authorization)
+        if response.status != httpx.codes.UNAUTHORIZED:
+            return response
+        challenges = parse_challenges_untrusted(response.headers.get_list("www-authenticate"))
         if not challenges:
-            return answer
-        await answer.aclose()
-        authorization = await authenticator.answer(challenges, ask.scopes, authorization, self._ask_for_token)
-        answer = await self._send(ask, authorization)
-        if answer.status == httpx.codes.UNAUTHORIZED:
-            await answer.aclose()
+            return response
+        await response.aclose()
+        authorization = await authenticator.answer(challenges, ask.scopes, authorization, self._request_token)
+        response = await self._send(ask, authorization)
+        if response.status == httpx.codes.UNAUTHORIZED:
+            await response.aclose()
             raise authenticator.denied()
-        return answer
+        return response
 
     def _authenticator(self, server: Endpoint, scopes: Scopes) -> Authenticator:
         # Credentials may be scoped to a repository path.
@@ -218,22 +218,22 @@ class Session:
         url, headers = httpx.URL(ask.url), dict(ask.headers)
         if authorization is not None:
             headers["Authorization"] = authorization
-        what, has_gone = f"{ask.what} from {_host(url)}", None
+        what, body_sent = f"{ask.what} from {_host(url)}", None
         content = ask.body if isinstance(ask.body, bytes) else None
         request = self._http.build_request(ask.method, url, headers=headers, content=content)
         if callable(ask.body):
-            what, has_gone = f"the response of {_host(url)} to {ask.what}", trio.Event()
+            what, body_sent = f"the response of {_host(url)} to {ask.what}", trio.Event()
             # Set the stream directly. If it were passed as `content`, httpx would wrap it in an async
             # generator.
-            request.stream = _Body(ask.body(), has_gone)
+            request.stream = _Body(ask.body(), body_sent)
         send = partial(transport.send, self._http, request)
-        return await self.wait_for(send, what, at_most=self._config.store_timeout, begins=has_gone)
+        return await self.wait_for(send, what, at_most=self._config.store_timeout, begins=body_sent)
 
-    async def _read(self, answer: Answer, max_bytes: int, *, what: str) -> bytes:
-        read = partial(answer.read, max_bytes=max_bytes)
+    async def _read(self, response: Answer, max_bytes: int, *, what: str) -> bytes:
+        read = partial(response.read, max_bytes=max_bytes)
         return await self.wait_for(read, what, at_most=self._config.step_timeout)
 
-    async def _ask_for_token(self, token: TokenRequest) -> bytes:
+    async def _request_token(self, token: TokenRequest) -> bytes:
         url = httpx.URL(token.url)
         host, what = _host(url), f"a token from {_host(url)}"
         headers = {} if token.authorization is None else {"Authorization": token.authorization}
@@ -241,27 +241,27 @@ class Session:
         if token.form:
             method, body = "POST", urlencode(token.form).encode()
             headers["Content-Type"] = "application/x-www-form-urlencoded"
-        asked = _with_query(url, token.query)
-        request = self._http.build_request(method, asked, headers=headers, content=body)
+        token_url = _with_query(url, token.query)
+        request = self._http.build_request(method, token_url, headers=headers, content=body)
         send = partial(transport.send, self._http, request)
-        answer = await self.wait_for(send, what, at_most=self._config.step_timeout)
+        response = await self.wait_for(send, what, at_most=self._config.step_timeout)
         try:
-            if answer.status in {httpx.codes.BAD_REQUEST, httpx.codes.UNAUTHORIZED}:
+            if response.status in {httpx.codes.BAD_REQUEST, httpx.codes.UNAUTHORIZED}:
                 # These statuses mean a rejected refresh token or password (RFC 6749, section 5.2).
                 raise DeniedError(f"the token server {host} rejected the credentials")
-            if answer.status != httpx.codes.OK:
-                raise await _error(answer, what="a token")
-            return await self._read(answer, MAX_TOKEN_ANSWER_BYTES, what=what)
+            if response.status != httpx.codes.OK:
+                raise await _error(response, what="a token")
+            return await self._read(response, MAX_TOKEN_ANSWER_BYTES, what=what)
         finally:
-            await answer.aclose()
+            await response.aclose()
 
 
 class _Body(httpx.AsyncByteStream):
     """A request body that sets an event once it has been fully sent."""
 
-    def __init__(self, body: httpx.AsyncByteStream, has_gone: trio.Event) -> None:
+    def __init__(self, body: httpx.AsyncByteStream, body_sent: trio.Event) -> None:
         self._chunks = aiter(body)
-        self._has_gone = has_gone
+        self._body_sent = body_sent
 
     def __aiter__(self) -> Self:
         return self
@@ -270,22 +270,22 @@ class _Body(httpx.AsyncByteStream):
         try:
             return await anext(self._chunks)
         except StopAsyncIteration:
-            self._has_gone.set()
+            self._body_sent.set()
             raise
 
 
-async def _error(answer: Answer, *, what: str) -> ClientError:
+async def _error(response: Answer, *, what: str) -> ClientError:
     try:
-        body = await answer.read(max_bytes=MAX_ERROR_BYTES)
+        body = await response.read(max_bytes=MAX_ERROR_BYTES)
     except (TransientError, RegistryProtocolError):
         # The status is enough to report the error.
         body = b""
     return error_of(
-        answer.status,
+        response.status,
         what=what,
-        host=answer.host,
+        host=response.host,
         body=body,
-        retry_after=answer.headers.get("retry-after"),
+        retry_after=response.headers.get("retry-after"),
         now=time.time(),
     )
 
@@ -321,16 +321,16 @@ def _scopes_of(url: httpx.URL) -> Scopes:
     return () if match is None else (f"repository:{match[1]}:pull",)
 
 
-def _keep_tls(come_from: httpx.URL, go_to: httpx.URL, *, host: str) -> httpx.URL:
+def _keep_tls(current: httpx.URL, target: httpx.URL, *, host: str) -> httpx.URL:
     """Return the URL to follow, refusing a downgrade from HTTPS to HTTP.
 
     A registry behind a TLS-terminating proxy often reports its own URL as http://. That URL is upgraded.
     """
-    if come_from.scheme != "https" or go_to.scheme == "https":
-        return go_to
-    if go_to.host == come_from.host and go_to.port in {None, come_from.port}:
-        return go_to.copy_with(scheme="https", port=come_from.port)
+    if current.scheme != "https" or target.scheme == "https":
+        return target
+    if target.host == current.host and target.port in {None, current.port}:
+        return target.copy_with(scheme="https", port=current.port)
     raise RegistryProtocolError(
-        f"refusing a redirect from {host} to {go_to.host} without TLS: the registry's operator must correct "
+        f"refusing a redirect from {host} to {target.host} without TLS: the registry's operator must correct "
         "its public URL (X-Forwarded-Proto behind a proxy)"
     )

@@ -28,8 +28,8 @@ class Patience:
     def __init__(self, config: ClientConfig, rng: random.Random) -> None:
         self._config = config
         self._rng = rng
-        self._in_a_row = 0
-        self._in_all = 0
+        self._consecutive_failures = 0
+        self._total_failures = 0
 
     def delay_after(self, failure: TransientError, *, has_progressed: bool = False) -> float | None:
         """Return the seconds to wait before the next attempt, or None to give up.
@@ -38,15 +38,15 @@ class Patience:
         min(max_delay, first_delay * 2 ** (n - 1)), so that clients that failed together do not retry
         together.
         """
-        self._in_all += 1
-        self._in_a_row = 1 if has_progressed else self._in_a_row + 1
+        self._total_failures += 1
+        self._consecutive_failures = 1 if has_progressed else self._consecutive_failures + 1
         config = self._config
         attempts = config.attempts_to_connect if failure.is_unreachable else config.attempts
-        if self._in_a_row >= attempts or self._in_all >= config.max_resumes:
+        if self._consecutive_failures >= attempts or self._total_failures >= config.max_resumes:
             return None
         if failure.retry_after is not None:
             return None if failure.retry_after > config.max_retry_after else failure.retry_after
-        longest = backoff(self._in_a_row - 1, first=config.first_delay, longest=config.max_delay)
+        longest = backoff(self._consecutive_failures - 1, first=config.first_delay, longest=config.max_delay)
         return longest * (0.5 + 0.5 * self._rng.random())
 
 
@@ -64,7 +64,7 @@ class Endpoints:
     rng: random.Random
     progress: ProgressListener
     _unreachable: dict[str, None] = field(default_factory=dict, init=False)
-    _told: dict[tuple[str, type[ClientError]], None] = field(default_factory=dict, init=False)
+    _reported: dict[tuple[str, type[ClientError]], None] = field(default_factory=dict, init=False)
 
     def elsewhere(self, url: str) -> Endpoints:
         """Return an `Endpoints` that contacts only the server of `url`, with the same retry settings."""
@@ -86,12 +86,12 @@ class Endpoints:
         for mirror in mirrors:
             if mirror.url not in self._unreachable:
                 try:
-                    return await self._ask(mirror, attempt, position, is_last=False)
+                    return await self._retry(mirror, attempt, position, is_last=False)
                 except ClientError as exc:
-                    self._pass_over(mirror, exc)
-        return await self._ask(registry, attempt, position, is_last=True)
+                    self._skip_mirror(mirror, exc)
+        return await self._retry(registry, attempt, position, is_last=True)
 
-    async def _ask(
+    async def _retry(
         self,
         endpoint: Endpoint,
         attempt: Callable[[Endpoint], Awaitable[_Result]],
@@ -103,37 +103,37 @@ class Endpoints:
 
         A mirror is retried only if the failed attempt transferred data.
         """
-        patience = Patience(self.config, self.rng)
-        was_wrong = not is_last
+        budget = Patience(self.config, self.rng)
+        is_mismatch_fatal = not is_last
         while True:
-            begun_at = position()
+            start_position = position()
             try:
                 return await attempt(endpoint)
             except WrongBytesError:
                 # Retry once: the cause may be a proxy, or a corrupt partial download from an earlier run.
-                if was_wrong:
+                if is_mismatch_fatal:
                     raise
-                was_wrong = True
+                is_mismatch_fatal = True
             except TransientError as exc:
-                has_progressed = position() >= begun_at + self.config.stall_bytes
-                delay = patience.delay_after(exc, has_progressed=has_progressed)
+                has_progressed = position() >= start_position + self.config.stall_bytes
+                delay = budget.delay_after(exc, has_progressed=has_progressed)
                 if delay is None or not (is_last or has_progressed):
                     raise
                 if is_last:
                     self.progress.wait(str(exc), delay)
                     await trio.sleep(delay)
 
-    def _pass_over(self, mirror: Endpoint, failure: ClientError) -> None:
+    def _skip_mirror(self, mirror: Endpoint, failure: ClientError) -> None:
         """Record a mirror's failure. Each kind of failure is reported once rather than for every blob."""
         if isinstance(failure, TransientError) and failure.is_unreachable:
             self._unreachable[mirror.url] = None
         kind = (mirror.url, type(failure))
-        if kind not in self._told:
-            self._told[kind] = None
+        if kind not in self._reported:
+            self._reported[kind] = None
             # A miss is normal on the first pull of an image.
-            is_first = isinstance(failure, NotThereError)
+            is_miss = isinstance(failure, NotThereError)
             self.progress.pass_over(
-                mirror.host, "the mirror does not have all of this image yet" if is_first else str(failure)
+                mirror.host, "the mirror does not have all of this image yet" if is_miss else str(failure)
             )
 
 

@@ -40,9 +40,9 @@ class Clients:
 
     def __init__(self, config: ClientConfig) -> None:
         self.config = config
-        self._here = _new_client(config, unchecked_tls_context())
+        self._loopback = _new_client(config, unchecked_tls_context())
         self._proxies = Proxies()
-        self._others: dict[tuple[str | None, tuple[Path, ...]], httpx.AsyncClient] = {}
+        self._remote: dict[tuple[str | None, tuple[Path, ...]], httpx.AsyncClient] = {}
 
     def build_request(
         self,
@@ -52,7 +52,7 @@ class Clients:
         headers: Mapping[str, str],
         content: httpx.AsyncByteStream | bytes | None = None,
     ) -> httpx.Request:
-        return self._here.build_request(method, url, headers=headers, content=content)
+        return self._loopback.build_request(method, url, headers=headers, content=content)
 
     async def send(self, request: httpx.Request) -> httpx.Response:
         """Send a request and return the response with its body unread.
@@ -74,11 +74,11 @@ class Clients:
 
     def _client_of(self, url: httpx.URL) -> httpx.AsyncClient:
         if is_loopback(url.netloc.decode("ascii")):
-            return self._here
-        way = self._proxies.proxy_of(str(url)), folders_of(url.netloc.decode("ascii"))
-        if way not in self._others:
-            self._others[way] = self._new_client_for(*way)
-        return self._others[way]
+            return self._loopback
+        route = self._proxies.proxy_of(str(url)), folders_of(url.netloc.decode("ascii"))
+        if route not in self._remote:
+            self._remote[route] = self._new_client_for(*route)
+        return self._remote[route]
 
     def _new_client_for(self, proxy: str | None, folders: Sequence[Path]) -> httpx.AsyncClient:
         config = self.config
@@ -97,7 +97,7 @@ class Clients:
             ) from exc
 
     async def aclose(self) -> None:
-        for client in (self._here, *self._others.values()):
+        for client in (self._loopback, *self._remote.values()):
             await client.aclose()
 
 
@@ -157,29 +157,29 @@ class Answer:
         Raises:
             TransientError: the connection closed early or stalled.
         """
-        patience = self._config.stall_timeout
+        timeout = self._config.stall_timeout
         is_first = self._raw is None
         if self._raw is None:
             self._raw = self._response.aiter_raw()
             # A pull-through cache may send the headers at once and only then fetch the blob.
-            patience = self._config.store_timeout
-        asked_at = trio.current_time()
+            timeout = self._config.store_timeout
+        started_at = trio.current_time()
         try:
-            with trio.fail_after(patience):
+            with trio.fail_after(timeout):
                 while not (data := await anext(self._raw)):
                     pass
         except StopAsyncIteration:
             return b""
         except trio.TooSlowError as exc:
             raise TransientError(
-                f"{self.host} sent nothing for {patience:.0f} s: try again later", is_unreachable=is_first
+                f"{self.host} sent nothing for {timeout:.0f} s: try again later", is_unreachable=is_first
             ) from exc
         except httpx.TransportError as exc:
             raise failure_of(exc, self.host) from exc
-        self._check_pace(0.0 if is_first else trio.current_time() - asked_at, len(data))
+        self._check_rate(0.0 if is_first else trio.current_time() - started_at, len(data))
         return data
 
-    def _check_pace(self, waited: float, received: int) -> None:
+    def _check_rate(self, waited: float, received: int) -> None:
         """Raise `TransientError` if data arrives so slowly that the transfer counts as stalled.
 
         Only the time spent waiting for the network is counted.

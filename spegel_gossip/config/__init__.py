@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 _CONTAINERD: Final = ContainerdConfig()
 _TRANSFER: Final = TransferConfig()
 
-_EVERYWHERE: Final = frozenset({"::", "0.0.0.0"})  # noqa: S104 - compared, not bound
+_WILDCARD_HOSTS: Final = frozenset({"::", "0.0.0.0"})  # noqa: S104 - compared, not bound
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """A node's validated settings. `check_surroundings` checks the files that they refer to."""
+    """A node's validated settings. `check_paths` checks the files that they refer to."""
 
     node_name: str = field(
         default_factory=socket.gethostname,
@@ -57,7 +57,7 @@ class NodeConfig:
             )
         },
     )
-    advertise_address: str | None = setting.about(
+    advertise_address: str | None = setting.define(
         "advertise-address",
         values.parse_advertise_address,
         "IP",
@@ -65,35 +65,35 @@ class NodeConfig:
         default=None,
         default_text="detected from the routes to the seeds",
     )
-    registry_listen: Address = setting.about(
+    registry_listen: Address = setting.define(
         "registry-listen",
         values.parse_listen_address,
         "ADDRESS:PORT",
         "Address of the registry endpoint for containerd. Keep it on loopback.",
         default=Address("127.0.0.1", 29500),
     )
-    peer_listen: Address = setting.about(
+    peer_listen: Address = setting.define(
         "peer-listen",
         values.parse_listen_address,
         "ADDRESS:PORT",
         "Address for UDP and TCP traffic from other nodes. [::] also accepts IPv4.",
         default=Address("::", 29501),
     )
-    status_listen: Address = setting.about(
+    status_listen: Address = setting.define(
         "status-listen",
         values.parse_listen_address,
         "ADDRESS:PORT",
         "Address of the read-only status page, metrics and health checks.",
         default=Address("127.0.0.1", 29502),
     )
-    status_loopback: bool = setting.about(
+    status_loopback: bool = setting.define(
         "status-loopback",
         None,
         "",
         "Also serve the status port on 127.0.0.1, where `kubectl port-forward` connects.",
         default=False,
     )
-    admin_socket: Path | None = setting.about(
+    admin_socket: Path | None = setting.define(
         "admin-socket",
         values.parse_socket_path,
         "PATH",
@@ -101,7 +101,7 @@ class NodeConfig:
         default=None,
         default_text="admin.sock in the state directory",
     )
-    state_dir: Path = setting.about(
+    state_dir: Path = setting.define(
         "state-dir",
         values.parse_path,
         "DIR",
@@ -109,14 +109,14 @@ class NodeConfig:
         "its parent exists.",
         default=Path("/var/lib/spegel-gossip"),
     )
-    cluster_name: str = setting.about(
+    cluster_name: str = setting.define(
         "cluster-name",
         values.parse_label,
         "NAME",
         "The cluster's name. Nodes with a different name are rejected.",
         default="spegel-gossip",
     )
-    cluster_key_file: Path | None = setting.about(
+    cluster_key_file: Path | None = setting.define(
         "cluster-key-file",
         values.parse_path,
         "FILE",
@@ -125,7 +125,7 @@ class NodeConfig:
         default=None,
         default_text="none: required unless `--plaintext`",
     )
-    plaintext: bool = setting.about(
+    plaintext: bool = setting.define(
         "plaintext",
         None,
         "",
@@ -133,7 +133,7 @@ class NodeConfig:
         "`--cluster-key-file`, it accepts both kinds of traffic, for migration.",
         default=False,
     )
-    seeds: tuple[SeedAddress, ...] = setting.about(
+    seeds: tuple[SeedAddress, ...] = setting.define(
         "seed",
         values.parse_seeds,
         "HOST[:PORT]",
@@ -142,7 +142,7 @@ class NodeConfig:
         is_many=True,
         default_text="none: start a single-node cluster",
     )
-    seed_dns: str | None = setting.about(
+    seed_dns: str | None = setting.define(
         "seed-dns",
         values.parse_seed_dns,
         "NAME",
@@ -150,7 +150,7 @@ class NodeConfig:
         default=None,
         default_text="none",
     )
-    discovery: Discovery | None = setting.about(
+    discovery: Discovery | None = setting.define(
         "discovery",
         values.one_of(Discovery),
         "static|dns|kubernetes",
@@ -159,7 +159,7 @@ class NodeConfig:
         default=None,
         default_text="inferred from those settings, else static",
     )
-    kubernetes_service: str | None = setting.about(
+    kubernetes_service: str | None = setting.define(
         "kubernetes-service",
         values.parse_kubernetes_service,
         "[NAMESPACE/]NAME",
@@ -168,7 +168,7 @@ class NodeConfig:
         default=None,
         default_text="none",
     )
-    zone: str = setting.about(
+    zone: str = setting.define(
         "zone",
         values.parse_zone,
         "ZONE",
@@ -176,42 +176,42 @@ class NodeConfig:
         default="",
         default_text="none",
     )
-    zone_from_node: bool = setting.about(
+    zone_from_node: bool = setting.define(
         "zone-from-node",
         None,
         "",
         "If `--zone` is not set, read the Kubernetes node's zone from the API server at startup.",
         default=False,
     )
-    store: Store = setting.about(
+    store: Store = setting.define(
         "store",
         values.one_of(Store),
         "containerd|layout",
         "The content store to share with other nodes: containerd's store, or an OCI image layout directory.",
         default=Store.CONTAINERD,
     )
-    containerd_address: Path = setting.about(
+    containerd_address: Path = setting.define(
         "containerd-address",
         values.parse_socket_path,
         "PATH",
         "Path of containerd's socket. The socket need not exist at startup.",
         default=_CONTAINERD.address,
     )
-    containerd_namespace: str = setting.about(
+    containerd_namespace: str = setting.define(
         "containerd-namespace",
         values.parse_namespace,
         "NAME",
         "The containerd namespace whose content is shared.",
         default=_CONTAINERD.namespace,
     )
-    containerd_root: Path = setting.about(
+    containerd_root: Path = setting.define(
         "containerd-root",
         values.parse_path,
         "DIR",
         "containerd's root directory. Blobs are served directly from the files under it.",
         default=_CONTAINERD.root,
     )
-    keep_layers: bool = setting.about(
+    keep_layers: bool = setting.define(
         "keep-layers",
         None,
         "",
@@ -220,7 +220,7 @@ class NodeConfig:
         default=True,
         has_negative=True,
     )
-    keep_layers_budget: int | None = setting.about(
+    keep_layers_budget: int | None = setting.define(
         "keep-layers-budget",
         values.parse_size,
         "SIZE",
@@ -228,7 +228,7 @@ class NodeConfig:
         default=None,
         default_text="none: only `--min-free-space` applies",
     )
-    min_free_space: FreeSpaceFloor = setting.about(
+    min_free_space: FreeSpaceFloor = setting.define(
         "min-free-space",
         values.parse_free_space,
         "PERCENT|SIZE",
@@ -236,14 +236,14 @@ class NodeConfig:
         "`--keep-layers` and `--min-copies`.",
         default=FreeSpaceFloor(percent=25),
     )
-    min_copies: int = setting.about(
+    min_copies: int = setting.define(
         "min-copies",
         values.parse_count,
         "COUNT",
         "Keep each image on at least this many nodes, by storing spare copies on nodes that did not pull it.",
         default=1,
     )
-    min_copies_matches: tuple[re.Pattern[str], ...] = setting.about(
+    min_copies_matches: tuple[re.Pattern[str], ...] = setting.define(
         "min-copies-match",
         values.parse_image_patterns,
         "REGEX",
@@ -252,7 +252,7 @@ class NodeConfig:
         is_many=True,
         default_text="none: all images",
     )
-    spare_budget: int = setting.about(
+    spare_budget: int = setting.define(
         "spare-budget",
         values.parse_size,
         "SIZE",
@@ -260,7 +260,7 @@ class NodeConfig:
         default=50 << 30,
         default_text="`50GiB`",
     )
-    spare_delay: float = setting.about(
+    spare_delay: float = setting.define(
         "spare-delay",
         values.parse_interval,
         "DURATION",
@@ -268,7 +268,7 @@ class NodeConfig:
         default=30.0,
         default_text="`30s`",
     )
-    spare_ttl: float = setting.about(
+    spare_ttl: float = setting.define(
         "spare-ttl",
         values.parse_interval,
         "DURATION",
@@ -276,7 +276,7 @@ class NodeConfig:
         default=7 * 86_400.0,
         default_text="`7d`",
     )
-    layout_root: Path | None = setting.about(
+    layout_root: Path | None = setting.define(
         "layout-root",
         values.parse_path,
         "DIR",
@@ -284,7 +284,7 @@ class NodeConfig:
         default=None,
         default_text="layout in the state directory",
     )
-    mirror_registries: tuple[RegistryUrl, ...] = setting.about(
+    mirror_registries: tuple[RegistryUrl, ...] = setting.define(
         "mirror-registry",
         values.parse_registry_urls,
         "URL",
@@ -293,14 +293,14 @@ class NodeConfig:
         is_many=True,
         default_text="none: all registries",
     )
-    default_registry: str = setting.about(
+    default_registry: str = setting.define(
         "default-registry",
         values.parse_default_registry,
         "HOST",
         "The registry to assume when a request does not name one in its `ns` query parameter.",
         default=DOCKER_HUB,
     )
-    registry_filters: tuple[re.Pattern[str], ...] = setting.about(
+    registry_filters: tuple[re.Pattern[str], ...] = setting.define(
         "registry-filter",
         values.parse_registry_filters,
         "REGEX",
@@ -309,7 +309,7 @@ class NodeConfig:
         is_many=True,
         default_text="none",
     )
-    resolve_policies: ResolvePolicies = setting.about(
+    resolve_policies: ResolvePolicies = setting.define(
         "resolve-policy",
         ResolvePolicies.parse,
         "REGEX=POLICY",
@@ -320,7 +320,7 @@ class NodeConfig:
         is_many=True,
         default_text="none: `fallback` for all",
     )
-    tag_policies: TagPolicies = setting.about(
+    tag_policies: TagPolicies = setting.define(
         "tag-policy",
         values.parse_tag_policies,
         "REGEX=POLICY",
@@ -331,14 +331,14 @@ class NodeConfig:
         is_many=True,
         default_text="none",
     )
-    repository_scope: bool = setting.about(
+    repository_scope: bool = setting.define(
         "repository-scope",
         None,
         "",
         "Serve a blob or manifest only if it belongs to an image of the requested repository on this node.",
         default=False,
     )
-    hosts_dir: ConfigPath = setting.about(
+    hosts_dir: ConfigPath = setting.define(
         "hosts-dir",
         ConfigPath.parse,
         "DIR",
@@ -346,7 +346,7 @@ class NodeConfig:
         "directories.",
         default=ConfigPath((Path("/etc/containerd/certs.d"),)),
     )
-    mirror_address: Address | None = setting.about(
+    mirror_address: Address | None = setting.define(
         "mirror-address",
         values.parse_listen_address,
         "ADDRESS:PORT",
@@ -355,7 +355,7 @@ class NodeConfig:
         default=None,
         default_text="the address of `--registry-listen`",
     )
-    write_hosts: bool = setting.about(
+    write_hosts: bool = setting.define(
         "write-hosts",
         None,
         "",
@@ -364,7 +364,7 @@ class NodeConfig:
         default=False,
         has_negative=True,
     )
-    swarm: bool = setting.about(
+    swarm: bool = setting.define(
         "swarm",
         None,
         "",
@@ -373,7 +373,7 @@ class NodeConfig:
         default=True,
         has_negative=True,
     )
-    bypass_slow_peers: bool = setting.about(
+    bypass_slow_peers: bool = setting.define(
         "bypass-slow-peers",
         None,
         "",
@@ -382,14 +382,14 @@ class NodeConfig:
         default=True,
         has_negative=True,
     )
-    max_uploads: int = setting.about(
+    max_uploads: int = setting.define(
         "max-uploads",
         values.parse_count,
         "COUNT",
         "Maximum number of concurrent blob uploads to other nodes. Further requests must use another source.",
         default=_TRANSFER.max_uploads,
     )
-    max_partial_uploads: int = setting.about(
+    max_partial_uploads: int = setting.define(
         "max-partial-uploads",
         values.parse_count,
         "COUNT",
@@ -397,7 +397,7 @@ class NodeConfig:
         "requests are referred to other nodes.",
         default=_TRANSFER.max_partial_uploads,
     )
-    upload_limit: int | None = setting.about(
+    upload_limit: int | None = setting.define(
         "upload-limit",
         values.parse_size,
         "SIZE",
@@ -406,7 +406,7 @@ class NodeConfig:
         default=_TRANSFER.upload_rate,
         default_text="none",
     )
-    drop_cache_above: int | None = setting.about(
+    drop_cache_above: int | None = setting.define(
         "drop-cache-above",
         values.parse_size,
         "SIZE",
@@ -415,7 +415,7 @@ class NodeConfig:
         default=None,
         default_text="none: blobs stay cached",
     )
-    peer_tls_cert: Path | None = setting.about(
+    peer_tls_cert: Path | None = setting.define(
         "peer-tls-cert",
         values.parse_path,
         "FILE",
@@ -424,7 +424,7 @@ class NodeConfig:
         default=None,
         default_text="none: requests are signed, blobs are not encrypted",
     )
-    peer_tls_key: Path | None = setting.about(
+    peer_tls_key: Path | None = setting.define(
         "peer-tls-key",
         values.parse_path,
         "FILE",
@@ -432,7 +432,7 @@ class NodeConfig:
         default=None,
         default_text="none",
     )
-    peer_tls_ca: Path | None = setting.about(
+    peer_tls_ca: Path | None = setting.define(
         "peer-tls-ca",
         values.parse_path,
         "FILE",
@@ -441,14 +441,14 @@ class NodeConfig:
         default_text="none",
     )
 
-    log_level: LogLevel = setting.about(
+    log_level: LogLevel = setting.define(
         "log-level",
         values.parse_log_level,
         "debug|info|warning|error",
         "Minimum level of log messages.",
         default=LogLevel.INFO,
     )
-    log_format: LogFormat = setting.about(
+    log_format: LogFormat = setting.define(
         "log-format",
         values.parse_log_format,
         "json|console",
@@ -597,6 +597,6 @@ def _check_discovery(source: Discovery, seed_dns: str | None, service: str | Non
 def _check_ports(listeners: Mapping[str, Address]) -> None:
     """Raise `ConfigError` if two listen addresses would bind the same port."""
     for (other_flag, other), (flag, address) in itertools.combinations(listeners.items(), 2):
-        is_everywhere = bool(_EVERYWHERE & {address.host, other.host})
-        if address.port == other.port and (is_everywhere or address.host == other.host):
+        is_wildcard = bool(_WILDCARD_HOSTS & {address.host, other.host})
+        if address.port == other.port and (is_wildcard or address.host == other.host):
             raise ConfigError(f"{flag} {address} conflicts with {other_flag} {other}: choose another port")

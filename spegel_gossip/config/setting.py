@@ -43,7 +43,7 @@ class Setting:
         return _ENVIRONMENT_PREFIX + self.flag.upper().replace("-", "_")
 
 
-def about(
+def define(
     flag: str,
     parse: Callable[[Any], object] | None,
     metavar: str,
@@ -55,5 +55,5 @@ def about(
     default_text: str = "",
 ) -> _Value:
     """Return a dataclass field with a default and a `Setting` in its metadata."""
-    about_it = Setting(flag, parse, metavar, text, is_many, has_negative, default_text)
-    return field(default=default, metadata={KEY: about_it})
+    metadata = Setting(flag, parse, metavar, text, is_many, has_negative, default_text)
+    return field(default=default, metadata={KEY: metadata})

@@ -9,7 +9,7 @@ import click
 from chaos.run import ChaosRun
 from lab.cluster import NODE_NAMES, Lab
 from lab.containerd import ContainerdMissingError, containerd_build, containerd_versions
-from spegel_gossip.cli.output import say
+from spegel_gossip.cli.output import print_line
 
 
 @click.command("chaos")
@@ -25,14 +25,14 @@ def main(seeds, seconds, nodes, versions):
         raise click.UsageError(str(error)) from error
     failed = []
     for seed in seeds:
-        say(f"seed {seed}: {nodes} nodes, {seconds:g} s, containerd {', '.join(versions)}")
+        print_line(f"seed {seed}: {nodes} nodes, {seconds:g} s, containerd {', '.join(versions)}")
         with Lab(nodes=nodes + 1, containerd=versions[0]) as lab:
-            violations = ChaosRun(lab, seed=seed, seconds=seconds, versions=versions, report=say).run()
+            violations = ChaosRun(lab, seed=seed, seconds=seconds, versions=versions, report=print_line).run()
             for violation in violations:
-                say(f"VIOLATION: {violation}")
+                print_line(f"VIOLATION: {violation}")
             if violations:
                 failed.append(seed)
-            say(f"seed {seed}: " + (f"logs are in {save_logs(lab, seed)}" if violations else "passed"))
+            print_line(f"seed {seed}: " + (f"logs are in {save_logs(lab, seed)}" if violations else "passed"))
     if failed:
         sys.exit(f"failed seeds: {', '.join(map(str, failed))}")
 

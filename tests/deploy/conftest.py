@@ -1,4 +1,4 @@
-"""helm as scripts/build-helm leaves it, and what the chart renders with it."""
+"""Fixtures that run promtool and the helm from scripts/build-helm, and render the chart."""
 
 import shutil
 import subprocess
@@ -44,7 +44,7 @@ def render(helm: Callable[..., subprocess.CompletedProcess[str]]) -> Render:
         done = helm("template", "mirror", str(CHART), *where, *settings)
         if done.returncode != 0:
             raise ValueError(done.stderr)
-        return [one for one in yaml.safe_load_all(done.stdout) if one is not None]
+        return [resource for resource in yaml.safe_load_all(done.stdout) if resource is not None]
 
     return run
 

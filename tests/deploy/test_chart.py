@@ -16,7 +16,7 @@ from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
 
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy" / "chart"
-# What a node's kubelet puts in the place of $(NAME); the second node has IPv6 alone, and no zone.
+# The values that each node's kubelet substitutes for $(NAME). The second node is IPv6-only and has no zone.
 NODES = [
     {"NODE_NAME": "node-a", "ADDRESS": "10.0.0.1", "ZONE": "eu-1a"},
     {"NODE_NAME": "node-b.example", "ADDRESS": "fd00::2", "ZONE": ""},
@@ -34,21 +34,23 @@ def objects(request: pytest.FixtureRequest, render: Render) -> Objects:
 
 
 def named(objects: Objects, kind: str, name: str = "mirror-spegel-gossip") -> dict[str, Any]:
-    return next(one for one in objects if one["kind"] == kind and one["metadata"]["name"] == name)
+    return next(
+        resource for resource in objects if resource["kind"] == kind and resource["metadata"]["name"] == name
+    )
 
 
 def pod_specs(objects: Objects) -> Iterator[dict[str, Any]]:
-    for one in objects:
-        if one["kind"] in {"DaemonSet", "Job"}:
-            yield one["spec"]["template"]["spec"]
-        elif one["kind"] == "Pod":
-            yield one["spec"]
+    for resource in objects:
+        if resource["kind"] in {"DaemonSet", "Job"}:
+            yield resource["spec"]["template"]["spec"]
+        elif resource["kind"] == "Pod":
+            yield resource["spec"]
 
 
 def arguments_of(objects: Objects, node: dict[str, str], container: str = "mirror") -> list[str]:
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     both = [*spec["containers"], *spec.get("initContainers", [])]
-    arguments: list[str] = next(one["args"] for one in both if one["name"] == container)
+    arguments: list[str] = next(item["args"] for item in both if item["name"] == container)
     for name, value in node.items():
         arguments = [argument.replace(f"$({name})", value) for argument in arguments]
     assert not any("$(" in argument for argument in arguments)
@@ -60,7 +62,7 @@ def config_of(objects: Objects, node: dict[str, str]) -> NodeConfig:
     return NodeConfig(**load_settings(given, {}))
 
 
-def test_helm_finds_nothing_to_complain_of(
+def test_helm_lint_passes(
     helm: Callable[..., subprocess.CompletedProcess[str]], request: pytest.FixtureRequest
 ) -> None:
     done = helm("lint", "--strict", str(CHART), "--set", "cluster.key.existingSecret=k")
@@ -68,20 +70,22 @@ def test_helm_finds_nothing_to_complain_of(
     assert done.returncode == 0, done.stdout
 
 
-def test_every_object_is_what_kubernetes_knows(objects: Objects) -> None:
-    for one in objects:
-        if one["apiVersion"] not in CUSTOM:
-            kubernetes_validate.validate(one, "1.34.0", strict=True)
+def test_every_object_matches_its_kubernetes_schema(objects: Objects) -> None:
+    for resource in objects:
+        if resource["apiVersion"] not in CUSTOM:
+            kubernetes_validate.validate(resource, "1.34.0", strict=True)
 
 
 def test_every_object_is_in_the_namespace_of_the_release(objects: Objects) -> None:
-    for one in objects:
-        if one["kind"] not in CLUSTERWIDE:
-            assert one["metadata"]["namespace"] == "images", one["kind"]
+    for resource in objects:
+        if resource["kind"] not in CLUSTERWIDE:
+            assert resource["metadata"]["namespace"] == "images", resource["kind"]
 
 
 @pytest.mark.parametrize("node", NODES, ids=["v4", "v6"])
-def test_the_program_takes_the_arguments_on_every_node(objects: Objects, node: dict[str, str]) -> None:
+def test_the_program_accepts_the_rendered_arguments_on_every_node(
+    objects: Objects, node: dict[str, str]
+) -> None:
     config = config_of(objects, node)
 
     assert config.node_name == node["NODE_NAME"]
@@ -89,7 +93,7 @@ def test_the_program_takes_the_arguments_on_every_node(objects: Objects, node: d
     assert config.mirror.host == "127.0.0.1"
 
 
-def test_the_registry_is_on_the_nodes_loopback_alone(objects: Objects) -> None:
+def test_the_registry_port_is_bound_only_to_loopback(objects: Objects) -> None:
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     ports = {port["name"]: port for port in spec["containers"][0]["ports"]}
 
@@ -97,14 +101,14 @@ def test_the_registry_is_on_the_nodes_loopback_alone(objects: Objects) -> None:
         assert config_of(objects, NODES[0]).registry_listen.host == "127.0.0.1"
         # A declared port would preempt PyTorch pods, which use the same one.
         assert "registry" not in ports
-        # Or the name of the headless Service never resolves.
+        # Without this policy, the name of the headless Service does not resolve.
         assert spec["dnsPolicy"] == "ClusterFirstWithHostNet"
     else:
         assert ports["registry"]["hostIP"] == "127.0.0.1"
         assert ports["registry"]["hostPort"] == default_of("registry_listen").port  # type: ignore[attr-defined] # an Address
 
 
-def test_what_the_init_step_writes_is_what_the_node_looks_after(objects: Objects) -> None:
+def test_the_init_container_and_the_mirror_use_the_same_hosts_settings(objects: Objects) -> None:
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     if not spec.get("initContainers"):
         assert not config_of(objects, NODES[0]).write_hosts
@@ -113,11 +117,11 @@ def test_what_the_init_step_writes_is_what_the_node_looks_after(objects: Objects
     assert written[:3] == ["hosts", "write", "--lenient"]
     assert set(written[3:]) <= set(arguments_of(objects, NODES[0]))
     removed = named(objects, "DaemonSet", "mirror-spegel-gossip-cleanup")["spec"]["template"]["spec"]
-    removing = [one.replace("$(ADDRESS)", NODES[0]["ADDRESS"]) for one in removed["containers"][0]["args"]]
+    removing = [item.replace("$(ADDRESS)", NODES[0]["ADDRESS"]) for item in removed["containers"][0]["args"]]
     assert set(written[3:]) <= set(removing)
 
 
-def test_everything_that_is_named_by_an_argument_is_mounted(objects: Objects) -> None:
+def test_every_path_in_an_argument_is_mounted(objects: Objects) -> None:
     config = config_of(objects, NODES[0])
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     mounts = {mount["mountPath"]: mount for mount in spec["containers"][0]["volumeMounts"]}
@@ -129,15 +133,15 @@ def test_everything_that_is_named_by_an_argument_is_mounted(objects: Objects) ->
 
     assert wanted | {content} <= set(mounts)
     assert mounts[content]["readOnly"]
-    # The same path inside as outside: what is logged is found on the node.
+    # Each directory is mounted at its host path, so that paths in the log are valid on the node.
     assert all(host_paths[mounts[path]["name"]] == path for path in wanted)
     if config.cluster_key_file is not None:
         assert str(config.cluster_key_file.parent) in mounts
 
 
-def test_a_command_run_in_the_pod_finds_what_the_node_was_told(objects: Objects) -> None:
+def test_a_command_run_in_the_pod_gets_the_nodes_settings(objects: Objects) -> None:
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
-    environment = {one["name"]: one["value"] for one in spec["containers"][0]["env"] if "value" in one}
+    environment = {item["name"]: item["value"] for item in spec["containers"][0]["env"] if "value" in item}
     config = config_of(objects, NODES[0])
     names = ("state_dir", "hosts_dir", "containerd_address", "mirror_registries")
     settings = load_settings(dict.fromkeys((*names, "mirror_address")), environment)
@@ -146,7 +150,7 @@ def test_a_command_run_in_the_pod_finds_what_the_node_was_told(objects: Objects)
     assert settings["mirror_address"] == config.mirror
 
 
-def test_no_pod_may_do_more_than_it_must(objects: Objects) -> None:
+def test_every_pod_has_minimal_privileges(objects: Objects) -> None:
     for spec in pod_specs(objects):
         for container in [*spec["containers"], *spec.get("initContainers", [])]:
             context = container["securityContext"]
@@ -156,8 +160,12 @@ def test_no_pod_may_do_more_than_it_must(objects: Objects) -> None:
             assert context["seccompProfile"] == {"type": "RuntimeDefault"}
 
 
-def test_only_who_asks_the_api_server_gets_a_token_and_no_more_than_it_reads(objects: Objects) -> None:
-    rules = {one["kind"]: one["rules"] for one in objects if one["kind"] in {"Role", "ClusterRole"}}
+def test_api_access_is_granted_only_as_needed(objects: Objects) -> None:
+    rules = {
+        resource["kind"]: resource["rules"]
+        for resource in objects
+        if resource["kind"] in {"Role", "ClusterRole"}
+    }
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     arguments = spec["containers"][0]["args"]
     expected: dict[str, list[dict[str, list[str]]]] = {}
@@ -206,9 +214,9 @@ def test_the_network_policy_allows_the_api_server_when_it_is_used(render: Render
     ],
 )
 def test_on_gke_the_mirror_and_its_cleanup_each_get_a_quota(render: Render, arguments, hooks) -> None:
-    quotas = [one["metadata"] for one in render(*arguments) if one["kind"] == "ResourceQuota"]
+    quotas = [resource["metadata"] for resource in render(*arguments) if resource["kind"] == "ResourceQuota"]
 
-    assert [one.get("annotations", {}).get("helm.sh/hook") for one in quotas] == hooks
+    assert [quota.get("annotations", {}).get("helm.sh/hook") for quota in quotas] == hooks
 
 
 def test_only_the_containers_that_manage_the_link_can_write_containerds_directory(render: Render) -> None:
@@ -248,13 +256,13 @@ def test_a_value_reaches_its_setting(render: Render, value: str, setting: str) -
 def test_the_test_pod_tolerates_no_unreachable_node(render: Render) -> None:
     tolerations = named(render(), "Pod", "mirror-spegel-gossip-test")["spec"]["tolerations"]
 
-    assert [one["key"] for one in tolerations] == [
+    assert [toleration["key"] for toleration in tolerations] == [
         "node-role.kubernetes.io/control-plane",
         "CriticalAddonsOnly",
     ]
 
 
-def test_the_seeds_are_behind_a_name_that_exists(objects: Objects) -> None:
+def test_the_seed_dns_name_matches_a_service(objects: Objects) -> None:
     config = config_of(objects, NODES[0])
     service = named(objects, "Service", "mirror-spegel-gossip-bootstrap")
 
@@ -267,14 +275,18 @@ def test_the_seeds_are_behind_a_name_that_exists(objects: Objects) -> None:
 
 
 def test_no_service_selects_both_mirror_and_hook_pods(objects: Objects) -> None:
-    labels = [one["spec"]["template"]["metadata"]["labels"] for one in objects if one["kind"] == "DaemonSet"]
-    labels += [one["metadata"]["labels"] for one in objects if one["kind"] == "Pod"]
-    for service in (one for one in objects if one["kind"] == "Service"):
+    labels = [
+        resource["spec"]["template"]["metadata"]["labels"]
+        for resource in objects
+        if resource["kind"] == "DaemonSet"
+    ]
+    labels += [resource["metadata"]["labels"] for resource in objects if resource["kind"] == "Pod"]
+    for service in (resource for resource in objects if resource["kind"] == "Service"):
         selector = service["spec"]["selector"].items()
         assert sum(selector <= each.items() for each in labels) == 1
 
 
-def test_the_state_goes_when_asked_whoever_writes_the_hosts_files(render: Render) -> None:
+def test_remove_state_works_even_if_the_chart_does_not_manage_hosts_files(render: Render) -> None:
     settings = "spegelGossip.containerdMirrorAdd=false,cleanup.removeState=true"
     cleaning = named(render("--set", settings), "DaemonSet", "mirror-spegel-gossip-cleanup")
     spec = cleaning["spec"]["template"]["spec"]
@@ -286,14 +298,14 @@ def test_the_state_goes_when_asked_whoever_writes_the_hosts_files(render: Render
     ]
 
 
-def test_a_pod_has_time_to_drain_and_a_roll_out_takes_a_tenth_at_a_time(render: Render) -> None:
+def test_pods_have_time_to_drain_and_roll_out_ten_percent_at_a_time(render: Render) -> None:
     daemonset = named(render(), "DaemonSet")["spec"]
 
     assert daemonset["template"]["spec"]["terminationGracePeriodSeconds"] > DRAIN_TIMEOUT
     assert daemonset["updateStrategy"]["rollingUpdate"]["maxUnavailable"] == "10%"
 
 
-def test_the_charts_defaults_are_the_programs(render: Render) -> None:
+def test_chart_defaults_match_program_defaults(render: Render) -> None:
     config = config_of(render(), NODES[0])
     here = {"node_name", "advertise_address", "zone", "seed_dns", "discovery"}
     here |= {"cluster_key_file", "write_hosts", "peer_listen", "status_listen"}
@@ -310,13 +322,13 @@ def test_an_image_may_be_named_by_digest(render: Render) -> None:
             assert container["image"] == f"ghcr.io/spegel-gossip/spegel-gossip@{DIGEST}"
 
 
-def test_without_a_cluster_no_key_is_made_up(render: Render) -> None:
+def test_no_key_is_generated_without_cluster_access(render: Render) -> None:
     with pytest.raises(ValueError, match=r"set cluster\.key\.existingSecret to its name"):
         render(key="")
 
 
 @pytest.mark.parametrize(
-    ("setting", "words"),
+    ("setting", "message"),
     [
         ("networkPolicy.enabled=true", "no effect with hostNetwork"),
         ("hostNetwork=false,networkPolicy.cilium.enabled=true", "is for hostNetwork"),
@@ -328,12 +340,12 @@ def test_without_a_cluster_no_key_is_made_up(render: Render) -> None:
         ("image.digest=latest", "digest"),
     ],
 )
-def test_a_setting_that_cannot_be_meant_is_refused(render: Render, setting: str, words: str) -> None:
-    with pytest.raises(ValueError, match=words):
+def test_an_invalid_value_is_rejected(render: Render, setting: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         render("--set", setting)
 
 
-def test_the_schema_knows_every_value_and_no_other() -> None:
+def test_the_schema_lists_exactly_the_chart_values() -> None:
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     schema = yaml.safe_load((CHART / "values.schema.json").read_text())
 
@@ -349,7 +361,7 @@ def test_the_schema_knows_every_value_and_no_other() -> None:
     compare(values, schema, "values")
 
 
-def test_the_manifests_are_what_the_chart_renders(
+def test_the_manifests_match_the_rendered_chart(
     tmp_path: Path, helm: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:
     subprocess.run(["sh", "scripts/render-manifests", str(tmp_path)], cwd=ROOT, check=True, timeout=120)

@@ -108,11 +108,11 @@ def test_two_architectures_become_one_complete_image(tmp_path):
 
     blobs = tmp_path / "layout" / "blobs" / "sha256"
     listed = {
-        one["platform"]["architecture"]: one["digest"]
-        for one in json.loads((blobs / digest).read_text())["manifests"]
+        entry["platform"]["architecture"]: entry["digest"]
+        for entry in json.loads((blobs / digest).read_text())["manifests"]
     }
     assert listed == {name: image.root.digest for name, image in images.items()}
-    assert {f"sha256:{one.name}" for one in blobs.iterdir()} > {
+    assert {f"sha256:{entry.name}" for entry in blobs.iterdir()} > {
         *images["amd64"].digests,
         *images["arm64"].digests,
     }

@@ -25,7 +25,7 @@ ENDINGS = {"counter": ["_total"], "gauge": [""], "histogram": ["_bucket", "_sum"
 
 
 def exported() -> set[str]:
-    """The names of everything a node exports."""
+    """Return the names of all metrics that a node exports."""
     root = Path(spegel_gossip.__file__).parent
     for path in root.rglob("*.py"):
         if "prometheus_client" in path.read_text():
@@ -40,27 +40,29 @@ def exported() -> set[str]:
     return {family.name + ending for family in families for ending in ENDINGS.get(family.type, [""])}
 
 
-def test_the_alerts_and_the_dashboard_speak_of_what_is_exported() -> None:
+def test_alerts_and_dashboard_use_only_exported_metrics() -> None:
     named = set(NAME.findall(ALERTS.read_text())) | set(NAME.findall(DASHBOARD.read_text()))
 
     assert named - exported() == set()
     assert len(named) > 15
 
 
-def test_the_alerts_are_rules(promtool: Callable[..., subprocess.CompletedProcess[str]]) -> None:
+def test_the_alert_rules_are_valid(promtool: Callable[..., subprocess.CompletedProcess[str]]) -> None:
     done = promtool("check", "rules", str(ALERTS))
 
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_panels_are_queries(
+def test_the_panel_queries_are_valid(
     promtool: Callable[..., subprocess.CompletedProcess[str]], tmp_path: Path
 ) -> None:
     panels = json.loads(DASHBOARD.read_text())["panels"]
     expressions = [target["expr"] for panel in panels for target in panel["targets"]]
     for variable, value in (("$__rate_interval", "5m"), ("$__range", "6h"), ("$job", ".*")):
-        expressions = [one.replace(variable, value) for one in expressions]
-    rules = [{"record": f"panel:{number}", "expr": one} for number, one in enumerate(expressions)]
+        expressions = [expression.replace(variable, value) for expression in expressions]
+    rules = [
+        {"record": f"panel:{number}", "expr": expression} for number, expression in enumerate(expressions)
+    ]
     (tmp_path / "panels.yaml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
 
     done = promtool("check", "rules", "--lint=none", str(tmp_path / "panels.yaml"))
@@ -70,7 +72,7 @@ def test_the_panels_are_queries(
 
 
 A, B = {"node": "a", "instance": "a"}, {"node": "b", "instance": "b"}
-# By alert: what has it fire for node a (for both, where it names none), and not for node b.
+# For each alert, series that fire it for node a but not node b. An alert without a node label covers both.
 SERIES = {
     "SpegelGossipDown": [("up", "0x300", A), ("up", "1x300", B)],
     "SpegelGossipSplit": [("spegel_gossip_members", "1x300", A), ("spegel_gossip_members", "2x300", B)],
@@ -79,7 +81,7 @@ SERIES = {
         ("spegel_gossip_build_info", "1x300", B),
         ("spegel_gossip_member_dead_seconds", "0x150 0+60x150", {**A, "member": "c"}),
         ("spegel_gossip_member_dead_seconds", "0x150 0+60x150", {**B, "member": "c"}),
-        # Of d only a says so, and a may be cut off from it.
+        # Only node a reports d as dead, and node a may itself be partitioned.
         ("spegel_gossip_member_dead_seconds", "0x150 0+60x150", {**A, "member": "d"}),
     ],
     "SpegelGossipStoreUnreadable": [
@@ -121,7 +123,7 @@ LABELS = {
     "SpegelGossipStrangers": {"node": "a"},
     "SpegelGossipSlow": {"node": "a"},
 }
-"""Of the alert, besides its job: those of the series unless they are said here."""
+"""The expected labels of an alert besides `job`, where they differ from the labels of its series."""
 
 
 def rules() -> list[dict[str, Any]]:
@@ -131,7 +133,7 @@ def rules() -> list[dict[str, Any]]:
 
 def series(name: str, values: str, labels: dict[str, str]) -> dict[str, str]:
     state = {"state": "alive"} if name == "spegel_gossip_members" else {}
-    text = ",".join(f'{key}="{one}"' for key, one in {"job": "spegel-gossip", **state, **labels}.items())
+    text = ",".join(f'{key}="{item}"' for key, item in {"job": "spegel-gossip", **state, **labels}.items())
     return {"series": f"{name}{{{text}}}", "values": values}
 
 
@@ -149,7 +151,7 @@ def promtool_test(rule: dict[str, Any]) -> dict[str, Any]:
     expected = {"job": "spegel-gossip", **rule["labels"], **labels, **LABELS.get(name, A)}
     return {
         "interval": "1m",
-        "input_series": [series(*one) for one in given],
+        "input_series": [series(*item) for item in given],
         "alert_rule_test": [
             {"alertname": name, "eval_time": "0m", "exp_alerts": []},
             {"alertname": name, "eval_time": "4h", "exp_alerts": [{"exp_labels": expected}]},
@@ -157,10 +159,10 @@ def promtool_test(rule: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def test_each_alert_fires_for_the_node_that_has_the_trouble_and_for_no_other(
+def test_each_alert_fires_only_for_the_affected_node(
     promtool: Callable[..., subprocess.CompletedProcess[str]], tmp_path: Path
 ) -> None:
-    # What an alert says is compared too, and is not what this is about.
+    # Remove the annotations, which promtool would otherwise compare too.
     bare = [{key: value for key, value in rule.items() if key != "annotations"} for rule in rules()]
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump({"groups": [{"name": "all", "rules": bare}]}))
     tests = {"rule_files": ["rules.yaml"], "tests": [promtool_test(rule) for rule in bare]}

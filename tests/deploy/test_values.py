@@ -1,4 +1,4 @@
-"""What people write into values.yaml arrives as they wrote it, in every object."""
+"""Chart values reach every rendered object unchanged."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -25,18 +25,18 @@ STANDARD = ["name", "instance", "version", "component", "part-of", "managed-by"]
 
 
 def texts(schema: dict[str, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str, str]]:
-    """Every value that is a text or has texts: where it is, its pattern, and what it is a collection of."""
-    for name, one in schema.get("properties", {}).items():
-        inner = one.get("items") or one.get("additionalProperties")
-        if "string" in one.get("type", ""):
-            yield (*path, name), one.get("pattern", ""), ""
+    """Yield the path, pattern and collection type of every chart value that is or contains a string."""
+    for name, child in schema.get("properties", {}).items():
+        inner = child.get("items") or child.get("additionalProperties")
+        if "string" in child.get("type", ""):
+            yield (*path, name), child.get("pattern", ""), ""
         elif isinstance(inner, dict) and inner.get("type") == "string":
-            yield (*path, name), inner.get("pattern", ""), one["type"]
-        yield from texts(one, (*path, name))
+            yield (*path, name), inner.get("pattern", ""), child["type"]
+        yield from texts(child, (*path, name))
 
 
 def values_of(text: Callable[[int, str], str]) -> tuple[dict[str, Any], list[str]]:
-    """Values in which every text is what `text` makes of its number and its pattern."""
+    """Build chart values in which `text` generates every string from its index and its pattern."""
     values: dict[str, Any] = {}
     used = []
     for number, (path, pattern, collection) in enumerate(texts(SCHEMA)):
@@ -56,22 +56,22 @@ def strings_in(value: object) -> Iterator[str]:
         case str():
             yield value
         case dict():
-            for key, one in value.items():
+            for key, item in value.items():
                 yield from strings_in(key)
-                yield from strings_in(one)
+                yield from strings_in(item)
         case list():
-            for one in value:
-                yield from strings_in(one)
+            for item in value:
+                yield from strings_in(item)
 
 
 def scraped(objects: Objects, monitor: str) -> list[str]:
-    """The Services that a ServiceMonitor selects; each gives its name to a job."""
+    """Return the Services that a ServiceMonitor selects. Each one becomes a Prometheus job of that name."""
     selector = named(objects, "ServiceMonitor", monitor)["spec"]["selector"]["matchLabels"].items()
-    services = [one["metadata"] for one in objects if one["kind"] == "Service"]
-    return [one["name"] for one in services if selector <= one["labels"].items()]
+    services = [resource["metadata"] for resource in objects if resource["kind"] == "Service"]
+    return [service["name"] for service in services if selector <= service["labels"].items()]
 
 
-def test_a_text_stays_the_text_that_it_was_in_every_object(render: Render, tmp_path: Path) -> None:
+def test_strings_are_rendered_unchanged_in_every_object(render: Render, tmp_path: Path) -> None:
     def text(number: int, pattern: str) -> str:
         odd = f'{number}: "it\'s" #{number} {{{{x}}}} \\d'
         if pattern.endswith("fresh:.+)$"):
@@ -81,25 +81,25 @@ def test_a_text_stays_the_text_that_it_was_in_every_object(render: Render, tmp_p
         return {"": odd, "^/": f"/{odd}"}.get(pattern, "")
 
     values, used = values_of(text)
-    # Of these the API server takes letters, digits and hyphens alone.
+    # The API server allows only letters, digits and hyphens in these names.
     names = {values.pop("fullnameOverride"), values.pop("nameOverride")}
     (tmp_path / "values.yaml").write_text(json.dumps(values))
     found = list(strings_in(render("--values", str(tmp_path / "values.yaml"), *EVERYTHING, key=None)))
 
-    assert [one for one in used if one not in names and not any(one in text for text in found)] == []
+    assert [item for item in used if item not in names and not any(item in text for text in found)] == []
 
 
 @pytest.mark.parametrize("word", ["1234567", "on", "1e3", "null"])
-def test_a_name_that_looks_like_a_number_or_a_switch_is_a_name(
+def test_a_name_that_looks_like_a_number_or_boolean_stays_a_string(
     render: Render, tmp_path: Path, word: str
 ) -> None:
     values, _ = values_of(lambda _, pattern: {"": word, "^/": f"/{word}"}.get(pattern, ""))
     (tmp_path / "values.yaml").write_text(json.dumps(values))
 
-    for one in render("--values", str(tmp_path / "values.yaml"), *EVERYTHING, key=None):
-        assert type(one["metadata"]["name"]) is str
-        if one["apiVersion"] not in CUSTOM:
-            kubernetes_validate.validate(one, "1.34.0", strict=True)
+    for resource in render("--values", str(tmp_path / "values.yaml"), *EVERYTHING, key=None):
+        assert type(resource["metadata"]["name"]) is str
+        if resource["apiVersion"] not in CUSTOM:
+            kubernetes_validate.validate(resource, "1.34.0", strict=True)
 
 
 @pytest.mark.parametrize("label", STANDARD)
@@ -107,22 +107,22 @@ def test_a_standard_label_may_be_given_and_selectors_still_match(render: Render,
     name = f"app\\.kubernetes\\.io/{label}"
     objects = render("--set", f"commonLabels.{name}=mine,podLabels.{name}=mine", *EVERYTHING)
     daemonset = named(objects, "DaemonSet")["spec"]
-    given = {one["metadata"]["labels"].get(f"app.kubernetes.io/{label}") for one in objects}
+    given = {resource["metadata"]["labels"].get(f"app.kubernetes.io/{label}") for resource in objects}
 
     assert daemonset["selector"]["matchLabels"].items() <= daemonset["template"]["metadata"]["labels"].items()
     assert ("mine" in given) == (label not in {"name", "instance"})
     assert scraped(objects, "mirror-spegel-gossip") == ["mirror-spegel-gossip"]
 
 
-def test_an_expression_is_not_taken_for_a_variable_of_the_kubelet(render: Render) -> None:
+def test_a_regex_is_escaped_from_kubelet_variable_expansion(render: Render) -> None:
     objects = render("--set-json", 'spegelGossip.registryFilters=["a$(ZONE)"]')
     pod = named(objects, "DaemonSet")["spec"]["template"]["spec"]
 
-    # $$ is the kubelet's way to write one dollar.
+    # The kubelet reads $$ as a literal dollar sign.
     assert "--registry-filter=a$$(ZONE)" in pod["containers"][0]["args"]
 
 
-def test_additions_are_where_they_belong(render: Render) -> None:
+def test_extra_values_are_rendered_in_the_right_place(render: Render) -> None:
     objects = render(
         *("--set", "serviceAccount.create=false,serviceAccount.name=images,minReadySeconds=5,podLabels.a=b"),
         *("--set", "extraEnv[0].name=TZ,extraEnv[0].value=UTC"),
@@ -135,9 +135,9 @@ def test_additions_are_where_they_belong(render: Render) -> None:
     assert daemonset["minReadySeconds"] == 5
     assert daemonset["template"]["metadata"]["labels"]["a"] == "b"
     assert pod["serviceAccountName"] == "images"
-    assert not [one for one in objects if one["kind"] == "ServiceAccount"]
+    assert not [resource for resource in objects if resource["kind"] == "ServiceAccount"]
     assert {"name": "TZ", "value": "UTC"} in pod["containers"][0]["env"]
-    assert [one["name"] for one in pod["initContainers"]] == ["first", "hosts"]
+    assert [item["name"] for item in pod["initContainers"]] == ["first", "hosts"]
 
 
 def test_each_directory_of_a_list_is_mounted(render: Render) -> None:
@@ -145,9 +145,9 @@ def test_each_directory_of_a_list_is_mounted(render: Render) -> None:
     objects = render("--set", f"spegelGossip.containerdRegistryConfigPath={':'.join(directories)}")
     for name, container in (("", "mirror"), ("", "hosts"), ("-cleanup", "cleanup")):
         spec = named(objects, "DaemonSet", f"mirror-spegel-gossip{name}")["spec"]["template"]["spec"]
-        containers = {one["name"]: one for one in [*spec["containers"], *spec.get("initContainers", [])]}
-        mounted = {one["mountPath"]: one["name"] for one in containers[container]["volumeMounts"]}
-        volumes = {one["name"]: one.get("hostPath", {}).get("path") for one in spec["volumes"]}
+        containers = {item["name"]: item for item in [*spec["containers"], *spec.get("initContainers", [])]}
+        mounted = {mount["mountPath"]: mount["name"] for mount in containers[container]["volumeMounts"]}
+        volumes = {volume["name"]: volume.get("hostPath", {}).get("path") for volume in spec["volumes"]}
         assert [volumes[mounted[directory]] for directory in directories] == directories
     assert f"--hosts-dir={':'.join(directories)}" in arguments_of(objects, NODES[0])
 
@@ -156,25 +156,25 @@ def test_each_directory_of_a_list_is_mounted(render: Render) -> None:
     ("certs", "seen"),
     [("/etc/cri/conf.d/hosts", "/host/etc/cri/conf.d"), ("/etc/certs.d", None), ("/certs.d", None)],
 )
-def test_containerds_own_configuration_can_be_read_and_no_directory_of_the_whole_system(
+def test_containerd_config_is_mounted_but_never_a_top_level_directory(
     render: Render, certs: str, seen: str | None
 ) -> None:
     objects = render("--set", f"spegelGossip.containerdRegistryConfigPath={certs}")
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     for container in [*spec["initContainers"], *spec["containers"]]:
-        mounts = [one for one in container["volumeMounts"] if one["name"] == "containerd-config"]
+        mounts = [mount for mount in container["volumeMounts"] if mount["name"] == "containerd-config"]
         wanted = [] if seen is None else [{"name": "containerd-config", "mountPath": seen, "readOnly": True}]
         assert mounts == wanted
 
 
 @pytest.mark.parametrize("level", ["INFO", "warn"])
-def test_the_log_level_is_written_as_elsewhere(render: Render, level: str) -> None:
+def test_log_level_synonyms_are_accepted(render: Render, level: str) -> None:
     objects = render("--set", f"spegelGossip.logLevel={level}")
 
     assert config_of(objects, NODES[0]).log_level in {"info", "warning"}
 
 
-def test_the_alert_of_a_mirror_that_is_down_watches_the_service_by_its_name(render: Render) -> None:
+def test_the_mirror_down_alert_uses_the_service_name(render: Render) -> None:
     objects = render("--set", f"fullnameOverride=other,{','.join(MONITORING)}")
     rules = named(objects, "PrometheusRule", "other")["spec"]["groups"][0]["rules"]
 
@@ -183,12 +183,12 @@ def test_the_alert_of_a_mirror_that_is_down_watches_the_service_by_its_name(rend
     assert 'job=~"other"' in down
 
 
-def test_a_cilium_that_cannot_only_allow_refuses_the_policy(render: Render) -> None:
+def test_cilium_without_allow_only_policies_rejects_the_policy(render: Render) -> None:
     objects = render("--set", "networkPolicy.cilium.enabled=true")
     spec = named(objects, "CiliumClusterwideNetworkPolicy")["spec"]
 
     assert spec["enableDefaultDeny"] == {"ingress": False, "egress": False}
-    # Before 1.16 a group of addresses is an error in egress; with it, the agent takes nothing of the policy.
+    # Cilium before 1.16 does not support CIDR groups in egress, so it rejects the whole policy.
     assert [rule["toCIDRSet"] for rule in spec["egress"] if "toCIDRSet" in rule] == [
         [{"cidrGroupRef": "spegel-gossip-needs-cilium-1.16"}]
     ]
@@ -196,37 +196,37 @@ def test_a_cilium_that_cannot_only_allow_refuses_the_policy(render: Render) -> N
 
 
 @pytest.mark.parametrize(
-    ("setting", "words"),
+    ("setting", "message"),
     [
         ("service.registry.port=29501", "cannot listen on one port"),
         ("service.metrics.port=29501", "cannot listen on one port"),
         (
             "networkPolicy.cilium.enabled=true,networkPolicy.metricsFrom[0].ipBlock.cidr=::/0",
-            "let everybody in",
+            "allow all sources",
         ),
     ],
 )
-def test_what_would_do_harm_is_refused_with_a_sentence(render: Render, setting: str, words: str) -> None:
-    with pytest.raises(ValueError, match=words):
+def test_harmful_values_are_rejected_with_a_message(render: Render, setting: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         render("--set", setting)
 
 
-def test_a_value_that_was_emptied_is_done_without_or_asked_for(render: Render) -> None:
-    """Helm takes the default away where a section has nothing below it."""
+def test_an_emptied_value_is_either_optional_or_reported(render: Render) -> None:
+    """Helm drops the defaults of a section that is present but empty."""
 
     def dispensable(schema: dict[str, Any], path: str = "") -> Iterator[str]:
-        for name, one in schema["properties"].items():
+        for name, child in schema["properties"].items():
             if name not in schema.get("required", ()):
                 yield f"{path}{name}"
-            elif "properties" in one:
-                yield from dispensable(one, f"{path}{name}.")
+            elif "properties" in child:
+                yield from dispensable(child, f"{path}{name}.")
 
     emptied = set(dispensable(SCHEMA)) - {"cluster.key.existingSecret", "global"}
     objects = render("--set", ",".join(f"{name}=null" for name in sorted(emptied)))
 
     assert not [text for text in strings_in(objects) if "<nil>" in text]
-    for one in objects:
-        kubernetes_validate.validate(one, "1.34.0", strict=True)
+    for resource in objects:
+        kubernetes_validate.validate(resource, "1.34.0", strict=True)
     with pytest.raises(ValueError, match="service is required"):
         render("--set", "service=null")
 
@@ -240,7 +240,7 @@ def test_an_upgrade_that_reuses_the_values_of_the_last_release_changes_nothing(r
     def added(values: dict[str, Any], path: str = "") -> Iterator[str]:
         for name, value in values.items():
             here = f"{path}{name}"
-            if not any(f"{one}.".startswith(f"{here}.") for one in released):
+            if not any(f"{item}.".startswith(f"{here}.") for item in released):
                 yield here
             elif isinstance(value, dict):
                 yield from added(value, f"{here}.")
@@ -250,7 +250,7 @@ def test_an_upgrade_that_reuses_the_values_of_the_last_release_changes_nothing(r
     assert render(*(f"--set={name}=null" for name in new)) == render()
 
 
-def test_the_readme_speaks_of_every_value() -> None:
+def test_the_readme_mentions_every_value() -> None:
     readme = (CHART / "README.md").read_text()
     values = yaml.safe_load((CHART / "values.yaml").read_text())
 

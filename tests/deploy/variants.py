@@ -1,10 +1,10 @@
-"""The ways in which the chart is rendered: by name, the arguments of helm beside a key's Secret."""
+"""The chart configurations under test, each as helm arguments in addition to the key's Secret."""
 
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 CUSTOM = {"monitoring.coreos.com/v1", "cilium.io/v2"}
-"""What Kubernetes itself does not know."""
+"""API versions of custom resources, which have no built-in Kubernetes schema."""
 
 DIGEST = "sha256:" + "ab" * 32
 MONITORING = ["serviceMonitor.enabled=true", "prometheusRule.enabled=true", "grafanaDashboard.enabled=true"]

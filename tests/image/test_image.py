@@ -1,4 +1,4 @@
-"""What is in the image that scripts/image has written. tests/kube runs it."""
+"""Checks the contents of the image that scripts/image built. tests/kube runs the image."""
 
 import io
 import json
@@ -15,7 +15,7 @@ from lab.images import Artifact
 from lab.process import run
 from spegel_gossip.version import __version__
 
-MOST_PACKED = 60_000_000
+MAX_COMPRESSED_BYTES = 60_000_000
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -31,18 +31,18 @@ def files(image: Artifact) -> dict[str, int]:
     found = {}
     for layer in layers:
         with tarfile.open(fileobj=io.BytesIO(layer.head)) as archive:
-            found |= {one.name: one.mode for one in archive if one.isfile()}
+            found |= {entry.name: entry.mode for entry in archive if entry.isfile()}
     return found
 
 
-def test_it_is_small_and_runs_as_nobody(image: Artifact) -> None:
+def test_the_image_is_small_and_runs_unprivileged(image: Artifact) -> None:
     config: dict[str, Any] = json.loads(image.blobs[0].head)
 
-    assert image_archive().stat().st_size < MOST_PACKED
+    assert image_archive().stat().st_size < MAX_COMPRESSED_BYTES
     assert config["config"]["User"] == "65532:65532"
 
 
-def test_it_has_no_shell_and_nothing_that_gives_rights(files: dict[str, int]) -> None:
+def test_the_image_has_no_shell_and_no_setuid_files(files: dict[str, int]) -> None:
     folders = ("bin/", "sbin/", "usr/bin/", "usr/sbin/", "usr/local/bin/")
     programs = {path for path, mode in files.items() if mode & stat.S_IXUSR and path.startswith(folders)}
 
@@ -51,15 +51,15 @@ def test_it_has_no_shell_and_nothing_that_gives_rights(files: dict[str, int]) ->
     assert not [path for path, mode in files.items() if mode & rights]
 
 
-def test_the_bill_of_materials_names_what_is_inside() -> None:
+def test_the_sbom_lists_the_installed_packages() -> None:
     document = json.loads(run("sh", str(ROOT / "scripts" / "sbom"), str(image_archive())))
 
     assert document["bomFormat"] == "CycloneDX"
-    listed = {one["name"]: one for one in document["components"]}
+    listed = {entry["name"]: entry for entry in document["components"]}
     assert listed["spegel-gossip"]["version"] == __version__
     assert listed["spegel-gossip"]["licenses"] == [{"expression": "Apache-2.0"}]
     assert listed["trio"]["purl"].startswith("pkg:pypi/trio@")
     assert listed["libc6"]["purl"].startswith("pkg:deb/debian/libc6@")
     assert "aiohttp" not in listed
-    references = [one["bom-ref"] for one in document["components"]]
+    references = [entry["bom-ref"] for entry in document["components"]]
     assert len(references) == len(set(references))

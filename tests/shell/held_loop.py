@@ -1,10 +1,10 @@
-"""Somebody who keeps the event loop to himself."""
+"""Simulates a task that blocks the event loop."""
 
 import time
 
 
 def hold_the_loop(seconds: float) -> None:
-    """Let nothing else have a turn for so long."""
+    """Block the event loop for `seconds`."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         pass

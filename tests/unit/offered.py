@@ -28,8 +28,8 @@ def commands(command: click.Command = cli, path: str = "") -> dict[str, list[str
         context = click.Context(command)
         found = {}
         for name in command.list_commands(context):
-            if (one := command.get_command(context, name)) is not None:
-                found |= commands(one, f"{path} {name}".strip())
+            if (entry := command.get_command(context, name)) is not None:
+                found |= commands(entry, f"{path} {name}".strip())
         return found
     words = [word for option in command.params for word in (*option.opts, *option.secondary_opts)]
     return {path: sorted(words)}
@@ -40,13 +40,13 @@ def settings() -> dict[str, str]:
     given = [
         field.metadata[KEY] for field in NodeConfig.__dataclass_fields__.values() if KEY in field.metadata
     ]
-    return {one.flag: one.envvar for one in given}
+    return {entry.flag: entry.envvar for entry in given}
 
 
 def modules(package: str = "spegel_gossip") -> list[str]:
-    """Every module of the product that is no program."""
+    """The names of all modules in a package, except `__main__`."""
     found = pkgutil.walk_packages(importlib.import_module(package).__path__, package + ".")
-    return [one.name for one in found if not one.name.endswith("__main__")]
+    return [entry.name for entry in found if not entry.name.endswith("__main__")]
 
 
 def metrics() -> dict[str, list[str]]:
@@ -55,18 +55,18 @@ def metrics() -> dict[str, list[str]]:
     for path in root.rglob("*.py"):
         if "import prometheus_client" in (text := path.read_text()) or "from prometheus_client" in text:
             importlib.import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
-    known = {id(one): one for one in REGISTRY._names_to_collectors.values()}
-    own = [one for one in known.values() if getattr(one, "_name", "").startswith("spegel_gossip")]
-    return {one._name: sorted(one._labelnames) for one in own}
+    known = {id(entry): entry for entry in REGISTRY._names_to_collectors.values()}
+    own = [entry for entry in known.values() if getattr(entry, "_name", "").startswith("spegel_gossip")]
+    return {entry._name: sorted(entry._labelnames) for entry in own}
 
 
 def json_keys() -> dict[str, list[str]]:
-    """The keys of each document that `--json` prints and `/api` answers with."""
+    """The keys of each document that `--json` prints and `/api` returns."""
     shapes = importlib.import_module("spegel_gossip.diagnostics.admin.shapes")
     return {
-        name: sorted(one.__annotations__)
-        for name, one in vars(shapes).items()
-        if isinstance(one, type) and one.__module__ == shapes.__name__
+        name: sorted(entry.__annotations__)
+        for name, entry in vars(shapes).items()
+        if isinstance(entry, type) and entry.__module__ == shapes.__name__
     }
 
 
@@ -93,7 +93,7 @@ def chart_values(values: object = None, path: str = "") -> list[str]:
         values = yaml.safe_load(VALUES.read_text())
     if not isinstance(values, dict) or not values:
         return [path]
-    return [leaf for key, one in values.items() for leaf in chart_values(one, f"{path}.{key}".strip("."))]
+    return [leaf for key, entry in values.items() for leaf in chart_values(entry, f"{path}.{key}".strip("."))]
 
 
 def everything() -> dict[str, object]:

@@ -16,11 +16,11 @@ DOCS = (Path(__file__).parents[2] / "docs" / "cli.md").read_text()
 
 
 def commands(group: click.Group = cli, path: str = "") -> dict[str, click.Command]:
-    """Every command by the words that call it."""
+    """Return all commands by their full name, such as `hosts write`."""
     context = click.Context(group)
     found = {f"{path}{name}": group.get_command(context, name) for name in group.list_commands(context)}
-    for name, one in [*found.items()]:
-        if isinstance(one, click.Group):
+    for name, command in [*found.items()]:
+        if isinstance(command, click.Group):
             found |= commands(found.pop(name), f"{name} ")
     return found
 
@@ -29,12 +29,12 @@ COMMANDS = commands()
 
 
 def options_of(name: str) -> list[click.Option]:
-    return [one for one in COMMANDS[name].params if isinstance(one, click.Option)]
+    return [parameter for parameter in COMMANDS[name].params if isinstance(parameter, click.Option)]
 
 
 def synopsis(name: str) -> str:
-    arguments = [one for one in COMMANDS[name].params if isinstance(one, click.Argument)]
-    words = [(one.metavar or one.name.upper(), one.required) for one in arguments]
+    arguments = [parameter for parameter in COMMANDS[name].params if isinstance(parameter, click.Argument)]
+    words = [(parameter.metavar or parameter.name.upper(), parameter.required) for parameter in arguments]
     return " ".join([name, *(word if required else f"[{word}]" for word, required in words)])
 
 
@@ -59,12 +59,15 @@ def test_every_flag_is_documented_with_its_metavar_and_default(name: str) -> Non
             assert any(f"`{option.default}`" in row for row in rows)
 
 
-def test_the_flags_in_the_text_are_those_of_the_code():
+def test_documented_flags_match_the_code():
     """The settings of `run` are rows of docs/configuration.md, and the demo has a page of its own."""
     known = {
-        flag for name in COMMANDS for one in options_of(name) for flag in (*one.opts, *one.secondary_opts)
+        flag
+        for name in COMMANDS
+        for parameter in options_of(name)
+        for flag in (*parameter.opts, *parameter.secondary_opts)
     }
-    own = {one.opts[0] for name in set(COMMANDS) - {"run", "demo"} for one in options_of(name)}
+    own = {parameter.opts[0] for name in set(COMMANDS) - {"run", "demo"} for parameter in options_of(name)}
     named = set(re.findall(r"`(--[a-z-]+)", DOCS))
 
     assert named <= known
@@ -73,13 +76,17 @@ def test_the_flags_in_the_text_are_those_of_the_code():
 
 @pytest.mark.parametrize(
     "shape",
-    [one for one in vars(shapes).values() if isinstance(one, type) and one.__module__ == shapes.__name__],
+    [
+        shape
+        for shape in vars(shapes).values()
+        if isinstance(shape, type) and shape.__module__ == shapes.__name__
+    ],
 )
 def test_every_key_of_the_json_is_documented(shape):
     assert [key for key in shape.__annotations__ if f"`{key}`" not in DOCS] == []
 
 
-def test_the_numbers_in_the_text_are_those_of_the_code() -> None:
+def test_documented_numbers_match_the_code() -> None:
     config = ClientConfig()
 
     assert (config.attempts, config.blobs_at_once, config.max_retry_after) == (5, 3, 60.0)

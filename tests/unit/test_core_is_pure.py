@@ -43,7 +43,7 @@ def imports_of(path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("part", CORE)
-def test_core_computes_and_nothing_else(part: str) -> None:
+def test_the_core_imports_no_io_modules(part: str) -> None:
     for path in modules(part):
         tops = {name.split(".")[0] for name in imports_of(path)} - {"spegel_gossip", "msgpack"}
         assert tops <= sys.stdlib_module_names, f"{path}: third-party import {tops}"
@@ -51,7 +51,7 @@ def test_core_computes_and_nothing_else(part: str) -> None:
 
 
 @pytest.mark.parametrize("part", CORE)
-def test_core_takes_chance_as_an_argument(part: str) -> None:
+def test_the_core_takes_randomness_as_an_argument(part: str) -> None:
     for path in modules(part):
         for node in ast.walk(ast.parse(path.read_text())):
             if not (isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name)):
@@ -61,9 +61,9 @@ def test_core_takes_chance_as_an_argument(part: str) -> None:
 
 
 @pytest.mark.parametrize("part", PORTS)
-def test_ports_do_no_io(part: str) -> None:
+def test_interfaces_do_no_io(part: str) -> None:
     for path in modules(part):
-        # The type checker alone reads typing_extensions.
+        # typing_extensions is imported only during type checking.
         tops = {name.split(".")[0] for name in imports_of(path)} - {"spegel_gossip", "typing_extensions"}
         assert tops <= sys.stdlib_module_names, f"{path}: third-party import {tops}"
         assert not tops & IMPURE, f"{path}: {tops & IMPURE}"

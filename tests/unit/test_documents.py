@@ -1,4 +1,4 @@
-"""No link leads nowhere: between documents, to their headings, and from the code."""
+"""Checks the links between documents, to their headings, and from the code to documents."""
 
 import re
 from pathlib import Path
@@ -32,12 +32,12 @@ def test_each_link_leads_to_a_file_and_a_heading(page):
     assert astray == []
 
 
-def test_each_document_that_a_file_names_is_there():
+def test_every_referenced_document_exists():
     files = [
-        one
+        entry
         for folder in ("benchmarks", "deploy", "scripts", "spegel_gossip", "tests", ".github")
-        for one in (ROOT / folder).rglob("*")
-        if one.is_file() and "__pycache__" not in one.parts
+        for entry in (ROOT / folder).rglob("*")
+        if entry.is_file() and "__pycache__" not in entry.parts
     ]
     named = {
         found
@@ -56,7 +56,7 @@ def test_each_document_that_a_file_names_is_there():
 
 def test_architecture_names_every_package_and_only_existing_files():
     page = (ROOT / "docs" / "architecture.md").read_text()
-    packages = [one.parent.name for one in (ROOT / "spegel_gossip").glob("*/__init__.py")]
+    packages = [entry.parent.name for entry in (ROOT / "spegel_gossip").glob("*/__init__.py")]
     assert [name for name in packages if f"`{name}/`" not in page] == []
     files = re.findall(r"`(?!tests/)((?:[a-z_]+/)+[a-z_]+\.py)`", page)
     assert [name for name in files if not (ROOT / "spegel_gossip" / name).exists()] == []

@@ -4,12 +4,12 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.cli.run import run
-from spegel_gossip.cli.settings import load_settings, shown
+from spegel_gossip.cli.settings import format_default, load_settings
 from spegel_gossip.config import SETTINGS, default_of
 from spegel_gossip.config.setting import Setting
 
 DOCS = Path(__file__).parents[2] / "docs" / "configuration.md"
-# Given, each of these is another value than the default.
+# A non-default value for each setting.
 EXAMPLES = {
     "node_name": "node-a",
     "advertise_address": "10.0.0.1",
@@ -61,12 +61,12 @@ def documented_row(setting: Setting, default: object) -> str:
     metavar = f" {setting.metavar}" if setting.metavar else ""
     many = ", repeated" if setting.is_many else ""
     given = f"`{flag}{metavar}`{many}".replace("|", "\\|")
-    default_text = setting.default_text or f"`{shown(default)}`"
+    default_text = setting.default_text or f"`{format_default(default)}`"
     return f"| {given}<br>`{setting.envvar}` | {default_text} | {setting.help} |"
 
 
 @pytest.mark.parametrize("name", sorted(SETTINGS))
-def test_a_setting_is_documented_as_it_is(name: str) -> None:
+def test_the_documented_row_matches_the_setting(name: str) -> None:
     assert documented_row(SETTINGS[name], default_of(name)) in DOCS.read_text().splitlines()
 
 
@@ -76,7 +76,7 @@ def test_the_documentation_names_no_variable_that_is_not_read() -> None:
     assert named == {setting.envvar for setting in SETTINGS.values()} | {"SPEGEL_GOSSIP_CONFIG"}
 
 
-def test_run_has_the_flags_of_the_settings_and_config_and_no_other() -> None:
+def test_run_has_exactly_the_setting_flags_and_config() -> None:
     flags = {option for parameter in run.params for option in (*parameter.opts, *parameter.secondary_opts)}
     expected = {f"--{setting.flag}" for setting in SETTINGS.values()} | {"--config"}
     negative = {f"--no-{setting.flag}" for setting in SETTINGS.values() if setting.has_negative}
@@ -105,7 +105,7 @@ def test_a_flag_a_variable_and_a_key_mean_the_same(name: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("name", sorted(set(SETTINGS) - set(EXAMPLES)))
-def test_a_switch_and_its_variable_and_its_key_mean_the_same(name: str, tmp_path: Path) -> None:
+def test_a_boolean_flag_variable_and_key_are_equivalent(name: str, tmp_path: Path) -> None:
     setting = SETTINGS[name]
     file = tmp_path / "node.toml"
     file.write_text(f"{setting.flag} = true\n")

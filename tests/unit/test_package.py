@@ -1,4 +1,4 @@
-"""What the package demands of an environment that has others in it."""
+"""Checks the package's version and the runtime versions that it requires."""
 
 import re
 from pathlib import Path
@@ -22,7 +22,7 @@ def test_the_containerd_stubs_load_beside_older_runtimes() -> None:
 
 
 def test_chart_and_changelog_name_this_release() -> None:
-    """`members` tells the nodes of two releases apart by it."""
+    """`members` uses the version to distinguish nodes of different releases."""
     root = Path(__file__).resolve().parents[2]
     chart = (root / "deploy/chart/Chart.yaml").read_text()
     latest = re.search(r"^## (\d\S*)", (root / "CHANGELOG.md").read_text(), re.MULTILINE)

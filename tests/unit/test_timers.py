@@ -3,7 +3,7 @@ from __future__ import annotations
 from spegel_gossip.util.backoff import Timers
 
 
-def test_deadlines_come_due_earliest_first_and_once() -> None:
+def test_deadlines_expire_once_and_in_order() -> None:
     timers = Timers()
     timers.set("b", 2.0)
     timers.set("a", 1.0)
@@ -26,7 +26,7 @@ def test_setting_again_moves_a_deadline_and_clearing_forgets_it() -> None:
     assert timers.next_at() is None
 
 
-def test_an_earlier_deadline_is_not_put_off() -> None:
+def test_an_earlier_deadline_is_not_postponed() -> None:
     timers = Timers()
     timers.set_earlier("a", 3.0)
     timers.set_earlier("a", 5.0)

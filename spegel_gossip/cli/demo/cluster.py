@@ -51,17 +51,17 @@ MAX_NETWORKS_TRIED: Final = 32
 
 _NETWORKS: Final = 250
 
-ASK_TIMEOUT: Final = 5.0
+REQUEST_TIMEOUT: Final = 5.0
 """Timeout in seconds of a request to a local node."""
 
-END_TIMEOUT: Final = 20.0
+EXIT_TIMEOUT: Final = 20.0
 """Seconds to wait for a process to exit, which can take over five seconds on a busy machine."""
 
 MAX_SOCKET_PATH: Final = 100
 """Maximum length of a Unix socket path, below the kernel's limit of 107 bytes."""
 
 # prctl(PR_SET_PDEATHSIG) kills the nodes even if the demo itself gets SIGKILL.
-_BOOT: Final = """\
+_NODE_PROGRAM: Final = """\
 import ctypes, signal
 ctypes.CDLL(None).prctl(1, int(signal.SIGKILL))
 from spegel_gossip.cli.main import main
@@ -95,11 +95,11 @@ class DemoNode:
     def layout(self) -> Path:
         return self.folder / "layout"
 
-    async def ask(self, route: str, **query: str) -> Any:  # noqa: ANN401 - JSON
+    async def query(self, route: str, **params: str) -> Any:  # noqa: ANN401 - JSON
         """Query the node's admin socket. Return None if the node is not running."""
-        ask = partial(admin_get, self.folder / "admin.sock", route, query, timeout=ASK_TIMEOUT)
+        request = partial(admin_get, self.folder / "admin.sock", route, params, timeout=REQUEST_TIMEOUT)
         try:
-            return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
+            return await trio.to_thread.run_sync(request, abandon_on_cancel=True)
         except AdminError:
             return None
 
@@ -138,8 +138,10 @@ class Cluster:
         self._key.touch(mode=0o600)
         self._key.write_text(f"{new_key()}\n")
 
-    def living(self) -> list[DemoNode]:
-        return [one for one in self.nodes.values() if one.process is not None and one.process.poll() is None]
+    def running_nodes(self) -> list[DemoNode]:
+        return [
+            node for node in self.nodes.values() if node.process is not None and node.process.poll() is None
+        ]
 
     def start(self, node: DemoNode, seeds: Sequence[DemoNode] = ()) -> None:
         """Start a node. Call from the main thread: the process is killed when the calling thread exits."""
@@ -155,7 +157,7 @@ class Cluster:
         with node.folder.with_suffix(".log").open("ab") as log:
             # A new session keeps Ctrl-C from reaching the node directly.
             node.process = subprocess.Popen(  # noqa: S603 - our own program
-                [sys.executable, "-c", _BOOT, *arguments],
+                [sys.executable, "-c", _NODE_PROGRAM, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -172,7 +174,7 @@ class Cluster:
             raise ValueError(f"{node.name} was never started")
         node.process.send_signal(number)
         try:
-            return await trio.to_thread.run_sync(node.process.wait, END_TIMEOUT, abandon_on_cancel=True)
+            return await trio.to_thread.run_sync(node.process.wait, EXIT_TIMEOUT, abandon_on_cancel=True)
         except subprocess.TimeoutExpired as exc:
             raise DemoError(f"{node.name} did not exit") from exc
 
@@ -182,11 +184,11 @@ class Cluster:
         for process in running:
             process.kill()
         for process in running:
-            process.wait(END_TIMEOUT)
+            process.wait(EXIT_TIMEOUT)
 
 
 def _read_metrics(address: Address) -> Counter[tuple[str, str]]:
-    connection = http.client.HTTPConnection(address.host, address.port, timeout=ASK_TIMEOUT)
+    connection = http.client.HTTPConnection(address.host, address.port, timeout=REQUEST_TIMEOUT)
     try:
         connection.request("GET", "/metrics")
         text = connection.getresponse().read().decode()

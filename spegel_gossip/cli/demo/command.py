@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.output import say
+from spegel_gossip.cli.output import print_line
 
 
 @click.command("demo")
@@ -52,18 +52,18 @@ def demo(nodes: int, size: int, seed: int, keep: bool, picture: Path | None) -> 
 
     from spegel_gossip.cli.demo.run import run_demo
     from spegel_gossip.cli.demo.scenario import CheckError
-    from spegel_gossip.cli.run import run_to_end
+    from spegel_gossip.cli.run import run_interruptible
 
     console = Console(highlight=False)
     try:
-        run_to_end(
+        run_interruptible(
             lambda: run_demo(console, nodes=nodes, size=size, seed=seed, keep=keep, picture=picture),
-            last_words=lambda: "interrupted: all processes stopped and files removed",
+            interrupt_message=lambda: "interrupted: all processes stopped and files removed",
         )
     except CheckError as failure:
-        say(err=True)
-        say(f"Check failed: {failure.step}", err=True)
-        say(f"  expected: {failure.expected}", err=True)
-        say(f"  seen:     {failure.seen}", err=True)
-        say(f"  logs:     {failure.logs}", err=True)
+        print_line(err=True)
+        print_line(f"Check failed: {failure.step}", err=True)
+        print_line(f"  expected: {failure.expected}", err=True)
+        print_line(f"  seen:     {failure.seen}", err=True)
+        print_line(f"  logs:     {failure.logs}", err=True)
         raise click.exceptions.Exit(1) from failure

@@ -41,14 +41,14 @@ class DemoImage:
         return (self.config, *self.layers)
 
     @property
-    def everything(self) -> tuple[Descriptor, ...]:
+    def descriptors(self) -> tuple[Descriptor, ...]:
         """The descriptors of the image's manifest, config and layers."""
         return (self.manifest, *self.blobs)
 
     @property
     def size(self) -> int:
         """Total size in bytes."""
-        return sum(blob.size for blob in self.everything)
+        return sum(blob.size for blob in self.descriptors)
 
 
 async def make_image(root: Path, name: TagName, size: int, rng: random.Random) -> DemoImage:
@@ -87,12 +87,12 @@ async def make_image(root: Path, name: TagName, size: int, rng: random.Random) -
     return DemoImage(name, manifest, config, tuple(layers))
 
 
-def wrong_blobs(layout: Path, blobs: Sequence[Descriptor]) -> list[str]:
+def invalid_blobs(layout: Path, blobs: Sequence[Descriptor]) -> list[str]:
     """Return the digests of the blobs that are missing or corrupt in a layout."""
-    return [str(blob.digest) for blob in blobs if not _is_right(layout, blob.digest)]
+    return [str(blob.digest) for blob in blobs if not _is_valid(layout, blob.digest)]
 
 
-def _is_right(layout: Path, digest: Digest) -> bool:
+def _is_valid(layout: Path, digest: Digest) -> bool:
     try:
         with (layout / "blobs" / digest.algorithm / digest.hex).open("rb") as file:
             return hashlib.file_digest(file, digest.algorithm).hexdigest() == digest.hex

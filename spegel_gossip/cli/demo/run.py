@@ -58,30 +58,32 @@ async def run_demo(
 async def _run_scenario(
     console: Console, cluster: Cluster, rng: random.Random, size: int, file: Path | None
 ) -> None:
-    picture = DemoState()
+    demo = DemoState()
     write = (lambda _: None) if console.is_terminal else (lambda line: console.print(Text(line)))
-    scenario = Scenario(cluster, picture, StepRunner(picture, write, cluster.folder), rng, size)
+    scenario = Scenario(cluster, demo, StepRunner(demo, write, cluster.folder), rng, size)
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(run_watch, cluster, picture)
+            nursery.start_soon(run_watch, cluster, demo)
             if file is not None:
-                nursery.start_soon(save_busiest_frame, picture, file)
+                nursery.start_soon(save_busiest_frame, demo, file)
             if console.is_terminal:
-                nursery.start_soon(run_screen, picture, console)
+                nursery.start_soon(run_screen, demo, console)
             await scenario.run()
             nursery.cancel_scope.cancel()
     finally:
         # The live view has been cleared, so print the steps permanently.
         now = trio.current_time()
         if console.is_terminal:
-            console.print(draw_steps(picture.steps, now, with_all_checks=True), width=VIEW_WIDTH)
-    checks = sum(len(step.checks) for step in picture.steps)
-    all_held = f"All {checks} checks passed in {picture.seconds(now):.1f} s."
-    console.print("", _sums(picture), "", Text(" ".join([*scenario.findings, all_held]), "green"), sep="\n")
+            console.print(draw_steps(demo.steps, now, with_all_checks=True), width=VIEW_WIDTH)
+    checks = sum(len(step.checks) for step in demo.steps)
+    verdict = f"All {checks} checks passed in {demo.seconds(now):.1f} s."
+    console.print(
+        "", _summary_table(demo), "", Text(" ".join([*scenario.findings, verdict]), "green"), sep="\n"
+    )
 
 
 async def _keep_up(console: Console, cluster: Cluster) -> None:
-    node, *_, last = cluster.living()
+    node, *_, last = cluster.running_nodes()
     image = f"{cluster.registry.addresses.registry}/{REPOSITORY}:{TAG}"
     console.print(
         f"""
@@ -104,11 +106,11 @@ Every node has its log and its layout there; Ctrl-C here removes it all.""",
         await anext(signals)
 
 
-def _sums(picture: DemoState) -> Table:
+def _summary_table(demo: DemoState) -> Table:
     """Return a table of how many bytes each node pulled from the registry and from other nodes."""
     table = Table(box=None, pad_edge=False, header_style="bold", show_footer=True, footer_style="bold")
-    pulls = [node for node in picture.nodes.values() if node.pull_seconds]
-    registry, peers = picture.moved()
+    pulls = [node for node in demo.nodes.values() if node.pull_seconds]
+    registry, peers = demo.moved()
     table.add_column("pull", f"{len(pulls)} pulls")
     table.add_column("from the registry", megabytes(registry), justify="right")
     table.add_column("from other nodes", megabytes(peers), justify="right")
@@ -116,10 +118,12 @@ def _sums(picture: DemoState) -> Table:
     table.add_column("sources", f"{peers / (registry + peers):.0%} never left the cluster")
     for node in pulls:
         sources = node.by_source
-        brought = sources[REGISTRY] if sources[REGISTRY] > MAX_MANIFEST_SHOWN else 0
-        senders = [REGISTRY] * bool(brought) + by_number(set(sources) - {REGISTRY, PEERS})
+        from_registry = sources[REGISTRY] if sources[REGISTRY] > MAX_MANIFEST_SHOWN else 0
+        senders = [REGISTRY] * bool(from_registry) + by_number(set(sources) - {REGISTRY, PEERS})
         others = megabytes(sources.total() - sources[REGISTRY])
-        table.add_row(node.name, megabytes(brought), others, f"{node.pull_seconds:.2f} s", ", ".join(senders))
+        table.add_row(
+            node.name, megabytes(from_registry), others, f"{node.pull_seconds:.2f} s", ", ".join(senders)
+        )
     return table
 
 
@@ -134,7 +138,7 @@ def _folder(*, needed: int) -> Iterator[Path]:
     lock = _locked(folder)
     keeps_logs = False
     try:
-        _clear_after_killed(folder.parent)
+        _remove_stale_folders(folder.parent)
         free = shutil.disk_usage(folder).free
         if free < needed:
             raise DemoError(
@@ -166,7 +170,7 @@ def _locked(folder: Path) -> int:
     return lock
 
 
-def _clear_after_killed(parent: Path) -> None:
+def _remove_stale_folders(parent: Path) -> None:
     """Remove the temporary directories left behind by demos that were killed.
 
     A directory that contains only logs is not removed, because a failed demo kept it on purpose.

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError, DemoNode
-from spegel_gossip.cli.demo.image import DemoImage, make_image, wrong_blobs
+from spegel_gossip.cli.demo.image import DemoImage, invalid_blobs, make_image
 from spegel_gossip.cli.demo.state import PEERS, DemoState, NodeState, Step, StepState, by_number, megabytes
 from spegel_gossip.errors import SpegelGossipError, unwrap_expected_errors
 from spegel_gossip.oci.reference import Reference, TagName
@@ -58,9 +58,9 @@ class CheckError(DemoError):
 class StepRunner:
     """Runs steps and records their checks. A failed check ends the scenario."""
 
-    def __init__(self, picture: DemoState, write: Callable[[str], None], logs: Path) -> None:
+    def __init__(self, demo: DemoState, write: Callable[[str], None], logs: Path) -> None:
         """Create a runner that prints lines with `write`. Failure messages refer to the directory `logs`."""
-        self._picture = picture
+        self._demo = demo
         self._write = write
         self._logs = logs
         self._step = Step("")
@@ -72,10 +72,10 @@ class StepRunner:
         Raises:
             CheckError: a check or a pull failed, or the step timed out.
         """
-        step = self._step = self._picture.steps[number]
-        step.begun_at = trio.current_time()
+        step = self._step = self._demo.steps[number]
+        step.started_at = trio.current_time()
         step.state = StepState.RUNNING
-        self._print(f"{number + 1}/{len(self._picture.steps)} {step.title}")
+        self._print(f"{number + 1}/{len(self._demo.steps)} {step.title}")
         try:
             # If several pulls fail, report the first.
             with trio.fail_after(limit), unwrap_expected_errors():
@@ -91,33 +91,33 @@ class StepRunner:
         finally:
             if step.state is StepState.RUNNING:
                 step.state = StepState.FAILED
-            step.seconds = trio.current_time() - step.begun_at
+            step.seconds = trio.current_time() - step.started_at
         self._print(f"    done in {step.seconds:.1f} s")
 
-    def check(self, words: str, *, expected: object, seen: object) -> None:
+    def check(self, description: str, *, expected: object, seen: object) -> None:
         """Check that `seen` equals `expected`, and record the check as passed."""
         if seen != expected:
-            raise self._failure(f"{words}: {expected}", str(seen))
-        self._step.checks.append(words)
-        self._print(f"    ok: {words}")
+            raise self._failure(f"{description}: {expected}", str(seen))
+        self._step.checks.append(description)
+        self._print(f"    ok: {description}")
 
     async def check_soon(
-        self, words: str, look: Callable[[], Awaitable[object]], *, expected: object, within: float
+        self, description: str, poll: Callable[[], Awaitable[object]], *, expected: object, within: float
     ) -> None:
-        """Poll `look` until it returns `expected`, and fail after `within` seconds."""
-        begun_at = trio.current_time()
+        """Poll `poll` until it returns `expected`, and fail after `within` seconds."""
+        started_at = trio.current_time()
         seen: object = None
-        while seen != expected and trio.current_time() < begun_at + within:
-            with trio.move_on_at(begun_at + within):
-                seen = await look()
+        while seen != expected and trio.current_time() < started_at + within:
+            with trio.move_on_at(started_at + within):
+                seen = await poll()
                 if seen != expected:
                     await trio.sleep(CHECK_INTERVAL)
-        seconds = trio.current_time() - begun_at
+        seconds = trio.current_time() - started_at
         after = f", after {seconds:.1f} s" if seconds >= CHECK_INTERVAL else ""
-        self.check(words + after, expected=expected, seen=seen)
+        self.check(description + after, expected=expected, seen=seen)
 
     def _print(self, text: str) -> None:
-        self._write(f"{self._picture.seconds(trio.current_time()):6.1f}  {text}")
+        self._write(f"{self._demo.seconds(trio.current_time()):6.1f}  {text}")
 
     def _failure(self, expected: str, seen: str) -> CheckError:
         return CheckError(self._step.title, expected, seen, self._logs)
@@ -127,10 +127,10 @@ class Scenario:
     """Runs the demo's steps: form a cluster, pull an image, kill a node, stop the registry, add a node."""
 
     def __init__(
-        self, cluster: Cluster, picture: DemoState, runner: StepRunner, rng: random.Random, size: int
+        self, cluster: Cluster, demo: DemoState, runner: StepRunner, rng: random.Random, size: int
     ) -> None:
         self._cluster = cluster
-        self._picture = picture
+        self._demo = demo
         self._runner = runner
         self._rng = rng
         self._size = size
@@ -140,7 +140,7 @@ class Scenario:
         """Sentences for the final summary."""
 
         count, newcomer = len(self._initial_nodes), self._newcomer.name
-        picture.steps = [
+        demo.steps = [
             Step(f"{count} nodes form a cluster; a registry has an image"),
             Step(f"all {count} pull it in the same second: the registry sends it once"),
             Step("the node that fetched the most is killed, and the cluster drops it"),
@@ -156,23 +156,23 @@ class Scenario:
             await self._pull_all_at_once(image)
         victim = max(self._initial_nodes, key=lambda node: self._sources(node)[REGISTRY])
         # The victim is known only after the pulls.
-        self._picture.steps[
+        self._demo.steps[
             2
         ].title = f"{victim.name}, which fetched the most, is killed, and the cluster drops it"
         rest = [node for node in self._initial_nodes if node is not victim]
         async with runner.step(2, DETECTION_TIMEOUT + ADVERTISE_TIMEOUT):
-            begun_at = trio.current_time()
+            started_at = trio.current_time()
             await self._cluster.stop(victim, signal.SIGKILL)
-            self._picture.nodes[victim.name].is_killed = True
-            await self._all_see(rest, within=DETECTION_TIMEOUT)
-            await self._is_held_by(rest, image)
-            seconds = trio.current_time() - begun_at
+            self._demo.nodes[victim.name].is_killed = True
+            await self._check_members(rest, within=DETECTION_TIMEOUT)
+            await self._check_holders(rest, image)
+            seconds = trio.current_time() - started_at
             self.findings.append(f"All nodes dropped the killed node within {seconds:.1f} s.")
         async with runner.step(3, START_TIMEOUT):
             runner.check(
                 "the registry exited", expected=0, seen=await self._cluster.stop(registry, signal.SIGTERM)
             )
-            self._picture.registry_state = "stopped"
+            self._demo.registry_state = "stopped"
         async with runner.step(4, START_TIMEOUT + self._pull_timeout):
             await self._join_and_pull(image, victim, rest)
 
@@ -182,21 +182,21 @@ class Scenario:
             self._start(node, [other for other in self._initial_nodes if other is not node][:2])
         registry.folder.mkdir()
         tag = TagName.make(str(registry.addresses.registry), REPOSITORY, TAG)
-        self._picture.image = image = await make_image(registry.layout, tag, self._size, self._rng)
+        self._demo.image = image = await make_image(registry.layout, tag, self._size, self._rng)
         self._cluster.start(registry)
 
         async def count_blobs() -> object:
-            status = await registry.ask("/status")
+            status = await registry.query("/status")
             return None if status is None else status["store"]["blobs"]
 
         await self._runner.check_soon(
             f"{len(image.layers)} layers, {megabytes(image.size)}, are at the registry",
             count_blobs,
-            expected=len(image.everything),
+            expected=len(image.descriptors),
             within=START_TIMEOUT,
         )
-        self._picture.registry_state = "serves"
-        await self._all_see(self._initial_nodes)
+        self._demo.registry_state = "serves"
+        await self._check_members(self._initial_nodes)
         return image
 
     async def _pull_all_at_once(self, image: DemoImage) -> None:
@@ -218,103 +218,107 @@ class Scenario:
             expected=True,
             seen=0 <= again <= len(image.blobs) // 2,
         )
-        from_registry, from_peers = self._picture.moved()
+        from_registry, from_peers = self._demo.moved()
         runner.check("the nodes' byte counts match the registry's", expected=sent, seen=from_registry)
         runner.check(
             f"{megabytes(from_peers)} went from node to node",
             expected=image.size * len(initial_nodes) - sent,
             seen=from_peers,
         )
-        await self._is_whole_at(initial_nodes, image)
-        await self._is_held_by(initial_nodes, image)
+        await self._check_digests(initial_nodes, image)
+        await self._check_holders(initial_nodes, image)
         self.findings.append(f"The registry sent {for_all} that pulled in the same second, {how_often}.")
 
     async def _join_and_pull(self, image: DemoImage, victim: DemoNode, rest: Sequence[DemoNode]) -> None:
         newcomer = self._newcomer
         # Include the dead node in the seeds, as a static configuration would.
         self._start(newcomer, [victim, rest[0]])
-        await self._all_see([*rest, newcomer])
+        await self._check_members([*rest, newcomer])
         await self._pull(newcomer, image)
         sources = self._sources(newcomer)
+        senders = [name for name in sources if name != PEERS]
         self._runner.check(
-            f"all {megabytes(image.size)} came from {_some([name for name in sources if name != PEERS])}",
+            f"all {megabytes(image.size)} came from {_abbreviate(senders)}",
             expected=(0, image.size),
             seen=(sources[REGISTRY], sources.total()),
         )
         self._runner.check(
             f"no bytes came from the killed {victim.name}", expected=0, seen=sources[victim.name]
         )
-        await self._is_whole_at([newcomer], image)
+        await self._check_digests([newcomer], image)
 
     def _start(self, node: DemoNode, seeds: Sequence[DemoNode]) -> None:
         names = {
             str(self._cluster.registry.addresses.registry): REGISTRY,
             str(node.addresses.registry): PEERS,
         }
-        self._picture.nodes[node.name] = NodeState(node.name, names=names)
+        self._demo.nodes[node.name] = NodeState(node.name, names=names)
         self._cluster.start(node, seeds)
 
     async def _pull(self, node: DemoNode, image: DemoImage) -> None:
-        shown = self._picture.nodes[node.name]
-        shown.is_pulling, shown.pull_begun_at = True, trio.current_time()
+        shown = self._demo.nodes[node.name]
+        shown.is_pulling, shown.pull_started_at = True, trio.current_time()
         try:
             await node.pull(Reference.parse(str(image.name)), shown)
         finally:
             shown.is_pulling = False
-        shown.pull_seconds = trio.current_time() - shown.pull_begun_at
+        shown.pull_seconds = trio.current_time() - shown.pull_started_at
 
     def _sources(self, node: DemoNode) -> Counter[str]:
-        return self._picture.nodes[node.name].by_source
+        return self._demo.nodes[node.name].by_source
 
-    async def _all_see(self, nodes: Sequence[DemoNode], *, within: float = START_TIMEOUT) -> None:
+    async def _check_members(self, nodes: Sequence[DemoNode], *, within: float = START_TIMEOUT) -> None:
         """Check that each of `nodes` lists exactly these nodes as live members and on its hash ring."""
 
-        async def look() -> object:
+        async def poll() -> object:
             return {node.name: await _seen_by(node) for node in nodes}
 
         names = sorted(node.name for node in nodes)
         await self._runner.check_soon(
             f"all {len(nodes)} nodes see the same {len(nodes)} live members",
-            look,
+            poll,
             expected={node.name: (names, names) for node in nodes},
             within=within,
         )
 
-    async def _is_held_by(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
+    async def _check_holders(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
         """Check that looking up each blob of the image, on a random node, returns exactly `nodes`."""
 
-        async def look() -> object:
-            asked = self._rng.choice(self._cluster.living())
-            answers = [await asked.ask("/holders", key=str(blob.digest)) for blob in image.everything]
-            return [answer and sorted(holder["name"] for holder in answer["holders"]) for answer in answers]
+        async def poll() -> object:
+            queried = self._rng.choice(self._cluster.running_nodes())
+            responses = [await queried.query("/holders", key=str(blob.digest)) for blob in image.descriptors]
+            return [
+                response and sorted(holder["name"] for holder in response["holders"])
+                for response in responses
+            ]
 
         names = sorted(node.name for node in nodes)
         await self._runner.check_soon(
-            f"a lookup of each blob finds exactly {_some(names)}",
-            look,
-            expected=[names] * len(image.everything),
+            f"a lookup of each blob finds exactly {_abbreviate(names)}",
+            poll,
+            expected=[names] * len(image.descriptors),
             within=ADVERTISE_TIMEOUT,
         )
 
-    async def _is_whole_at(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
+    async def _check_digests(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
         """Check that each of `nodes` has every blob of the image on disk, with the correct digest."""
-        check = [partial(wrong_blobs, node.layout, image.everything) for node in nodes]
+        check = [partial(invalid_blobs, node.layout, image.descriptors) for node in nodes]
         self._runner.check(
-            f"all digests verified on {_some([node.name for node in nodes])}",
+            f"all digests verified on {_abbreviate([node.name for node in nodes])}",
             expected=[[]] * len(nodes),
-            seen=[await trio.to_thread.run_sync(one) for one in check],
+            seen=[await trio.to_thread.run_sync(verify) for verify in check],
         )
 
 
 async def _seen_by(node: DemoNode) -> object:
-    members, ring = await node.ask("/members"), await node.ask("/ring")
+    members, ring = await node.query("/members"), await node.query("/ring")
     if members is None or ring is None:
         return "no response"
     alive = sorted(member["name"] for member in members["members"] if member["state"] == "alive")
     return alive, sorted(member["name"] for member in ring["members"])
 
 
-def _some(names: Sequence[str]) -> str:
+def _abbreviate(names: Sequence[str]) -> str:
     if len(names) > MAX_NAMES:
         return f"{len(names)} nodes"
     *most, last = by_number(names)

@@ -51,7 +51,7 @@ class StepState(Enum):
 class Step:
     title: str
     state: StepState = StepState.PENDING
-    begun_at: float = 0.0
+    started_at: float = 0.0
     seconds: float = 0.0
     checks: list[str] = field(default_factory=list)
     """Descriptions of the checks that passed."""
@@ -61,8 +61,8 @@ class Step:
 class BlobState:
     """One blob's progress on one node."""
 
-    here: int = 0
-    is_whole: bool = False
+    received: int = 0
+    is_complete: bool = False
     by_source: Counter[str] = field(default_factory=Counter)
 
     @property
@@ -85,7 +85,7 @@ class NodeState:
 
     is_killed: bool = False
     is_pulling: bool = False
-    pull_begun_at: float = 0.0
+    pull_started_at: float = 0.0
     pull_seconds: float = 0.0
     """The pull's duration, or 0 until it finishes."""
 
@@ -112,14 +112,14 @@ class NodeState:
         # Reduce "NODE through ADDRESS" to the node's name.
         name = source.partition(" ")[0]
         blob = self.blob(str(digest))
-        blob.here += count
+        blob.received += count
         blob.by_source[self.names.get(name, name)] += count
 
     def restart(self, digest: Digest) -> None:
-        self.blob(str(digest)).here = 0
+        self.blob(str(digest)).received = 0
 
     def end(self, blob: Descriptor, role: Role, outcome: Outcome) -> None:  # noqa: ARG002 - required by the protocol
-        self.blob(str(blob.digest)).is_whole = True
+        self.blob(str(blob.digest)).is_complete = True
 
     def wait(self, reason: str, delay: float) -> None:
         """Do nothing: the demo does not display retries."""
@@ -135,7 +135,7 @@ class DemoState:
     steps: Sequence[Step] = ()
     nodes: dict[str, NodeState] = field(default_factory=dict)
     image: DemoImage | None = None
-    living: int = 0
+    running_nodes: int = 0
     """Number of running nodes."""
 
     registry_state: str = "starting"
@@ -147,40 +147,44 @@ class DemoState:
 
     def seconds(self, now: float) -> float:
         """Return the seconds since the first step began."""
-        begun = [step.begun_at for step in self.steps if step.state is not StepState.PENDING]
+        begun = [step.started_at for step in self.steps if step.state is not StepState.PENDING]
         return now - begun[0] if begun else 0.0
 
 
-async def run_watch(cluster: Cluster, picture: DemoState) -> None:
+async def run_watch(cluster: Cluster, demo: DemoState) -> None:
     """Poll the nodes and update the displayed member states, ring shares and layers, until cancelled."""
     while True:
-        living = cluster.living()
-        picture.living = len(living)
-        views = [view["members"] for node in living if (view := await node.ask("/members")) is not None]
-        for shown in picture.nodes.values():
-            states = Counter(one["state"] for view in views for one in view if one["name"] == shown.name)
+        running_nodes = cluster.running_nodes()
+        demo.running_nodes = len(running_nodes)
+        views = [
+            view["members"] for node in running_nodes if (view := await node.query("/members")) is not None
+        ]
+        for shown in demo.nodes.values():
+            states = Counter(
+                member["state"] for view in views for member in view if member["name"] == shown.name
+            )
             if states:
                 shown.state, shown.seen_by = states.most_common(1)[0]
             elif shown.is_killed:
                 shown.state, shown.seen_by = "gone", len(views)
         # The nodes converge quickly, so asking one is enough.
-        if living:
-            await _look_at_ring(living[0], picture)
-            await _look_at_holders(living[0], picture)
+        if running_nodes:
+            await _update_ring(running_nodes[0], demo)
+            await _update_holders(running_nodes[0], demo)
         await trio.sleep(POLL_INTERVAL)
 
 
-async def _look_at_ring(node: DemoNode, picture: DemoState) -> None:
-    if (ring := await node.ask("/ring")) is not None:
+async def _update_ring(node: DemoNode, demo: DemoState) -> None:
+    if (ring := await node.query("/ring")) is not None:
         shares = {member["name"]: member["share"] for member in ring["members"]}
-        for shown in picture.nodes.values():
+        for shown in demo.nodes.values():
             shown.share = shares.get(shown.name, 0.0)
 
 
-async def _look_at_holders(node: DemoNode, picture: DemoState) -> None:
-    for layer in () if picture.image is None else picture.image.layers:
+async def _update_holders(node: DemoNode, demo: DemoState) -> None:
+    for layer in () if demo.image is None else demo.image.layers:
         digest = str(layer.digest)
-        if (answer := await node.ask("/holders", key=digest)) is not None:
-            holders = {holder["name"] for holder in answer["holders"]}
-            for shown in picture.nodes.values():
+        if (response := await node.query("/holders", key=digest)) is not None:
+            holders = {holder["name"] for holder in response["holders"]}
+            for shown in demo.nodes.values():
                 (shown.advertised.add if shown.name in holders else shown.advertised.discard)(digest)

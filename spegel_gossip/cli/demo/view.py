@@ -48,18 +48,18 @@ FRAME_INTERVAL = 0.1
 _FONTS = re.compile(r"@font-face {.*?}\s*", re.DOTALL)
 
 
-def draw(picture: DemoState, now: float, width: int) -> RenderableType:
+def draw(demo: DemoState, now: float, width: int) -> RenderableType:
     """Render the demo's current state, at most `width` columns wide."""
     return Panel(
         Group(
-            draw_steps(picture.steps, now),
+            draw_steps(demo.steps, now),
             Text(),
-            _draw_nodes(picture, now, is_wide=width >= VIEW_WIDTH),
+            _draw_nodes(demo, now, is_wide=width >= VIEW_WIDTH),
             Text(),
-            _draw_totals(picture),
+            _draw_totals(demo),
         ),
         title="[bold]spegel-gossip demo[/]",
-        subtitle=f"[dim]{picture.seconds(now):.1f} s[/]",
+        subtitle=f"[dim]{demo.seconds(now):.1f} s[/]",
         border_style="dim",
         padding=(0, 1),
         width=min(width, VIEW_WIDTH),
@@ -75,7 +75,7 @@ def draw_steps(steps: Sequence[Step], now: float, *, with_all_checks: bool = Fal
     for step in steps:
         is_running = step.state is StepState.RUNNING
         mark, style = _MARKS.get(step.state, (_SPINNER[int(now * 10) % len(_SPINNER)], "bold"))
-        seconds = now - step.begun_at if is_running else step.seconds
+        seconds = now - step.started_at if is_running else step.seconds
         table.add_row(
             Text(mark, style),
             Text(step.title, "bold" if is_running else "dim" if step.state is StepState.PENDING else ""),
@@ -87,7 +87,7 @@ def draw_steps(steps: Sequence[Step], now: float, *, with_all_checks: bool = Fal
     return table
 
 
-def _draw_nodes(picture: DemoState, now: float, *, is_wide: bool) -> RenderableType:
+def _draw_nodes(demo: DemoState, now: float, *, is_wide: bool) -> RenderableType:
     # Widths of the ring bar and of the layer bars, which are proportional to layer size.
     ring, layers = (10, 24) if is_wide else (6, 16)
     table = Table.grid(padding=(0, 1))
@@ -96,32 +96,30 @@ def _draw_nodes(picture: DemoState, now: float, *, is_wide: bool) -> RenderableT
     table.add_row(
         *(Text(name, "dim") for name in ("node", "seen as", "ring share", "layers by sender", "receives"))
     )
-    for node in picture.nodes.values():
+    for node in demo.nodes.values():
         table.add_row(
             Text(node.name, f"bold {_colour(node.name)}"),
-            _state(node, picture.living),
+            _state(node, demo.running_nodes),
             _ring(node, ring),
-            _layers(node, picture, layers),
+            _layers(node, demo, layers),
             _receives(node, now),
         )
-    is_up = picture.registry_state == "serves"
+    is_up = demo.registry_state == "serves"
     table.add_row(
         Text(REGISTRY, f"bold {REGISTRY_COLOUR}"),
-        Text(picture.registry_state, _STATES.get(picture.registry_state, "dim")),
+        Text(demo.registry_state, _STATES.get(demo.registry_state, "dim")),
         "",
-        _bar_of_layers([(1.0, REGISTRY_COLOUR) for _ in _layers_of(picture)], picture, layers)
-        if is_up
-        else "",
+        _bar_of_layers([(1.0, REGISTRY_COLOUR) for _ in _layers_of(demo)], demo, layers) if is_up else "",
         "",
     )
     return table
 
 
-def _state(node: NodeState, living: int) -> Text:
+def _state(node: NodeState, running_nodes: int) -> Text:
     if node.is_killed and node.state in {"alive", "starting"}:
         # The process is dead, but the failure has not been detected yet.
         return Text("killed…", "bold red")
-    by = f" {node.seen_by}/{living}" if node.seen_by else ""
+    by = f" {node.seen_by}/{running_nodes}" if node.seen_by else ""
     return Text.assemble((node.state, _STATES.get(node.state, "dim")), (by, "dim"))
 
 
@@ -133,23 +131,23 @@ def _ring(node: NodeState, width: int) -> Text:
     )
 
 
-def _layers(node: NodeState, picture: DemoState, width: int) -> Text:
+def _layers(node: NodeState, demo: DemoState, width: int) -> Text:
     parts = []
-    for layer in _layers_of(picture):
+    for layer in _layers_of(demo):
         blob = node.blobs.get(str(layer.digest), BlobState())
         colour = _colour(blob.main_source)
         # A layer is dim until it is advertised, because only then can other nodes find it.
         is_known = str(layer.digest) in node.advertised
-        fraction = 1.0 if blob.is_whole else blob.here / layer.size
+        fraction = 1.0 if blob.is_complete else blob.received / layer.size
         parts.append(
             (fraction, "bright_black" if node.is_killed else colour if is_known else f"dim {colour}")
         )
-    return _bar_of_layers(parts, picture, width)
+    return _bar_of_layers(parts, demo, width)
 
 
-def _bar_of_layers(parts: Sequence[tuple[float, str]], picture: DemoState, columns: int) -> Text:
+def _bar_of_layers(parts: Sequence[tuple[float, str]], demo: DemoState, columns: int) -> Text:
     text = Text()
-    layers = _layers_of(picture)
+    layers = _layers_of(demo)
     whole = sum(layer.size for layer in layers)
     for (fraction, style), layer in zip(parts, layers, strict=True):
         width = max(1, round(columns * layer.size / whole))
@@ -160,21 +158,21 @@ def _bar_of_layers(parts: Sequence[tuple[float, str]], picture: DemoState, colum
 def _receives(node: NodeState, now: float) -> Text:
     if not node.is_pulling:
         return Text()
-    arriving = [blob for blob in node.blobs.values() if not blob.is_whole and blob.here]
+    arriving = [blob for blob in node.blobs.values() if not blob.is_complete and blob.received]
     sources = by_number({blob.main_source for blob in arriving})
     if not sources:
         return Text("   waiting…", "dim")
-    here = sum(blob.here for blob in node.blobs.values())
-    rate = here / max(now - node.pull_begun_at, FRAME_INTERVAL)
+    received = sum(blob.received for blob in node.blobs.values())
+    rate = received / max(now - node.pull_started_at, FRAME_INTERVAL)
     text = Text.assemble(f"{rate / 1e6:4.0f} MB/s ", ("← ", "dim"))
     for source in sources:
         text.append(f"{source} ", _colour(source))
     return text
 
 
-def _draw_totals(picture: DemoState) -> RenderableType:
+def _draw_totals(demo: DemoState) -> RenderableType:
     table = Table.grid(padding=(0, 2))
-    registry, peers = picture.moved()
+    registry, peers = demo.moved()
     most = max(registry, peers, 1)
     for label, count, colour in (
         ("from the registry", registry, REGISTRY_COLOUR),
@@ -184,8 +182,8 @@ def _draw_totals(picture: DemoState) -> RenderableType:
     return table
 
 
-def _layers_of(picture: DemoState) -> Sequence[Descriptor]:
-    return () if picture.image is None else picture.image.layers
+def _layers_of(demo: DemoState) -> Sequence[Descriptor]:
+    return () if demo.image is None else demo.image.layers
 
 
 def _colour(name: str) -> str:
@@ -201,20 +199,20 @@ def _bar(fraction: float, width: int) -> str:
     return ("█" * full + (_EIGHTHS[part] if part else "")).ljust(width, "·" if not eighths else " ")
 
 
-async def run_screen(picture: DemoState, console: Console) -> None:
+async def run_screen(demo: DemoState, console: Console) -> None:
     """Redraw the view until cancelled, then clear it."""
     with Live(console=console, auto_refresh=False, transient=True) as live:
         while True:
-            live.update(draw(picture, trio.current_time(), console.width), refresh=True)
+            live.update(draw(demo, trio.current_time(), console.width), refresh=True)
             await trio.sleep(FRAME_INTERVAL)
 
 
-async def save_busiest_frame(picture: DemoState, path: Path) -> None:
+async def save_busiest_frame(demo: DemoState, path: Path) -> None:
     """Watch the demo until cancelled, and save the frame with the most concurrent transfers as an SVG."""
     best = 0
     while True:
-        view = draw(picture, trio.current_time(), VIEW_WIDTH)
-        colours = _sources_arriving(picture)
+        view = draw(demo, trio.current_time(), VIEW_WIDTH)
+        colours = _sources_arriving(demo)
         # Prefer the latest such frame, because little is visible early in a pull.
         if len(colours) >= max(best, 1):
             best = len(colours)
@@ -226,10 +224,10 @@ async def save_busiest_frame(picture: DemoState, path: Path) -> None:
         await trio.sleep(FRAME_INTERVAL)
 
 
-def _sources_arriving(picture: DemoState) -> set[tuple[str, str]]:
+def _sources_arriving(demo: DemoState) -> set[tuple[str, str]]:
     return {
         (node.name, blob.main_source)
-        for node in picture.nodes.values()
+        for node in demo.nodes.values()
         for blob in node.blobs.values()
-        if node.is_pulling and blob.here and not blob.is_whole
+        if node.is_pulling and blob.received and not blob.is_complete
     }

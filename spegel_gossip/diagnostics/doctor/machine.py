@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.config.surroundings import check_surroundings
+from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import docker
 from spegel_gossip.errors import ConfigError
@@ -183,7 +183,7 @@ def examine(values: Mapping[str, Any]) -> Iterator[Finding]:
         yield finding_from_error(Check.SETTINGS, str(exc))
         return
     try:
-        check_surroundings(config, makes_state_dir=False)
+        check_paths(config, create_state_dir=False)
     except ConfigError as exc:
         yield finding_from_error(Check.SETTINGS, str(exc))
     yield ports(

@@ -40,7 +40,7 @@ def cleaned(certs: Path, state: Path, port: int, *more: str) -> Iterator[subproc
             process.kill()
 
 
-def test_a_node_is_cleaned_before_it_says_so_and_ends_when_told(tmp_path: Path) -> None:
+def test_cleanup_listens_only_when_done_and_exits_on_a_signal(tmp_path: Path) -> None:
     certs, state = tmp_path / "certs.d", tmp_path / "state"
     certs.mkdir()
     (state / "deep").mkdir(parents=True)
@@ -58,7 +58,7 @@ def test_a_node_is_cleaned_before_it_says_so_and_ends_when_told(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_a_mirror_that_still_runs_is_waited_for(tmp_path: Path) -> None:
+def test_cleanup_waits_for_a_running_mirror(tmp_path: Path) -> None:
     certs, state, port = tmp_path / "certs.d", tmp_path / "state", free_port()
     for directory in (certs, state):
         directory.mkdir()
@@ -71,7 +71,7 @@ def test_a_mirror_that_still_runs_is_waited_for(tmp_path: Path) -> None:
         admin.listen()
         wait_until(lambda: not ours.exists(), what="our lines to go")
         assert run_cli(write) == 0
-        admin.accept()[0].close()  # it has seen that somebody runs there
+        admin.accept()[0].close()  # the command has detected a running mirror
         assert not ours.exists()
         (state / "members.json").write_text("{}")
         admin.close()
@@ -83,7 +83,7 @@ def test_a_mirror_that_still_runs_is_waited_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("told_to_stop_after", [0, 1, 8])
-def test_a_mirror_that_is_told_to_stop_late_leaves_no_lines_behind(
+def test_a_mirror_that_stops_late_leaves_no_hosts_entries(
     told_to_stop_after: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=Address("127.0.0.1", 29500))
@@ -91,7 +91,7 @@ def test_a_mirror_that_is_told_to_stop_late_leaves_no_lines_behind(
     answers = 0
 
     def sleep(seconds: float) -> None:
-        """Let time pass for a mirror that runs until it has put its lines back so many times."""
+        """Simulate a mirror that restores its hosts.toml entry a fixed number of times and then stops."""
         nonlocal answers
         if answers < told_to_stop_after and config.pause_after(answers) < seconds:
             write_hosts(config)
@@ -105,13 +105,13 @@ def test_a_mirror_that_is_told_to_stop_late_leaves_no_lines_behind(
 
 
 @pytest.mark.slow
-def test_hosts_files_that_are_somebody_elses_are_kept(tmp_path: Path) -> None:
+def test_keep_hosts_leaves_hosts_files_alone(tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.mkdir()
     (state / "boot").write_text("1")
     port = free_port()
 
-    # Their directory is not even mounted.
+    # With --keep-hosts, the hosts directory need not be mounted.
     with cleaned(tmp_path / "nowhere", state, port, "--keep-hosts"):
         assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{port}", "--timeout", "30"]) == 0
         assert list(state.iterdir()) == []

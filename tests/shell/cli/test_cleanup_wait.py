@@ -16,7 +16,7 @@ def short_rounds(monkeypatch):
 
 
 def test_truncated_dns_responses_add_up_to_the_whole_cluster():
-    rng, nodes, attempts = random.Random(1), [f"node-{one}" for one in range(5000)], Counter()
+    rng, nodes, attempts = random.Random(1), [f"node-{number}" for number in range(5000)], Counter()
 
     def is_cleaned(node):
         attempts[node] += 1
@@ -37,19 +37,19 @@ def test_an_empty_response_is_not_success():
         cleanup_wait.wait_for_nodes(list, bool, 0.2)
 
 
-def test_waiting_for_nodes_that_never_answer_ends_with_what_to_do(
+def test_a_timeout_suggests_a_remedy(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{free_port()}", "--timeout", "1"]) == 1
     assert "hosts remove" in capsys.readouterr().err
 
 
-def test_a_name_without_a_port_is_a_wrong_setting(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_name_without_a_port_is_a_config_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli(["cleanup", "wait", "--nodes", "nodes.svc"]) == 2
     assert "--nodes" in capsys.readouterr().err
 
 
-def test_a_node_that_accepts_only_later_is_waited_for() -> None:
+def test_a_node_that_finishes_late_is_waited_for() -> None:
     port = free_port()
     listening: list[socket.socket] = []
     timer = threading.Timer(0.3, lambda: listening.append(socket.create_server(("127.0.0.1", port))))

@@ -1,4 +1,4 @@
-"""`doctor` beside a node that answers, and on machines with real faults."""
+"""`doctor` with a running node, and on hosts with real faults."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ Doctor = Callable[..., tuple[int, str]]
 
 @pytest.fixture
 def doctor(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Doctor:
-    """Run `doctor` for a node without containerd, on ports that nobody has."""
+    """Run `doctor` for a node without containerd, on unused ports."""
 
     def run(*arguments: str) -> tuple[int, str]:
         flags = ["--state-dir", str(tmp_path), "--store", "layout", "--node-name", "a"]
@@ -55,7 +55,7 @@ def doctor(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Doctor:
     return run
 
 
-async def test_the_running_node_is_asked_and_causes_stand_before_effects(
+async def test_doctor_queries_the_running_node_and_prints_causes_before_effects(
     tmp_path: Path, nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def findings(_query: Mapping[str, str]) -> FindingsShape:
@@ -83,7 +83,7 @@ async def test_the_running_node_is_asked_and_causes_stand_before_effects(
         "      open TCP 29501 from this node to node-b",
     ]
     with tarfile.open(bundle) as archive:
-        files = {one.name: archive.extractfile(one) for one in archive}
+        files = {entry.name: archive.extractfile(entry) for entry in archive}
         texts = {name: b"" if file is None else file.read() for name, file in files.items()}
     assert texts["spegel-gossip/log.txt"].splitlines()[0] == b"it began so"
     assert b"node_name = node-a" in texts["spegel-gossip/settings.txt"]
@@ -91,9 +91,9 @@ async def test_the_running_node_is_asked_and_causes_stand_before_effects(
     assert [name for name, text in texts.items() if b"hunter2x" in text] == []
 
 
-def test_where_no_node_runs_the_machine_is_looked_at(doctor: Doctor) -> None:
+def test_the_host_is_checked_if_no_node_is_running(doctor: Doctor) -> None:
     code, output = doctor("--json")
-    found = {one["check"]: one["level"] for one in json.loads(output)["findings"]}
+    found = {entry["check"]: entry["level"] for entry in json.loads(output)["findings"]}
 
     assert code == 1
     assert found == {"node": "fail", "settings": "ok", "state-dir": "ok"}
@@ -112,7 +112,7 @@ def test_where_no_node_runs_the_machine_is_looked_at(doctor: Doctor) -> None:
         ),
     ],
 )
-def test_each_fault_of_a_machine_is_named_with_its_remedy(
+def test_each_host_fault_is_reported_with_its_remedy(
     doctor: Doctor, arguments: list[str], summary: str, remedy: str
 ) -> None:
     code, output = doctor(*arguments)
@@ -123,7 +123,7 @@ def test_each_fault_of_a_machine_is_named_with_its_remedy(
     assert remedy in lines[at + 1]
 
 
-def test_a_containerd_without_room_for_images_is_told(tmp_path: Path) -> None:
+def test_a_full_containerd_disk_is_reported(tmp_path: Path) -> None:
     (tmp_path / CONTENT_PLUGIN).mkdir()
 
     assert machine.full_disk(tmp_path, 0) is None
@@ -143,7 +143,7 @@ def test_a_containerd_without_room_for_images_is_told(tmp_path: Path) -> None:
         ("no blobs", "rate limited by", "try again later"),
     ],
 )
-async def test_what_the_registry_says_is_told_where_nothing_has_come(
+async def test_the_registry_response_is_reported_if_nothing_was_downloaded(
     tmp_path: Path,
     nursery: trio.Nursery,
     capsys: pytest.CaptureFixture[str],
@@ -200,7 +200,7 @@ async def test_what_the_registry_says_is_told_where_nothing_has_come(
     assert remedy in what_to_do
 
 
-def test_a_port_that_is_taken_is_told_with_who_has_it(doctor: Doctor) -> None:
+def test_a_port_in_use_is_reported_with_its_process(doctor: Doctor) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
         _, output = doctor("--registry-listen", address)

@@ -78,13 +78,13 @@ def refused(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> Refused:
         (["--plaintext", "--config", "/missing.toml"], "--config"),
     ],
 )
-def test_a_wrong_setting_is_one_sentence_and_nothing_starts(
+def test_an_invalid_setting_prints_one_line_and_starts_nothing(
     refused: Refused, arguments: list[str], flag: str
 ) -> None:
     assert flag in refused(*arguments)
 
 
-def test_a_wrong_command_is_one_sentence(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_command_prints_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli(["rnu"]) == 2
     assert "'rnu'" in capsys.readouterr().err
 
@@ -113,12 +113,12 @@ def test_no_command_shows_the_help_and_is_an_error(capsys: pytest.CaptureFixture
         "version",
     ],
 )
-def test_every_command_explains_itself(capsys: pytest.CaptureFixture[str], command: str) -> None:
+def test_every_command_has_help(capsys: pytest.CaptureFixture[str], command: str) -> None:
     assert run_cli([command, "--help"]) == 0
     assert f"spegel-gossip {command}" in capsys.readouterr().out
 
 
-def test_a_node_that_is_not_running_is_a_failure_and_not_a_wrong_setting(
+def test_a_stopped_node_is_a_failure_and_not_a_config_error(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     assert run_cli(["members", "--state-dir", str(tmp_path)]) == 1
@@ -130,16 +130,14 @@ def test_a_node_that_is_not_running_is_a_failure_and_not_a_wrong_setting(
 def test_an_image_may_be_pasted_with_its_transport(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, command: str, transport: str
 ) -> None:
-    # The name is right: what is missing is a node.
+    # The image name is accepted. The command fails only because no node is running.
     assert run_cli([command, f"{transport}://ghcr.io/team/app:v1", "--state-dir", str(tmp_path)]) == 1
     assert "not an image" not in capsys.readouterr().err
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="not run: only root can become somebody else")
-def test_a_layout_in_somebody_elses_folder_is_a_sentence(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
-    # Whoever may not read our code imports nothing afterwards.
+def test_an_inaccessible_layout_prints_one_line(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    # Import the command first, because the unprivileged user may not be able to read the source.
     assert run_cli(["gc", "--help"]) == 0
     tmp_path.chmod(0o700)
     layout = str(tmp_path / "images")
@@ -153,7 +151,7 @@ def test_a_layout_in_somebody_elses_folder_is_a_sentence(
     assert layout in error
 
 
-def test_a_layout_whose_index_is_damaged_is_told_of_before_anything_is_fetched(
+def test_a_corrupt_layout_index_is_reported_before_any_download(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
@@ -167,7 +165,7 @@ def test_a_layout_whose_index_is_damaged_is_told_of_before_anything_is_fetched(
     assert "index.json cannot be read" in capsys.readouterr().err
 
 
-def test_a_layout_whose_disk_is_not_mounted_is_a_sentence(
+def test_a_layout_on_an_unmounted_disk_prints_one_line(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
@@ -177,12 +175,12 @@ def test_a_layout_whose_disk_is_not_mounted_is_a_sentence(
 
     assert run_cli(["push", str(tmp_path), "127.0.0.1:1/app"]) == 1
 
-    said = capsys.readouterr().err
-    assert f"{tmp_path / 'blobs'} does not exist" in said
-    assert said.count("\n") == 1
+    message = capsys.readouterr().err
+    assert f"{tmp_path / 'blobs'} does not exist" in message
+    assert message.count("\n") == 1
 
 
-def test_a_demo_whose_reader_leaves_ends_without_a_traceback() -> None:
+def test_the_demo_exits_without_a_traceback_when_its_output_is_closed() -> None:
     command = [sys.executable, "-c", ENDLESS_DEMO, "demo"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -194,7 +192,7 @@ def test_a_demo_whose_reader_leaves_ends_without_a_traceback() -> None:
     assert process.returncode == 141
 
 
-def test_a_process_ends_with_the_same_codes() -> None:
+def test_a_real_process_has_the_same_exit_codes() -> None:
     version = subprocess.run([*PROGRAM, "version"], capture_output=True, text=True, check=False)
     refusal = subprocess.run([*PROGRAM, "run"], capture_output=True, text=True, check=False)
 
@@ -203,7 +201,7 @@ def test_a_process_ends_with_the_same_codes() -> None:
     assert refusal.stderr.count("\n") == 1
 
 
-def test_a_pipe_that_nobody_reads_is_no_cause_for_a_traceback() -> None:
+def test_a_broken_pipe_prints_no_traceback() -> None:
     read_end, write_end = os.pipe()
     os.close(read_end)
     try:
@@ -215,7 +213,7 @@ def test_a_pipe_that_nobody_reads_is_no_cause_for_a_traceback() -> None:
 
 
 @pytest.mark.parametrize("arguments", [["keyring", "new"], ["hosts", "show", "--hosts-dir", "/etc"]])
-def test_output_into_a_full_disk_is_a_sentence(arguments: list[str]) -> None:
+def test_output_to_a_full_disk_prints_one_line(arguments: list[str]) -> None:
     with Path("/dev/full").open("w") as full:
         result = subprocess.run(
             [*PROGRAM, *arguments], stdout=full, stderr=subprocess.PIPE, text=True, check=False
@@ -248,7 +246,7 @@ def test_output_into_a_full_disk_is_a_sentence(arguments: list[str]) -> None:
     ids=["version", "asks the node"],
 )
 def test_a_command_imports_nothing_heavy_that_it_does_not_use(done: str, modules: set[str]) -> None:
-    # What makes a command slow to start; counted, not timed.
+    # Imports dominate startup time, so check the imported modules instead of measuring time.
     script = f"import sys; {done}; print(sorted({modules} & set(sys.modules)))"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
 
@@ -258,7 +256,7 @@ def test_a_command_imports_nothing_heavy_that_it_does_not_use(done: str, modules
 @pytest.mark.parametrize(
     "arguments", [["push", "no-such-layout", "localhost:5000/app"], ["gc", "no-such-layout"]]
 )
-def test_a_layout_that_is_not_there_is_told_of_before_a_store_is_imported(tmp_path, arguments) -> None:
+def test_a_missing_layout_is_reported_before_a_store_is_imported(tmp_path, arguments) -> None:
     script = (
         f"import sys; from spegel_gossip.cli.main import run_cli; print(run_cli({arguments!r})); "
         "print(sorted({'structlog', 'asyncio', 'rich', 'cryptography'} & set(sys.modules)))"
@@ -271,8 +269,8 @@ def test_a_layout_that_is_not_there_is_told_of_before_a_store_is_imported(tmp_pa
     assert result.stdout.splitlines()[-1] == "[]"
 
 
-@pytest.mark.parametrize("example", [example for one in COMMANDS.values() for example in one.examples])
-def test_every_example_in_the_help_is_a_right_command_line(example: str) -> None:
+@pytest.mark.parametrize("example", [example for entry in COMMANDS.values() for example in entry.examples])
+def test_every_help_example_is_a_valid_command_line(example: str) -> None:
     name, *arguments = example.split()
     command = cli.get_command(click.Context(cli), name)
     assert command is not None

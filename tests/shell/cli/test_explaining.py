@@ -141,7 +141,7 @@ async def run(
     return run_command
 
 
-async def test_explain_shows_the_tag_its_conflict_and_what_each_part_would_do(run: Run) -> None:
+async def test_explain_shows_the_tag_its_conflict_and_the_source_of_each_blob(run: Run) -> None:
     _, out = await run("explain", "nginx")
     lines = out.splitlines()
 
@@ -154,7 +154,7 @@ async def test_explain_shows_the_tag_its_conflict_and_what_each_part_would_do(ru
     assert any("purged" in line for line in lines)
     assert any(f"conflict: {NEW} at node-b, the newest" in line for line in lines)
     assert any(f"conflict: {OLD} at node-c, older by 1h6m" in line for line in lines)
-    # Whole digests: other commands take them as they stand here.
+    # Digests are printed in full, so that they can be pasted into other commands.
     assert sum(line.split()[-3:-2] == [NEW] for line in lines) == 3
     assert f"manifest linux/amd64 {NEW}  2.0 kB" in lines
     assert "  from local: held here" in lines
@@ -166,7 +166,7 @@ async def test_explain_shows_the_tag_its_conflict_and_what_each_part_would_do(ru
     assert "node-c (suspect; no response)" in known
 
 
-async def test_explain_shows_who_fetches_and_who_reads_from_whom(
+async def test_explain_shows_the_lease_holder_and_the_source_of_each_download(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(EXPLAINED, "parts", [arriving()])
@@ -184,7 +184,7 @@ async def test_explain_prints_json(run: Run, asked: list[Mapping[str, str]]) -> 
     assert asked == [{"image": "nginx"}]
 
 
-async def test_purge_sends_the_full_name_and_says_who_has_heard(
+async def test_purge_sends_the_full_name_and_reports_acknowledgements(
     run: Run, asked: list[Mapping[str, str]]
 ) -> None:
     code, out = await run("purge", "nginx")
@@ -195,7 +195,7 @@ async def test_purge_sends_the_full_name_and_says_who_has_heard(
 
 
 @pytest.mark.parametrize("command", ["explain", "purge"])
-async def test_what_is_no_image_is_refused_before_the_node_is_asked(
+async def test_an_invalid_image_is_rejected_before_the_node_is_queried(
     run: Run, asked: list[Mapping[str, str]], command: str
 ) -> None:
     code, out = await run(command, "NOT AN IMAGE")

@@ -28,7 +28,9 @@ def layout(tmp_path: Path) -> Path:
     return tmp_path / "layout"
 
 
-def test_the_young_stay_and_with_no_grace_they_go(layout: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_recent_blobs_are_removed_only_without_a_grace_period(
+    layout: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     run = partial(run_cli, ["gc", str(layout), "--json"])
     assert run() == 0
     assert json.loads(capsys.readouterr().out) == {"blobs": [], "bytes": 0, "ingests": 0}
@@ -50,14 +52,16 @@ def test_the_grace_is_a_number_of_seconds_or_has_a_unit(
 
 
 @pytest.mark.parametrize("grace", ["1x", "-1", "h", ""])
-def test_what_is_no_duration_is_refused_by_name(
+def test_an_invalid_duration_is_rejected(
     layout: Path, capsys: pytest.CaptureFixture[str], grace: str
 ) -> None:
     assert run_cli(["gc", str(layout), "--grace", grace]) == 2
     assert "--grace" in capsys.readouterr().err
 
 
-def test_what_is_no_layout_is_left_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_directory_that_is_not_a_layout_is_left_alone(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)
     (tmp_path / "index.json").write_text('{"manifests": []}')
     (tmp_path / "blobs" / "sha256" / ("0" * 64)).write_bytes(b"somebody's")
@@ -68,7 +72,7 @@ def test_what_is_no_layout_is_left_alone(tmp_path: Path, capsys: pytest.CaptureF
     assert (tmp_path / "blobs" / "sha256" / ("0" * 64)).exists()
 
 
-def test_an_archive_is_not_collected_in(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_gc_rejects_an_archive(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "images.tar").write_bytes(b"")
 
     assert run_cli(["gc", str(tmp_path / "images.tar")]) == 2

@@ -24,7 +24,7 @@ def test_hosts_are_written_shown_and_removed(tmp_path: Path, capsys: pytest.Capt
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_that_must_be_left_alone_fails_unless_that_is_allowed(
+def test_a_skipped_file_fails_the_command_unless_lenient(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     theirs = tmp_path / "docker.io" / "hosts.toml"
@@ -48,12 +48,12 @@ def test_hosts_name_the_address_by_which_containerd_reaches_the_mirror(tmp_path:
 
 
 @pytest.mark.parametrize("command", ["write", "remove", "show"])
-def test_a_missing_directory_is_a_wrong_setting(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_directory_is_a_config_error(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli(["hosts", command, "--hosts-dir", "/missing"]) == 2
     assert "--hosts-dir: /missing" in capsys.readouterr().err
 
 
-def test_a_new_key_is_one_that_run_reads(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_can_load_a_generated_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli(["keyring", "new"]) == 0
     printed = capsys.readouterr().out
     file = tmp_path / "key"
@@ -63,7 +63,7 @@ def test_a_new_key_is_one_that_run_reads(tmp_path: Path, capsys: pytest.CaptureF
     assert load_keyring(file).primary == base64.b64decode(printed)
 
 
-def test_a_key_in_a_file_is_for_its_owner_and_never_replaces_another(
+def test_a_key_file_is_private_and_never_overwritten(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "key"
@@ -77,7 +77,7 @@ def test_a_key_in_a_file_is_for_its_owner_and_never_replaces_another(
     assert file.read_text() == before
 
 
-def test_a_containerd_that_cannot_be_asked_is_no_obstacle(
+def test_an_unreachable_containerd_does_not_fail_the_command(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gone = tmp_path / "containerd.sock"

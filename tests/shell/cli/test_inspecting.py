@@ -48,7 +48,7 @@ MEMBERS: MembersShape = {
             "state": "suspect",
             "incarnation": 2,
             "boot": 1,
-            # A zone is what the other node says it is.
+            # The zone is untrusted text from another node.
             "zone": "\x1b[2J\x1b]0;owned\x07",
             "version": "",
             "addresses": ["10.0.0.2:29501"],
@@ -186,7 +186,7 @@ def words(output: str) -> list[list[str]]:
     return [line.split() for line in output.splitlines()]
 
 
-async def test_members_are_a_row_each(run: Run) -> None:
+async def test_members_prints_one_row_per_member(run: Run) -> None:
     header, first, second = words(await run("members"))
 
     assert header[0] == "NAME"
@@ -196,14 +196,14 @@ async def test_members_are_a_row_each(run: Run) -> None:
     assert second[-7:] == ["suspected", "by", "node-a;", "clock", "172800", "s", "behind"]
 
 
-async def test_what_other_nodes_say_of_themselves_cannot_steer_the_terminal(run: Run) -> None:
+async def test_control_characters_from_other_nodes_are_escaped(run: Run) -> None:
     output = await run("members")
 
     assert not {"\x1b", "\x07"} & set(output)
     assert "\x1b" not in await run("members", "--json")
 
 
-async def test_without_a_terminal_there_is_no_colour_and_no_cut_line(
+async def test_redirected_output_has_no_colour_and_no_truncated_lines(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "20")
@@ -215,11 +215,11 @@ async def test_without_a_terminal_there_is_no_colour_and_no_cut_line(
     ("arguments", "answer"),
     [(["members"], MEMBERS), (["ring"], RING), (["status"], STATUS)],
 )
-async def test_json_is_the_nodes_own_answer(run: Run, arguments: list[str], answer: object) -> None:
+async def test_json_output_is_the_nodes_response(run: Run, arguments: list[str], answer: object) -> None:
     assert json.loads(await run(*arguments, "--json")) == answer
 
 
-async def test_the_ring_is_shown_by_share(run: Run) -> None:
+async def test_ring_shows_each_members_share(run: Run) -> None:
     assert words(await run("ring"))[1:] == [["node-a", "25.0%", "128"], ["node-b", "75.0%", "128"]]
 
 
@@ -239,18 +239,18 @@ async def test_the_owners_of_a_key_are_shown_in_order(run: Run) -> None:
         (DIGEST, DIGEST),
     ],
 )
-async def test_an_image_is_asked_for_by_its_full_name(run: Run, typed: str, key: str) -> None:
+async def test_an_image_is_looked_up_by_its_full_name(run: Run, typed: str, key: str) -> None:
     assert json.loads(await run("holders", typed, "--json"))["key"] == key
 
 
-async def test_holders_are_shown_with_what_they_have(run: Run) -> None:
+async def test_holders_are_shown_with_kind_and_size(run: Run) -> None:
     output = await run("holders", "nginx")
 
     assert DIGEST in output.splitlines()[0]
     assert words(output)[2] == ["node-b", "-", "complete", "1.5", "kB"]
 
 
-async def test_leases_are_shown_with_how_far_they_are(run: Run) -> None:
+async def test_leases_are_shown_with_their_progress(run: Run) -> None:
     output = await run("leases")
 
     assert "registry: nothing; pending requests: 2" in output
@@ -261,11 +261,11 @@ async def test_leases_are_shown_with_how_far_they_are(run: Run) -> None:
     assert json.loads(await run("leases", "--json")) == LEASES
 
 
-async def test_nobody_is_said_in_words(run: Run) -> None:
+async def test_holders_reports_when_there_are_none(run: Run) -> None:
     assert "no node holds this content" in await run("holders", DIGEST)
 
 
-async def test_status_says_what_is_wrong(run: Run) -> None:
+async def test_status_shows_problems(run: Run) -> None:
     output = await run("status")
 
     assert "yes; no seed reached" in output
@@ -286,6 +286,6 @@ async def test_status_of_a_node_that_is_not_ready_fails(tmp_path: Path, nursery:
 
 
 @pytest.mark.parametrize("typed", ["UPPER", "sha256:zz", ""])
-def test_what_is_no_image_is_a_wrong_argument(typed: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_image_is_a_usage_error(typed: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli(["holders", typed]) == 2
     assert "give an image such as nginx:1.27, or a digest" in capsys.readouterr().err

@@ -48,9 +48,7 @@ def in_use(credentials: Credentials) -> Keyring:
     return credentials.keyring
 
 
-async def test_a_key_is_replaced_by_command_and_used_at_once(
-    run: Run, file: Path, credentials: Credentials
-) -> None:
+async def test_key_rotation_takes_effect_immediately(run: Run, file: Path, credentials: Credentials) -> None:
     old = in_use(credentials).primary
     added = file.with_name("new")
     added.write_text(new_key() + "\n")
@@ -77,7 +75,7 @@ async def test_keys_are_listed_by_fingerprint_and_never_shown(
 
 
 @pytest.mark.parametrize("command", ["use", "remove"])
-async def test_what_cannot_be_done_is_one_sentence(run: Run, command: str, credentials: Credentials) -> None:
+async def test_an_invalid_operation_prints_one_line(run: Run, command: str, credentials: Credentials) -> None:
     before = in_use(credentials)
     code, _, error = await run(command, "0" * 16)
     assert code == 1

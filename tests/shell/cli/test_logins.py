@@ -31,7 +31,7 @@ async def test_a_login_of_docker_or_podman_is_found(
     monkeypatch.setattr(pull_push, "PODMAN_RUNTIME", tmp_path / "run")
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(json.dumps(LOGIN))
-    # `sudo` takes XDG_RUNTIME_DIR away.
+    # `sudo` unsets XDG_RUNTIME_DIR.
     runtime = {"XDG_RUNTIME_DIR": str(tmp_path / "user")} if has_runtime_dir else {}
 
     source = credential_source("registry.test", NO_FLAGS, {"HOME": str(tmp_path / "home"), **runtime})

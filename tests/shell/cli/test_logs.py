@@ -22,7 +22,7 @@ except ZeroDivisionError:
 
 
 def log_lines(level: str, log_format: str) -> list[str]:
-    # Its own process: logging is configured once for a whole one.
+    # Use a new process, because the logging configuration is global.
     result = subprocess.run(
         [sys.executable, "-c", SCRIPT.format(level=level, format=log_format)],
         capture_output=True,
@@ -64,7 +64,7 @@ except ValueError:
 """
 
 
-def test_names_in_the_console_log_cannot_steer_a_terminal() -> None:
+def test_control_characters_in_the_console_log_are_escaped() -> None:
     result = subprocess.run([sys.executable, "-c", NAMES], capture_output=True, text=True, check=True)
 
     first, *traceback = result.stderr.splitlines()
@@ -74,5 +74,5 @@ def test_names_in_the_console_log_cannot_steer_a_terminal() -> None:
     assert traceback[-1] == r"ValueError: a\x1b[2Jb"
 
 
-def test_the_console_has_no_colour_when_it_is_none() -> None:
+def test_the_console_log_has_no_colour_without_a_terminal() -> None:
     assert not any("\x1b" in line for line in log_lines("info", "console"))

@@ -33,8 +33,8 @@ def answer(*nodes: PrefetchNodeShape, ended: bool) -> PrefetchShape:
     return {"id": "ab", "image": IMAGE, "ended": ended, "nodes": list(nodes)}
 
 
-class Running:
-    """A node whose answers are written down."""
+class FakeNode:
+    """A fake node that returns scripted responses."""
 
     def __init__(self) -> None:
         self.answers: list[PrefetchShape] = []
@@ -50,13 +50,13 @@ class Running:
 
 
 @pytest.fixture
-def running() -> Running:
-    return Running()
+def running() -> FakeNode:
+    return FakeNode()
 
 
 @pytest.fixture
 async def run(
-    running: Running, tmp_path: Path, nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]
+    running: FakeNode, tmp_path: Path, nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]
 ) -> Run:
     server = AdminServer(tmp_path / "admin.sock", {"/prefetch": running.show}, {"/prefetch": running.begin})
     await nursery.start(server.run)
@@ -69,7 +69,7 @@ async def run(
     return run_command
 
 
-async def test_each_node_has_a_line_when_it_ends_and_all_have_a_sum(running: Running, run: Run) -> None:
+async def test_prefetch_prints_a_line_per_node_and_a_summary(running: FakeNode, run: Run) -> None:
     done = node("a", "done", size=4 * MIB, upstream=4 * MIB)
     running.answers = [
         answer(node("a", "waiting"), node("b", "waiting"), ended=False),
@@ -88,7 +88,7 @@ async def test_each_node_has_a_line_when_it_ends_and_all_have_a_sum(running: Run
     assert out == f"{IMAGE}: 2 of 2 nodes have it; 4.2 MB from the registry, 4.2 MB from other nodes\n"
 
 
-async def test_a_node_that_fails_is_a_failure_and_says_what_to_do(running: Running, run: Run) -> None:
+async def test_a_failed_node_fails_the_command_with_a_remedy(running: FakeNode, run: Run) -> None:
     failed = node("b", "failed") | {"problem": "unauthorised", "detail": "401 \x1b[2J"}
     running.answers = [answer(node("a", "done"), failed, ended=True)]
 
@@ -102,7 +102,7 @@ async def test_a_node_that_fails_is_a_failure_and_says_what_to_do(running: Runni
     assert "\x1b" not in err
 
 
-async def test_a_containerd_that_does_not_ask_the_mirror_is_named(running: Running, run: Run) -> None:
+async def test_a_node_that_bypasses_the_mirror_is_reported(running: FakeNode, run: Run) -> None:
     running.answers = [answer(node("a", "done", size=MIB), ended=True)]
 
     code, _, err = await run("app:v1")
@@ -111,7 +111,7 @@ async def test_a_containerd_that_does_not_ask_the_mirror_is_named(running: Runni
     assert "1 of 1 nodes bypassed their mirror (a)" in err
 
 
-async def test_json_is_the_last_answer(running: Running, run: Run) -> None:
+async def test_json_output_is_the_final_response(running: FakeNode, run: Run) -> None:
     last = answer(node("a", "done"), ended=True)
     running.answers = [answer(node("a", "waiting"), ended=False), last]
 
@@ -121,7 +121,7 @@ async def test_json_is_the_last_answer(running: Running, run: Run) -> None:
     assert json.loads(out) == last
 
 
-async def test_nobody_to_have_it_is_a_failure(running: Running, run: Run) -> None:
+async def test_prefetch_to_no_nodes_fails(running: FakeNode, run: Run) -> None:
     running.answers = [answer(ended=True)]
 
     assert (await run("app:v1", "--nodes", "zone"))[0] == 1

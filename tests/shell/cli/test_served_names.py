@@ -1,4 +1,4 @@
-"""Layouts of other programs behind `serve`: what their images are called, and when they can be had."""
+"""How `serve` names and verifies the images in layouts that other programs wrote."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,7 @@ IMAGE = images.image(51)
 
 
 def layout_of(tmp_path: Path, *names: str | None) -> Path:
-    """A layout as another program writes it: nothing in it was verified by us."""
+    """Write a layout as another program would, with no blob marked as verified."""
     entries = [
         IMAGE.root.descriptor(annotations={} if name is None else {"org.opencontainers.image.ref.name": name})
         for name in names
@@ -58,7 +58,7 @@ async def test_an_image_is_found_by_every_name_that_a_client_may_use(
     assert tag in await served.tags_of(ANY_REGISTRY, repository)
 
 
-async def test_another_tag_or_repository_is_not_there(tmp_path: Path) -> None:
+async def test_another_tag_or_repository_is_not_found(tmp_path: Path) -> None:
     served = ServedLayout(layout_of(tmp_path, "busybox:1.36"))
 
     for repository, tag in (("busybox", "1.37"), ("other", "1.36"), ("busybox", "latest")):
@@ -67,9 +67,7 @@ async def test_another_tag_or_repository_is_not_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["busybox:1.36", "1.36", None])
-async def test_a_client_that_names_the_registry_gets_no_image_of_another(
-    tmp_path: Path, name: str | None
-) -> None:
+async def test_a_request_for_one_registry_gets_no_image_of_another(tmp_path: Path, name: str | None) -> None:
     # As containerd does with a mirror: `GET /v2/library/busybox/manifests/1.36?ns=ghcr.io`.
     served = ServedLayout(layout_of(tmp_path, name))
 
@@ -82,7 +80,7 @@ async def test_a_client_that_names_the_registry_gets_no_image_of_another(
         await served.resolve(TagName("docker.io", "library/busybox", "1.36"))
 
 
-async def test_what_is_no_tag_is_not_listed(tmp_path: Path) -> None:
+async def test_an_invalid_tag_is_not_listed(tmp_path: Path) -> None:
     served = ServedLayout(layout_of(tmp_path, "my image", "v1"))
 
     assert await served.tags_of(ANY_REGISTRY, "app") == {"v1"}
@@ -96,9 +94,7 @@ def test_an_image_of_two_registries_is_listed_once(tmp_path: Path) -> None:
     assert served.listed() == ["team/app:v1"]
 
 
-async def test_what_nobody_has_hashed_yet_is_hashed_for_whoever_asks(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
+async def test_unverified_blobs_are_verified_on_demand(tmp_path: Path, nursery: trio.Nursery) -> None:
     served = ServedLayout(layout_of(tmp_path, "app:v1"))
     layer = Digest.parse(IMAGE.blobs[-1].digest)
     sizes: list[int] = []
@@ -117,7 +113,7 @@ async def test_what_nobody_has_hashed_yet_is_hashed_for_whoever_asks(
     assert sizes == [IMAGE.blobs[-1].size] * 10
 
 
-async def test_the_index_is_read_once_each_time_that_it_was_written(tmp_path: Path) -> None:
+async def test_the_index_is_read_once_per_change(tmp_path: Path) -> None:
     served = ServedLayout(layout_of(tmp_path, "app:v1"))
     read: list[object] = []
     async with trio.open_nursery() as nursery:

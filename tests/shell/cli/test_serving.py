@@ -27,7 +27,7 @@ async def test_a_second_ctrl_c_does_not_wait_for_a_client_that_reads_slowly(
     monkeypatch.setattr(serve, "DRAIN_TIMEOUT", 3_600.0)
     writer = LayoutWriter(tmp_path / "images", time.time)
     await writer.create()
-    # More than the kernel takes in advance.
+    # The blob is larger than the kernel's socket buffers.
     digest = await put(writer, bytes(32 * 1024 * 1024))
     listener = socket.create_server(("127.0.0.1", 0))
     address = listener.getsockname()
@@ -46,7 +46,7 @@ async def test_a_second_ctrl_c_does_not_wait_for_a_client_that_reads_slowly(
                 await client.send_all(f"GET /v2/app/blobs/{digest} HTTP/1.1\r\nHost: app\r\n\r\n".encode())
                 assert (await client.receive_some(12)) == b"HTTP/1.1 200"
 
-                # Two of one kind that come at once would be one.
+                # Two identical signals sent at the same moment would be merged into one.
                 signal.raise_signal(signal.SIGINT)
                 signal.raise_signal(signal.SIGTERM)
                 await ended.wait()
@@ -58,14 +58,14 @@ async def fill(layout: Path) -> None:
     await put_image(writer, images.image(1), TagName("registry.test", "app", "v1"))
 
 
-def test_a_closed_terminal_leaves_nothing_of_an_archive_on_the_disk(tmp_path: Path) -> None:
+def test_sighup_removes_the_unpacked_archive(tmp_path: Path) -> None:
     trio.run(fill, tmp_path / "images")
     with tarfile.open(tmp_path / "images.tar", "w") as archive:
         archive.add(tmp_path / "images", ".")
     unpacked = tmp_path / "tmp"
     unpacked.mkdir()
 
-    # Whoever runs the tests by nohup keeps that signal from the program too.
+    # If the tests run under nohup, the program would inherit an ignored SIGHUP.
     command = ["env", "--default-signal=HUP", *PROGRAM, "serve", str(tmp_path / "images.tar")]
     command += ["--listen", f"127.0.0.1:{free_port()}"]
     environment = os.environ | {"TMPDIR": str(unpacked)}

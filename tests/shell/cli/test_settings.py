@@ -26,7 +26,7 @@ def load(
     return load_settings(NOTHING | (flags or {}) | config, environment or {})
 
 
-def test_a_flag_wins_over_the_environment_that_over_the_file_that_over_the_default(toml: Path) -> None:
+def test_precedence_is_flag_then_environment_then_file_then_default(toml: Path) -> None:
     toml.write_text('zone = "file"\nlog-level = "debug"\ncluster-name = "file"\n')
     environment = {"SPEGEL_GOSSIP_ZONE": "environment", "SPEGEL_GOSSIP_LOG_LEVEL": "error"}
 
@@ -38,7 +38,7 @@ def test_a_flag_wins_over_the_environment_that_over_the_file_that_over_the_defau
     assert values["containerd_namespace"] == "k8s.io"
 
 
-def test_an_off_switch_on_the_command_line_wins_over_an_on_in_the_file(toml: Path) -> None:
+def test_a_negative_flag_overrides_true_in_the_file(toml: Path) -> None:
     toml.write_text("write-hosts = true\n")
 
     assert load(file=toml)["write_hosts"] is True
@@ -59,7 +59,7 @@ def test_the_file_may_be_named_by_the_environment(toml: Path) -> None:
     assert load(None, {"SPEGEL_GOSSIP_CONFIG": str(toml)})["zone"] == "file"
 
 
-def test_an_empty_variable_is_no_answer() -> None:
+def test_an_empty_variable_counts_as_unset() -> None:
     assert load(None, {"SPEGEL_GOSSIP_CLUSTER_NAME": ""})["cluster_name"] == "spegel-gossip"
 
 
@@ -72,16 +72,14 @@ def test_an_empty_variable_is_no_answer() -> None:
         ("a{1,2}\n", ["a{1,2}"]),
     ],
 )
-def test_a_list_in_the_environment_is_by_lines_if_there_are_any_else_by_commas(
-    text: str, items: list[str]
-) -> None:
+def test_environment_lists_split_at_newlines_or_else_at_commas(text: str, items: list[str]) -> None:
     assert split_list(text) == items
 
 
 @pytest.mark.parametrize(
     ("text", "value"), [("true", True), ("1", True), ("Yes", True), ("off", False), ("0", False)]
 )
-def test_a_switch_in_the_environment_is_a_word(text: str, value: bool) -> None:
+def test_boolean_words_in_the_environment_are_parsed(text: str, value: bool) -> None:
     assert load(None, {"SPEGEL_GOSSIP_PLAINTEXT": text})["plaintext"] is value
 
 
@@ -105,7 +103,7 @@ def test_a_switch_in_the_environment_is_a_word(text: str, value: bool) -> None:
         ("store = 'Layout'", "store", Store.LAYOUT),
     ],
 )
-def test_a_value_may_be_written_in_any_way_that_has_one_meaning(
+def test_any_unambiguous_spelling_of_a_value_is_accepted(
     toml: Path, line: str, name: str, value: object
 ) -> None:
     toml.write_text(f"{line}\n")
@@ -114,20 +112,20 @@ def test_a_value_may_be_written_in_any_way_that_has_one_meaning(
 
 
 @pytest.mark.parametrize("name", [name for name, setting in SETTINGS.items() if setting.is_switch])
-def test_a_switch_may_stand_in_quotes(toml: Path, name: str) -> None:
+def test_a_boolean_may_be_quoted(toml: Path, name: str) -> None:
     toml.write_text(f'{SETTINGS[name].flag} = "True"\n')
 
     assert load(file=toml)[name] is True
 
 
-def test_a_file_is_read_however_windows_saved_it(toml: Path) -> None:
+def test_windows_encodings_are_accepted(toml: Path) -> None:
     toml.write_bytes(codecs.BOM_UTF16_LE + 'zone = "a"\r\nseed = ["b"]\r\n'.encode("utf-16-le"))
 
     assert load(file=toml)["zone"] == "a"
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "message"),
     [
         ("zone = true", r"--zone .*not a boolean"),
         ("zone = 1979-05-27", r"--zone .*not a date"),
@@ -149,14 +147,14 @@ def test_a_file_is_read_however_windows_saved_it(toml: Path) -> None:
         ("zone =", r"--config: .*is not TOML"),
     ],
 )
-def test_a_wrong_line_in_the_file_is_named(toml: Path, line: str, says: str) -> None:
+def test_an_invalid_line_in_the_file_is_reported(toml: Path, line: str, message: str) -> None:
     toml.write_text(f"{line}\n")
 
-    with pytest.raises(ConfigError, match=says):
+    with pytest.raises(ConfigError, match=message):
         load(file=toml)
 
 
-def test_a_command_that_needs_little_of_the_file_checks_it_whole(toml: Path) -> None:
+def test_every_command_checks_the_whole_file(toml: Path) -> None:
     toml.write_text('zone = true\nstate-dir = "/s"\n')
 
     with pytest.raises(ConfigError, match="--zone"):
@@ -164,7 +162,7 @@ def test_a_command_that_needs_little_of_the_file_checks_it_whole(toml: Path) -> 
 
 
 @pytest.mark.parametrize("content", [b"\xff", b"zone = " + b"[" * 100_000, b"#" * 2_000_000])
-def test_a_file_that_is_no_settings_file_is_refused(toml: Path, content: bytes) -> None:
+def test_a_malformed_settings_file_is_rejected(toml: Path, content: bytes) -> None:
     toml.write_bytes(content)
 
     with pytest.raises(ConfigError, match="--config"):
@@ -177,7 +175,7 @@ def test_a_missing_file_is_refused(toml: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("environment", "says"),
+    ("environment", "message"),
     [
         ({"SPEGEL_GOSSIP_REGISTRY_LISTEN": "x"}, r"--registry-listen \(from SPEGEL_GOSSIP_REGISTRY_LISTEN\)"),
         ({"SPEGEL_GOSSIP_WRITE_HOSTS": "maybe"}, r"--write-hosts \(from .*'maybe' is neither true nor false"),
@@ -188,6 +186,6 @@ def test_a_missing_file_is_refused(toml: Path) -> None:
         ({"SPEGEL_GOSSIP_TAG_POLICY": "x"}, r"^--tag-policy \(from [A-Z_]+\): 'x' is not REGEX=POLICY"),
     ],
 )
-def test_a_wrong_variable_is_named_with_its_flag(environment: dict[str, str], says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_an_invalid_variable_is_reported_with_its_flag(environment: dict[str, str], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         load(None, environment)

@@ -1,4 +1,4 @@
-"""`top`: what it draws of a node, and that a node which is away is waited for."""
+"""The output of `top`, and its behaviour while the node restarts."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def drawn(frame: top.Frame, offset: int, now: float) -> str:
     return console.file.getvalue()
 
 
-def test_what_is_wrong_stands_above_what_moves_and_how_fast() -> None:
+def test_problems_are_shown_above_transfers_and_their_rates() -> None:
     frame = top.Frame()
     first, second = drawn(frame, 10 * MIB, now=5.0), drawn(frame, 20 * MIB, now=7.0)
 
@@ -79,7 +79,7 @@ def test_what_is_wrong_stands_above_what_moves_and_how_fast() -> None:
     assert "the clocks agree" not in second
 
 
-async def test_a_node_that_is_away_for_a_while_is_waited_for(tmp_path: Path) -> None:
+async def test_top_survives_a_node_restart(tmp_path: Path) -> None:
     async def status(_query: Mapping[str, str]) -> StatusShape:
         return STATUS
 
@@ -88,7 +88,7 @@ async def test_a_node_that_is_away_for_a_while_is_waited_for(tmp_path: Path) -> 
 
     ours, terminal = pty.openpty()
     program = Path(sys.executable).with_name("spegel-gossip")
-    environment = {**os.environ, "TERM": "xterm", "COLUMNS": "500"}  # no line is broken
+    environment = {**os.environ, "TERM": "xterm", "COLUMNS": "500"}  # no line wraps
 
     async def shows(text: bytes) -> None:
         seen = b""
@@ -103,9 +103,9 @@ async def test_a_node_that_is_away_for_a_while_is_waited_for(tmp_path: Path) -> 
                     AdminServer(tmp_path / "admin.sock", {"/status": status, "/activity": moving}).run
                 )
                 if command is None:
-                    # Whoever runs the tests in the background may have them ignore the signal.
-                    heeding = ["env", "--default-signal=INT"]
-                    argv = [*heeding, str(program), "top", "--state-dir", str(tmp_path)]
+                    # If the tests run in the background, the program would inherit an ignored SIGINT.
+                    restore_sigint = ["env", "--default-signal=INT"]
+                    argv = [*restore_sigint, str(program), "top", "--state-dir", str(tmp_path)]
                     command = subprocess.Popen(argv, stdin=terminal, stdout=terminal, env=environment)  # noqa: ASYNC220 - it returns at once
                 await shows(b"node-a")
                 nursery.cancel_scope.cancel()
@@ -113,8 +113,8 @@ async def test_a_node_that_is_away_for_a_while_is_waited_for(tmp_path: Path) -> 
         assert command is not None
         command.send_signal(signal.SIGINT)
         os.close(terminal)
-        # It ends only once somebody has read what it still draws.
-        with suppress(OSError):  # the last who had the terminal open is gone
+        # The program exits only after its remaining output has been read.
+        with suppress(OSError):  # the other end of the terminal was closed
             while await trio.to_thread.run_sync(os.read, ours, 65_536):
                 pass
         assert await trio.to_thread.run_sync(command.wait) == INTERRUPTED

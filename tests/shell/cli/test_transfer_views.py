@@ -20,10 +20,10 @@ def play(progress: TransferProgress) -> None:
     progress.end(CONFIG, Role.CONFIG, Outcome.HELD)
 
 
-def test_the_summary_says_bytes_seconds_and_from_where() -> None:
+def test_the_summary_shows_bytes_duration_and_sources() -> None:
     times = iter([0.0, *[2.0] * 10])
-    with view(is_silent=True) as shown:
-        progress = TransferProgress(shown, "from", lambda: next(times))
+    with view(is_silent=True) as display:
+        progress = TransferProgress(display, "from", lambda: next(times))
         play(progress)
 
     assert progress.summary() == (
@@ -33,20 +33,20 @@ def test_the_summary_says_bytes_seconds_and_from_where() -> None:
     assert progress.unfinished == 0
 
 
-def test_what_started_over_counts_as_moved_and_not_as_here() -> None:
-    with view(is_silent=True) as shown:
-        progress = TransferProgress(shown, "from", lambda: 0.0)
+def test_restarted_bytes_count_as_transferred_but_not_as_completed() -> None:
+    with view(is_silent=True) as display:
+        progress = TransferProgress(display, "from", lambda: 0.0)
         progress.begin(LAYER, Role.LAYER, offset=1_000)
         progress.move(LAYER.digest, 500, "a.example")
         progress.restart(LAYER.digest)
         progress.move(LAYER.digest, 200, "a.example")
 
-    assert (progress.moved, progress.unfinished) == (700, 200)
+    assert (progress.transferred, progress.unfinished) == (700, 200)
 
 
 def test_without_a_terminal_each_blob_is_a_line(capsys: pytest.CaptureFixture[str]) -> None:
-    with view(is_silent=False) as shown:
-        play(TransferProgress(shown, "from", lambda: 0.0))
+    with view(is_silent=False) as display:
+        play(TransferProgress(display, "from", lambda: 0.0))
 
     captured = capsys.readouterr()
     assert captured.out == ""
@@ -62,8 +62,8 @@ def test_on_a_terminal_each_blob_is_a_bar_with_its_source(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "120")
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
-    with view(is_silent=False) as shown:
-        play(TransferProgress(shown, "from", lambda: 0.0))
+    with view(is_silent=False) as display:
+        play(TransferProgress(display, "from", lambda: 0.0))
 
     shown_text = capsys.readouterr().err
     assert f"layer {LAYER.digest.hex[:12]}" in shown_text
@@ -71,8 +71,8 @@ def test_on_a_terminal_each_blob_is_a_bar_with_its_source(
     assert "\x1b[31mdown" not in shown_text
 
 
-def test_silence_is_silent(capsys: pytest.CaptureFixture[str]) -> None:
-    with view(is_silent=True) as shown:
-        play(TransferProgress(shown, "from", lambda: 0.0))
+def test_silent_mode_prints_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+    with view(is_silent=True) as display:
+        play(TransferProgress(display, "from", lambda: 0.0))
 
     assert capsys.readouterr() == ("", "")

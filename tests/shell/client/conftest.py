@@ -46,8 +46,8 @@ def start(nursery: trio.Nursery) -> Start:
     return start
 
 
-class Witness:
-    """Hears what a client tells, and keeps it."""
+class ProgressRecorder:
+    """A progress listener that records the client's events."""
 
     def __init__(self) -> None:
         self.outcomes: dict[Digest, Outcome] = {}
@@ -55,7 +55,7 @@ class Witness:
         self.by_source: dict[str, int] = {}
         self.restarted: list[Digest] = []
         self.waits: list[float] = []
-        self.passed_over: list[str] = []
+        self.skipped: list[str] = []
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
         self.offsets[blob.digest] = offset
@@ -73,18 +73,18 @@ class Witness:
         self.waits.append(delay)
 
     def pass_over(self, host: str, reason: str) -> None:
-        self.passed_over.append(host)
+        self.skipped.append(host)
 
 
-class Bench:
+class Harness:
     """A layout in a temporary directory, and a client that pulls into it and pushes from it."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.witness = Witness()
+        self.progress = ProgressRecorder()
         self.credentials: CredentialSource = Anonymous()
         self.config = CONFIG
-        self.told: list[str] = []
+        self.notices: list[str] = []
         self.store = LayoutStore(LayoutConfig(root=root))
         self.writer = LayoutWriter(root, time.time)
 
@@ -98,8 +98,8 @@ class Bench:
     ) -> Descriptor:
         reference = Reference.parse(image)
         endpoints = endpoints_of(reference.registry, mirrors=mirrors, plain_http=plain_http)
-        async with Session(self.config, self.credentials, tell=self.told.append) as session:
-            puller = Puller(session, self.store, self.writer, self.config, self.witness, random.Random(1))
+        async with Session(self.config, self.credentials, tell=self.notices.append) as session:
+            puller = Puller(session, self.store, self.writer, self.config, self.progress, random.Random(1))
             with trio.fail_after(30):
                 return await puller.pull(reference, endpoints, platform)
 
@@ -108,8 +108,8 @@ class Bench:
     ) -> Descriptor:
         reference = Reference.parse(image)
         (endpoint,) = endpoints_of(reference.registry)
-        async with Session(self.config, self.credentials, tell=self.told.append) as session:
-            pusher = Pusher(session, self.store, self.config, self.witness, random.Random(1))
+        async with Session(self.config, self.credentials, tell=self.notices.append) as session:
+            pusher = Pusher(session, self.store, self.config, self.progress, random.Random(1))
             with trio.fail_after(30):
                 return await pusher.push(
                     Digest.parse(root), reference, endpoint, platform=platform, mount_from=mount_from
@@ -121,7 +121,7 @@ class Bench:
 
 
 @pytest.fixture
-async def bench(tmp_path: Path) -> Bench:
-    bench = Bench(tmp_path / "layout")
-    await bench.writer.create()
-    return bench
+async def harness(tmp_path: Path) -> Harness:
+    harness = Harness(tmp_path / "layout")
+    await harness.writer.create()
+    return harness

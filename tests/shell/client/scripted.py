@@ -1,4 +1,4 @@
-"""A registry that answers as a test says, byte for byte, and remembers what it was asked."""
+"""A fake registry that sends scripted responses and records the requests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from lab.images import Artifact
 
 
 @dataclass(frozen=True)
-class Asked:
+class Request:
     method: str
     target: str
     headers: Mapping[str, str]
@@ -41,33 +41,33 @@ class Asked:
 
 
 @dataclass(frozen=True)
-class Told:
+class Response:
     status: int = 200
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
     cut_after: int | None = None
-    """Body bytes after which the connection ends, whatever Content-Length promised."""
+    """Close the connection after this many body bytes, regardless of Content-Length."""
 
     pause: float = 0.0
-    """Seconds between two bytes of the answer; all at once without it."""
+    """Seconds between bytes of the response. With 0, the response is sent at once."""
 
     delay: float = 0.0
-    """Seconds before its first byte."""
+    """Seconds before the first byte of the response."""
 
     body_delay: float = 0.0
-    """Seconds between its head and its body."""
+    """Seconds between the headers and the body."""
 
 
-Script = Callable[[Asked], Told]
+Script = Callable[[Request], Response]
 
 
 class ScriptedRegistry:
-    """Listens on loopback until its nursery is cancelled; one request a connection."""
+    """A fake registry on loopback that serves one request per connection until it is cancelled."""
 
     def __init__(self, script: Script, *, address: str = "127.0.0.1") -> None:
         self.script = script
         self.address = address
-        self.asked: list[Asked] = []
+        self.requests: list[Request] = []
         self.port = 0
 
     @property
@@ -78,8 +78,8 @@ class ScriptedRegistry:
     def url(self) -> str:
         return f"http://{self.host}"
 
-    def asked_for(self, part: str) -> list[Asked]:
-        return [one for one in self.asked if part in one.target]
+    def requests_for(self, part: str) -> list[Request]:
+        return [request for request in self.requests if part in request.target]
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         listeners = await trio.open_tcp_listeners(0, host=self.address)
@@ -91,27 +91,27 @@ class ScriptedRegistry:
     async def _serve(self, stream: trio.SocketStream) -> None:
         async with stream:
             try:
-                asked = await _read_request(stream)
-                if asked is None:
+                request = await _read_request(stream)
+                if request is None:
                     return
-                self.asked.append(asked)
-                told = self.script(asked)
-                head, content = _encode(told, asked)
-                await trio.sleep(told.delay)
-                if told.body_delay:
+                self.requests.append(request)
+                response = self.script(request)
+                head, content = _encode(response, request)
+                await trio.sleep(response.delay)
+                if response.body_delay:
                     await stream.send_all(head)
-                    await trio.sleep(told.body_delay)
+                    await trio.sleep(response.body_delay)
                 else:
                     content = head + content
-                for start in range(0, len(content), 1 if told.pause else len(content)):
-                    await stream.send_all(content[start : start + 1] if told.pause else content)
-                    await trio.sleep(told.pause)
+                for start in range(0, len(content), 1 if response.pause else len(content)):
+                    await stream.send_all(content[start : start + 1] if response.pause else content)
+                    await trio.sleep(response.pause)
             except (trio.BrokenResourceError, h11.RemoteProtocolError):
                 return
 
 
 class TlsRegistry(ScriptedRegistry):
-    """The same behind TLS, with a certificate that nobody trusts and for a name that is not ours."""
+    """A scripted registry behind TLS, with an untrusted certificate for another host name."""
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         listeners = await trio.open_ssl_over_tcp_listeners(0, _tls_context(), host=self.address)
@@ -122,11 +122,11 @@ class TlsRegistry(ScriptedRegistry):
 
 
 class SocksProxy:
-    """A SOCKS5 proxy (RFC 1928) that leads to one port of this machine, whatever is asked for by name."""
+    """A SOCKS5 proxy (RFC 1928) that connects to one local port, whichever host is requested."""
 
     def __init__(self, target: int) -> None:
         self._target = target
-        self.asked: list[str] = []
+        self.requests: list[str] = []
         self.port = 0
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
@@ -139,9 +139,9 @@ class SocksProxy:
     async def _serve(self, stream: trio.SocketStream) -> None:
         await stream.receive_some(64)
         await stream.send_all(b"\x05\x00")
-        request = await stream.receive_some(512)
+        incoming = await stream.receive_some(512)
         # Version, command, reserved, kind of address, its length, the name, two bytes of port.
-        self.asked.append(request[5:-2].decode())
+        self.requests.append(incoming[5:-2].decode())
         async with stream, await trio.open_tcp_stream("127.0.0.1", self._target) as target:
             await stream.send_all(b"\x05\x00\x00\x01\x7f\x00\x00\x01\x00\x50")
             async with trio.open_nursery() as nursery:
@@ -149,10 +149,10 @@ class SocksProxy:
                 await _copy(stream, target, nursery.cancel_scope)
 
 
-async def _copy(come_from: trio.SocketStream, go_to: trio.SocketStream, both: trio.CancelScope) -> None:
+async def _copy(source: trio.SocketStream, destination: trio.SocketStream, both: trio.CancelScope) -> None:
     with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-        async for data in come_from:
-            await go_to.send_all(data)
+        async for data in source:
+            await destination.send_all(data)
     both.cancel()
 
 
@@ -174,35 +174,35 @@ def _tls_context() -> ssl.SSLContext:
     return context
 
 
-async def _read_request(stream: trio.SocketStream) -> Asked | None:
+async def _read_request(stream: trio.SocketStream) -> Request | None:
     connection = h11.Connection(h11.SERVER)
-    request: h11.Request | None = None
+    incoming: h11.Request | None = None
     body = bytearray()
     while True:
         event = connection.next_event()
         if event is h11.NEED_DATA:
             connection.receive_data(await stream.receive_some(65536))
         elif isinstance(event, h11.Request):
-            request = event
+            incoming = event
         elif isinstance(event, h11.Data):
             body += event.data
-        elif isinstance(event, h11.EndOfMessage) and request is not None:
-            headers = {name.decode(): value.decode() for name, value in request.headers}
-            return Asked(request.method.decode(), request.target.decode(), headers, bytes(body))
+        elif isinstance(event, h11.EndOfMessage) and incoming is not None:
+            headers = {name.decode(): value.decode() for name, value in incoming.headers}
+            return Request(incoming.method.decode(), incoming.target.decode(), headers, bytes(body))
         else:
             return None
 
 
-def _encode(told: Told, asked: Asked) -> tuple[bytes, bytes]:
-    headers = {"Content-Length": str(len(told.body)), "Connection": "close", **told.headers}
+def _encode(response: Response, request: Request) -> tuple[bytes, bytes]:
+    headers = {"Content-Length": str(len(response.body)), "Connection": "close", **response.headers}
     head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-    body = b"" if asked.method == "HEAD" else told.body[: told.cut_after]
-    return f"HTTP/1.1 {told.status} X\r\n{head}\r\n".encode(), body
+    body = b"" if request.method == "HEAD" else response.body[: response.cut_after]
+    return f"HTTP/1.1 {response.status} X\r\n{head}\r\n".encode(), body
 
 
-def error(status: int, code: str = "UNKNOWN", **headers: str) -> Told:
+def error(status: int, code: str = "UNKNOWN", **headers: str) -> Response:
     body = json.dumps({"errors": [{"code": code, "message": code.lower()}]}).encode()
-    return Told(status, {name.replace("_", "-"): value for name, value in headers.items()}, body)
+    return Response(status, {name.replace("_", "-"): value for name, value in headers.items()}, body)
 
 
 def serving(artifact: Artifact, tag: str = "v1") -> Script:
@@ -210,19 +210,21 @@ def serving(artifact: Artifact, tag: str = "v1") -> Script:
     return partial(_serve_artifact, artifact, tag)
 
 
-def _serve_artifact(artifact: Artifact, tag: str, asked: Asked) -> Told:
-    *_, kind, reference = asked.path.split("/")
+def _serve_artifact(artifact: Artifact, tag: str, request: Request) -> Response:
+    *_, kind, reference = request.path.split("/")
     wanted = artifact.root.digest if reference == tag else reference
     for blob in artifact.manifests if kind == "manifests" else artifact.blobs:
         if blob.digest == wanted:
-            return part_of(b"".join(blob.chunks()), asked, media_type=blob.media_type)
+            return part_of(b"".join(blob.chunks()), request, media_type=blob.media_type)
     return error(404, "MANIFEST_UNKNOWN" if kind == "manifests" else "BLOB_UNKNOWN")
 
 
-def part_of(content: bytes, asked: Asked, *, media_type: str = "application/octet-stream") -> Told:
-    start = int(asked.headers["range"].removeprefix("bytes=").rstrip("-")) if "range" in asked.headers else 0
+def part_of(content: bytes, request: Request, *, media_type: str = "application/octet-stream") -> Response:
+    start = (
+        int(request.headers["range"].removeprefix("bytes=").rstrip("-")) if "range" in request.headers else 0
+    )
     headers = {"Content-Type": media_type}
     if not start:
-        return Told(200, headers, content)
+        return Response(200, headers, content)
     headers["Content-Range"] = f"bytes {start}-{len(content) - 1}/{len(content)}"
-    return Told(206, headers, content[start:])
+    return Response(206, headers, content[start:])

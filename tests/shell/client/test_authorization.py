@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from lab import images
-from shell.client.conftest import Bench, Start
-from shell.client.scripted import Asked, Script, ScriptedRegistry, Told, error, serving
+from shell.client.conftest import Harness, Start
+from shell.client.scripted import Request, Response, Script, ScriptedRegistry, error, serving
 from spegel_gossip.client.credentials import Anonymous, CredentialChain, DockerConfig, GivenCredentials, Login
 from spegel_gossip.client.errors import (
     CredentialsError,
@@ -26,23 +26,23 @@ IMAGE = images.image(3, [0, 200_000])
 SERVE = serving(IMAGE)
 
 
-def token_server(asked: Asked) -> Told:
-    return Told(body=json.dumps({"token": "good.token", "expires_in": 300}).encode())
+def token_server(request: Request) -> Response:
+    return Response(body=json.dumps({"token": "good.token", "expires_in": 300}).encode())
 
 
 def behind_tokens(realm: str, *, current: Callable[[], str] = lambda: "good.token") -> Script:
-    def script(asked: Asked) -> Told:
-        if asked.headers.get("authorization") == f"Bearer {current()}":
-            return SERVE(asked)
+    def script(request: Request) -> Response:
+        if request.headers.get("authorization") == f"Bearer {current()}":
+            return SERVE(request)
         challenge = f'Bearer realm="{realm}",service="test.registry",scope="repository:team/app:pull"'
         return error(401, "UNAUTHORIZED", WWW_Authenticate=challenge)
 
     return script
 
 
-def behind_basic(asked: Asked) -> Told:
-    if asked.headers.get("authorization") == Login("ann", "s:cret").basic:
-        return SERVE(asked)
+def behind_basic(request: Request) -> Response:
+    if request.headers.get("authorization") == Login("ann", "s:cret").basic:
+        return SERVE(request)
     return error(401, "UNAUTHORIZED", WWW_Authenticate='Basic realm="here"')
 
 
@@ -50,181 +50,185 @@ def given(registry: ScriptedRegistry, credentials: Login) -> GivenCredentials:
     return GivenCredentials(registry.host, credentials, Anonymous())
 
 
-async def test_an_anonymous_token_is_fetched_once_for_all_requests(bench: Bench, start: Start) -> None:
+async def test_an_anonymous_token_is_fetched_once_for_all_requests(harness: Harness, start: Start) -> None:
     tokens = await start(token_server)
     registry = await start(behind_tokens(f"{tokens.url}/token"))
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
-    (asked,) = tokens.asked
-    assert asked.query == [("service", "test.registry"), ("scope", "repository:team/app:pull")]
-    assert "authorization" not in asked.headers
+    (request,) = tokens.requests
+    assert request.query == [("service", "test.registry"), ("scope", "repository:team/app:pull")]
+    assert "authorization" not in request.headers
 
 
-async def test_credentials_go_to_the_token_server_and_not_to_the_registry(bench: Bench, start: Start) -> None:
+async def test_credentials_go_to_the_token_server_and_not_to_the_registry(
+    harness: Harness, start: Start
+) -> None:
     tokens = await start(token_server)
     registry = await start(behind_tokens(f"{tokens.url}/token"))
     credentials = Login("ann", "s:cret")
-    bench.credentials = given(registry, credentials)
+    harness.credentials = given(registry, credentials)
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
-    assert tokens.asked[0].headers["authorization"] == credentials.basic
-    assert ("account", "ann") in tokens.asked[0].query
-    sent = {asked.headers.get("authorization") for asked in registry.asked}
+    assert tokens.requests[0].headers["authorization"] == credentials.basic
+    assert ("account", "ann") in tokens.requests[0].query
+    sent = {request.headers.get("authorization") for request in registry.requests}
     assert sent == {None, "Bearer good.token"}
 
 
-async def test_an_identity_token_is_posted(bench: Bench, start: Start) -> None:
+async def test_an_identity_token_is_posted(harness: Harness, start: Start) -> None:
     tokens = await start(token_server)
     registry = await start(behind_tokens(f"{tokens.url}/token"))
-    bench.credentials = given(registry, Login("", "", "refresh"))
+    harness.credentials = given(registry, Login("", "", "refresh"))
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
-    (asked,) = tokens.asked
-    form = dict(parse_qsl(asked.body.decode()))
-    assert (asked.method, form["grant_type"], form["refresh_token"]) == ("POST", "refresh_token", "refresh")
+    (request,) = tokens.requests
+    form = dict(parse_qsl(request.body.decode()))
+    assert (request.method, form["grant_type"], form["refresh_token"]) == ("POST", "refresh_token", "refresh")
     assert form["scope"] == "repository:team/app:pull"
 
 
-async def test_a_token_that_ended_early_is_renewed(bench: Bench, start: Start) -> None:
+async def test_a_token_that_expires_early_is_renewed(harness: Harness, start: Start) -> None:
     given_out: list[str] = []
 
-    def tokens(asked: Asked) -> Told:
+    def tokens(request: Request) -> Response:
         given_out.append(f"token{len(given_out)}")
-        return Told(body=json.dumps({"access_token": given_out[-1]}).encode())
+        return Response(body=json.dumps({"access_token": given_out[-1]}).encode())
 
     token_registry = await start(tokens)
 
-    def script(asked: Asked) -> Told:
-        if "/blobs/" in asked.path and len(given_out) == 1:
+    def script(request: Request) -> Response:
+        if "/blobs/" in request.path and len(given_out) == 1:
             return error(401, WWW_Authenticate=f'Bearer realm="{token_registry.url}/"')
         return behind_tokens(
             f"{token_registry.url}/", current=lambda: given_out[-1] if given_out else "none"
-        )(asked)
+        )(request)
 
     registry = await start(script)
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
     assert given_out == ["token0", "token1"]
 
 
-async def test_basic_credentials_are_sent_when_asked_for(bench: Bench, start: Start) -> None:
+async def test_basic_credentials_are_sent_when_asked_for(harness: Harness, start: Start) -> None:
     registry = await start(behind_basic)
-    bench.credentials = given(registry, Login("ann", "s:cret"))
+    harness.credentials = given(registry, Login("ann", "s:cret"))
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
-    assert "authorization" not in registry.asked[0].headers
+    assert "authorization" not in registry.requests[0].headers
 
 
 @pytest.mark.parametrize("credentials", [None, Login("ann", "wrong")])
-async def test_a_login_that_is_missing_or_wrong_ends_it(
-    bench: Bench, start: Start, credentials: Login | None
+async def test_missing_or_wrong_credentials_fail_the_pull(
+    harness: Harness, start: Start, credentials: Login | None
 ) -> None:
     registry = await start(behind_basic)
     if credentials is not None:
-        bench.credentials = given(registry, credentials)
+        harness.credentials = given(registry, credentials)
 
     with pytest.raises(DeniedError, match="log"):
-        await bench.pull(f"{registry.host}/team/app:v1")
+        await harness.pull(f"{registry.host}/team/app:v1")
 
-    assert len(registry.asked) <= 2
+    assert len(registry.requests) <= 2
 
 
-async def test_a_token_server_that_refuses_ends_it(bench: Bench, start: Start) -> None:
-    tokens = await start(lambda asked: error(401))
+async def test_rejection_by_the_token_server_fails_the_pull(harness: Harness, start: Start) -> None:
+    tokens = await start(lambda request: error(401))
     registry = await start(behind_tokens(f"{tokens.url}/token"))
-    bench.credentials = given(registry, Login("ann", "wrong"))
+    harness.credentials = given(registry, Login("ann", "wrong"))
 
     with pytest.raises(DeniedError, match="ann"):
-        await bench.pull(f"{registry.host}/team/app:v1")
+        await harness.pull(f"{registry.host}/team/app:v1")
 
 
 @pytest.mark.parametrize(
     "answer",
     [b"", b"[]", b"{}", b'{"token": 5}', b'{"token": "a\\r\\nX-Evil: 1"}', b'{"token": ""}', b"x" * 300_000],
 )
-async def test_a_token_that_is_none_is_refused(bench: Bench, start: Start, answer: bytes) -> None:
-    tokens = await start(lambda asked: Told(body=answer))
+async def test_an_invalid_token_is_rejected(harness: Harness, start: Start, answer: bytes) -> None:
+    tokens = await start(lambda request: Response(body=answer))
     registry = await start(behind_tokens(f"{tokens.url}/token"))
 
     with pytest.raises(RegistryProtocolError):
-        await bench.pull(f"{registry.host}/team/app:v1")
+        await harness.pull(f"{registry.host}/team/app:v1")
 
 
 @pytest.mark.parametrize(
     "realm", ["", "token", "ftp://x/", "http://[", "http://u:p@127.0.0.1/", "file:///etc/passwd"]
 )
-async def test_a_realm_that_is_no_address_is_refused(bench: Bench, start: Start, realm: str) -> None:
+async def test_an_invalid_realm_url_is_rejected(harness: Harness, start: Start, realm: str) -> None:
     registry = await start(behind_tokens(realm))
 
     with pytest.raises(RegistryProtocolError, match=r"token server|no such host"):
-        await bench.pull(f"{registry.host}/team/app:v1")
+        await harness.pull(f"{registry.host}/team/app:v1")
 
 
-async def test_a_redirect_to_another_host_takes_no_credentials_along(bench: Bench, start: Start) -> None:
+async def test_credentials_are_not_forwarded_on_a_redirect_to_another_host(
+    harness: Harness, start: Start
+) -> None:
     storage = await start(SERVE)
     tokens = await start(token_server)
     inner = behind_tokens(f"{tokens.url}/token")
 
-    def script(asked: Asked) -> Told:
-        told = inner(asked)
-        if told.status < 300 and "/blobs/" in asked.path:
-            return Told(307, {"Location": f"{storage.url}{asked.path}?signature=x"})
-        return told
+    def script(request: Request) -> Response:
+        response = inner(request)
+        if response.status < 300 and "/blobs/" in request.path:
+            return Response(307, {"Location": f"{storage.url}{request.path}?signature=x"})
+        return response
 
     registry = await start(script)
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
-    assert len(storage.asked) == len(IMAGE.blobs)
-    assert not [asked for asked in storage.asked if "authorization" in asked.headers]
+    assert len(storage.requests) == len(IMAGE.blobs)
+    assert not [request for request in storage.requests if "authorization" in request.headers]
 
 
-async def test_a_registry_that_sends_us_to_another_gets_nothing_of_it_and_the_other_its_own_login(
-    bench: Bench, start: Start
+async def test_each_registry_in_a_redirect_gets_only_its_own_credentials(
+    harness: Harness, start: Start
 ) -> None:
     tokens = await start(token_server)
     behind = behind_tokens(f"{tokens.url}/token")
     other = await start(behind)
 
-    def vanity(asked: Asked) -> Told:
-        if asked.headers.get("authorization") != Login("ann", "first").basic:
+    def vanity(request: Request) -> Response:
+        if request.headers.get("authorization") != Login("ann", "first").basic:
             return error(401, WWW_Authenticate='Basic realm="here"')
-        return Told(307, {"Location": f"{other.url}{asked.path.replace('/my/', '/team/')}"})
+        return Response(307, {"Location": f"{other.url}{request.path.replace('/my/', '/team/')}"})
 
     registry = await start(vanity)
     second = GivenCredentials(other.host, Login("ann", "second"), Anonymous())
-    bench.credentials = GivenCredentials(registry.host, Login("ann", "first"), second)
+    harness.credentials = GivenCredentials(registry.host, Login("ann", "first"), second)
 
-    await bench.pull(f"{registry.host}/my/app:v1")
+    await harness.pull(f"{registry.host}/my/app:v1")
 
-    assert {asked.headers.get("authorization") for asked in other.asked} == {None, "Bearer good.token"}
-    (asked,) = tokens.asked
-    assert asked.headers["authorization"] == Login("ann", "second").basic
-    assert [value for name, value in asked.query if name == "scope"] == ["repository:team/app:pull"]
+    assert {request.headers.get("authorization") for request in other.requests} == {None, "Bearer good.token"}
+    (request,) = tokens.requests
+    assert request.headers["authorization"] == Login("ann", "second").basic
+    assert [value for name, value in request.query if name == "scope"] == ["repository:team/app:pull"]
 
 
-async def test_a_login_that_cannot_be_read_does_not_forbid_public_images(
-    bench: Bench, start: Start, tmp_path: Path
+async def test_unreadable_credentials_do_not_block_public_images(
+    harness: Harness, start: Start, tmp_path: Path
 ) -> None:
     tokens = await start(token_server)
     registry = await start(behind_tokens(f"{tokens.url}/token"))
     closed = await start(behind_basic)
     path = tmp_path / "config.json"
     path.write_text('{"credsStore": "gone"}')
-    bench.credentials = DockerConfig(path)
+    harness.credentials = DockerConfig(path)
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
-    assert "authorization" not in tokens.asked[0].headers
-    (told,) = bench.told
-    assert "docker-credential-gone" in told
+    assert "authorization" not in tokens.requests[0].headers
+    (response,) = harness.notices
+    assert "docker-credential-gone" in response
     with pytest.raises(DeniedError, match="docker-credential-gone"):
-        await bench.pull(f"{closed.host}/team/app:v1")
+        await harness.pull(f"{closed.host}/team/app:v1")
 
 
 @pytest.mark.parametrize(
@@ -239,8 +243,8 @@ async def test_a_login_that_cannot_be_read_does_not_forbid_public_images(
         ("credHelpers", ["gone"]),
     ],
 )
-async def test_a_closer_login_that_cannot_be_used_is_named_before_another_one_is_taken(
-    bench: Bench, start: Start, tmp_path: Path, section: str, entry: object
+async def test_unusable_credentials_are_reported_before_falling_back(
+    harness: Harness, start: Start, tmp_path: Path, section: str, entry: object
 ) -> None:
     registry = await start(behind_basic)
     path, key = tmp_path / "config.json", f"{registry.host}/team"
@@ -248,19 +252,19 @@ async def test_a_closer_login_that_cannot_be_used_is_named_before_another_one_is
     content: dict[str, dict[str, object]] = {"auths": {**whole}}
     content.setdefault(section, {})[key] = entry
     path.write_text(json.dumps(content))
-    bench.credentials = DockerConfig(path)
+    harness.credentials = DockerConfig(path)
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
-    (told,) = bench.told
-    assert str(path) in told
-    assert f'"{key}"' in told
-    assert "continuing with other credentials" in told
-    assert "cret" not in told
+    (response,) = harness.notices
+    assert str(path) in response
+    assert f'"{key}"' in response
+    assert "continuing with other credentials" in response
+    assert "cret" not in response
 
 
 @pytest.mark.parametrize("entry", [{}, {"auth": "", "email": "ann@test"}, None])
-async def test_an_entry_whose_login_a_helper_keeps_is_no_trouble(tmp_path: Path, entry: object) -> None:
+async def test_a_placeholder_entry_for_a_helper_causes_no_warning(tmp_path: Path, entry: object) -> None:
     path = tmp_path / "config.json"
     whole = {"username": "ann", "password": "p"}
     path.write_text(json.dumps({"auths": {"r.example/team": entry, "r.example": whole}}))
@@ -271,42 +275,42 @@ async def test_an_entry_whose_login_a_helper_keeps_is_no_trouble(tmp_path: Path,
     assert (found.username, found.troubles) == ("ann", ())
 
 
-async def test_a_token_server_that_trickles_is_named_and_given_up(bench: Bench, start: Start) -> None:
-    tokens = await start(lambda asked: replace(token_server(asked), pause=0.05))
+async def test_a_slow_token_server_is_reported_and_times_out(harness: Harness, start: Start) -> None:
+    tokens = await start(lambda request: replace(token_server(request), pause=0.05))
     registry = await start(behind_tokens(f"{tokens.url}/token"))
-    bench.config = replace(bench.config, step_timeout=0.5, patient_for=0.1)
+    harness.config = replace(harness.config, step_timeout=0.5, patient_for=0.1)
 
     with pytest.raises(TransientError, match=f"a token from {tokens.host}"):
-        await bench.pull(f"{registry.host}/team/app:v1")
+        await harness.pull(f"{registry.host}/team/app:v1")
 
-    assert f"still waiting for a token from {tokens.host}" in bench.told
+    assert f"still waiting for a token from {tokens.host}" in harness.notices
 
 
-async def test_a_redirected_range_stays_a_range(bench: Bench, start: Start) -> None:
+async def test_a_redirect_keeps_the_range_header(harness: Harness, start: Start) -> None:
     layer = IMAGE.blobs[-1]
 
-    def store(asked: Asked) -> Told:
-        return replace(SERVE(asked), cut_after=150_000)
+    def store(request: Request) -> Response:
+        return replace(SERVE(request), cut_after=150_000)
 
     storage = await start(store)
 
-    def script(asked: Asked) -> Told:
-        if "/blobs/" in asked.path:
-            return Told(307, {"Location": f"{storage.url}{asked.path}"})
-        return SERVE(asked)
+    def script(request: Request) -> Response:
+        if "/blobs/" in request.path:
+            return Response(307, {"Location": f"{storage.url}{request.path}"})
+        return SERVE(request)
 
     registry = await start(script)
 
-    await bench.pull(f"{registry.host}/team/app:v1")
+    await harness.pull(f"{registry.host}/team/app:v1")
 
-    assert storage.asked_for(layer.digest)[-1].headers["range"] == "bytes=150000-"
+    assert storage.requests_for(layer.digest)[-1].headers["range"] == "bytes=150000-"
 
 
-async def test_redirects_in_a_circle_end(bench: Bench, start: Start) -> None:
-    registry = await start(lambda asked: Told(302, {"Location": asked.target}))
+async def test_a_redirect_loop_fails(harness: Harness, start: Start) -> None:
+    registry = await start(lambda request: Response(302, {"Location": request.target}))
 
     with pytest.raises(RegistryProtocolError, match="too many redirects"):
-        await bench.pull(f"{registry.host}/team/app:v1")
+        await harness.pull(f"{registry.host}/team/app:v1")
 
 
 class TestDockerConfig:
@@ -324,7 +328,7 @@ class TestDockerConfig:
             ("https://Registry.example:5000/v2/", "registry.example:5000"),
         ],
     )
-    async def test_a_login_is_found_by_any_way_of_writing_its_registry(
+    async def test_credentials_match_any_spelling_of_their_registry(
         self, tmp_path: Path, key: str, registry: str
     ) -> None:
         auth = base64.b64encode(b"ann:s:cret").decode()
@@ -335,7 +339,7 @@ class TestDockerConfig:
 
         assert found == Login("ann", "s:cret")
 
-    async def test_a_login_is_for_its_own_registry_only(self, tmp_path: Path) -> None:
+    async def test_credentials_apply_only_to_their_own_registry(self, tmp_path: Path) -> None:
         content = {
             "auths": {"ghcr.io": {"username": "a", "password": "b"}, "quay.io/team": {"username": "c"}}
         }
@@ -352,9 +356,7 @@ class TestDockerConfig:
             ("", "all"),
         ],
     )
-    async def test_the_login_with_the_longest_path_counts(
-        self, tmp_path: Path, repository: str, user: str
-    ) -> None:
+    async def test_the_longest_matching_path_wins(self, tmp_path: Path, repository: str, user: str) -> None:
         keys = {"r.example": "all", "https://r.example/team": "team", "r.example/team/app/deep/": "deep"}
         content = {"auths": {key: {"username": name, "password": "p"} for key, name in keys.items()}}
         path = tmp_path / "config.json"
@@ -368,7 +370,7 @@ class TestDockerConfig:
         ("registry", "is_found"),
         [("a.r.example", True), ("r.example", False), ("a.b.r.example", False), ("a.r.example:5000", False)],
     )
-    async def test_a_star_stands_for_one_part_of_a_name(
+    async def test_a_wildcard_matches_one_dns_label(
         self, tmp_path: Path, registry: str, is_found: bool
     ) -> None:
         content = {"auths": {"*.r.example": {"username": "ann", "password": "p"}}}
@@ -384,7 +386,7 @@ class TestDockerConfig:
 
         assert found == Login("ann", "p")
 
-    async def test_the_first_file_that_has_a_login_counts(self, tmp_path: Path) -> None:
+    async def test_the_first_file_with_credentials_wins(self, tmp_path: Path) -> None:
         (tmp_path / "docker.json").write_text('{"credsStore": "gone"}')
         (tmp_path / "podman.json").write_text('{"auths": {"quay.io": {"username": "ann", "password": "p"}}}')
         chain = CredentialChain([DockerConfig(tmp_path / name) for name in ("docker.json", "podman.json")])
@@ -393,7 +395,7 @@ class TestDockerConfig:
         with pytest.raises(CredentialsError, match="docker-credential-gone"):
             await chain.credentials_for("ghcr.io")
 
-    async def test_what_base64_wrapped_and_echo_ended_is_the_same_login(self, tmp_path: Path) -> None:
+    async def test_line_breaks_from_base64_and_echo_are_ignored(self, tmp_path: Path) -> None:
         secret = "x" * 100
         auth = base64.encodebytes(f"ann:{secret}\n".encode()).decode().replace("\n", "\r\n")
 
@@ -404,25 +406,25 @@ class TestDockerConfig:
         assert found == Login("ann", secret)
         assert await DockerConfig(tmp_path / "pasted.json").credentials_for("ghcr.io") == found
 
-    async def test_a_login_in_the_file_counts_where_the_helper_is_gone(self, tmp_path: Path) -> None:
+    async def test_file_credentials_are_used_if_the_helper_is_missing(self, tmp_path: Path) -> None:
         content = {"credsStore": "gone", "auths": {"ghcr.io": {"username": "ann", "password": "p"}}}
 
         assert await self.found(tmp_path / "config.json", content, "ghcr.io") == Login("ann", "p")
 
-    async def test_an_identity_token_is_taken(self, tmp_path: Path) -> None:
+    async def test_an_identity_token_is_read(self, tmp_path: Path) -> None:
         content = {"auths": {"ghcr.io": {"identitytoken": "t"}}}
 
         assert await self.found(tmp_path / "config.json", content, "ghcr.io") == Login(
             identity_token="t"  # noqa: S106 - no secret
         )
 
-    async def test_no_file_and_an_empty_one_are_no_login(self, tmp_path: Path) -> None:
+    async def test_a_missing_or_empty_file_has_no_credentials(self, tmp_path: Path) -> None:
         (tmp_path / "empty.json").write_text("\n")
         for name in ("config.json", "empty.json"):
             assert await DockerConfig(tmp_path / name).credentials_for("ghcr.io") is None
 
     @pytest.mark.parametrize("text", ["[]", "{", '{"auths": {"ghcr.io": {"auth": "!"}}}'])
-    async def test_a_file_that_makes_no_sense_is_named(self, tmp_path: Path, text: str) -> None:
+    async def test_a_malformed_file_is_reported(self, tmp_path: Path, text: str) -> None:
         path = tmp_path / "config.json"
         await trio.Path(path).write_text(text)
 
@@ -451,20 +453,22 @@ class TestDockerConfig:
             ("other.example", None),
         ],
     )
-    async def test_a_helper_is_asked(self, helper: Path, registry: str, expected: Login | None) -> None:
+    async def test_a_credential_helper_is_run(
+        self, helper: Path, registry: str, expected: Login | None
+    ) -> None:
         assert await self.found(helper, {"credsStore": "test"}, registry) == expected
 
     @pytest.mark.parametrize("registry", ["odd.example", "list.example", "broken.example"])
-    async def test_a_helper_that_fails_is_named(self, helper: Path, registry: str) -> None:
+    async def test_a_failing_helper_is_reported(self, helper: Path, registry: str) -> None:
         with pytest.raises(CredentialsError, match="docker-credential-test"):
             await self.found(helper, {"credHelpers": {registry: "test"}}, registry)
 
     @pytest.mark.parametrize("name", ["missing", "../../bin/sh"])
-    async def test_a_helper_that_cannot_be_run_is_named(self, helper: Path, name: str) -> None:
+    async def test_a_helper_that_cannot_be_run_is_reported(self, helper: Path, name: str) -> None:
         with pytest.raises(CredentialsError, match=r"helper|docker-credential"):
             await self.found(helper, {"credsStore": name}, "ghcr.io")
 
-    def test_secrets_do_not_show(self) -> None:
+    def test_secrets_are_hidden_from_repr(self) -> None:
         shown = repr(Login("ann", "s:cret", "identity", "registry"))
 
         assert "ann" in shown

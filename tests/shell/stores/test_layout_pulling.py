@@ -5,7 +5,7 @@ import trio
 import trio.testing
 
 from lab import images
-from shell.client.scripted import Asked, Script, ScriptedRegistry, Told, error, serving
+from shell.client.scripted import Request, Response, Script, ScriptedRegistry, error, serving
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.puller import LayoutPuller
@@ -35,7 +35,9 @@ async def test_the_image_is_pulled_through_the_mirror(nursery: trio.Nursery, tmp
     [entry] = LayoutDirectory(tmp_path / "layout").read_index().entries
     assert (entry.tag, str(entry.target.digest)) == (tag, IMAGE.root.digest)
     assert all(
-        ("ns", "registry.example.com") in asked.query for asked in mirror.asked if "/team/" in asked.path
+        ("ns", "registry.example.com") in request.query
+        for request in mirror.requests
+        if "/team/" in request.path
     )
 
 
@@ -46,7 +48,7 @@ async def test_the_image_is_pulled_through_the_mirror(nursery: trio.Nursery, tmp
 async def test_failures_are_classified(
     status: int, problem: PullProblem, nursery: trio.Nursery, tmp_path: Path
 ) -> None:
-    def refuse(asked: Asked) -> Told:
+    def refuse(request: Request) -> Response:
         return error(status, **({"WWW-Authenticate": 'Basic realm="x"'} if status == 401 else {}))
 
     registry = await started(nursery, refuse)
@@ -63,7 +65,7 @@ async def test_failures_are_classified(
 async def test_a_cancelled_pull_ends_its_process(nursery: trio.Nursery, tmp_path: Path) -> None:
     asked_once = trio.Event()
 
-    def hold(asked: Asked) -> Told:
+    def hold(request: Request) -> Response:
         asked_once.set()
         return error(503)
 
@@ -73,7 +75,7 @@ async def test_a_cancelled_pull_ends_its_process(nursery: trio.Nursery, tmp_path
         pulling.start_soon(puller.pull, Reference.parse(f"{registry.host}/team/app:v1"))
         await asked_once.wait()
         pulling.cancel_scope.cancel()
-    count = len(registry.asked)
+    count = len(registry.requests)
     await trio.testing.wait_all_tasks_blocked(0.1)
 
-    assert len(registry.asked) == count
+    assert len(registry.requests) == count

@@ -47,15 +47,15 @@ BEARER = (
         ([], []),
     ],
 )
-def test_challenges_are_read_as_the_rfc_writes_them(headers: list[str], expected: list[Challenge]) -> None:
+def test_rfc_challenge_syntax_is_parsed(headers: list[str], expected: list[Challenge]) -> None:
     assert list(parse_challenges_untrusted(headers)) == expected
 
 
 @given(st.lists(st.text(max_size=200), max_size=3))
-def test_whatever_a_server_sends_is_some_challenges(headers: list[str]) -> None:
+def test_any_header_parses_without_an_exception(headers: list[str]) -> None:
     assert all(challenge.scheme for challenge in parse_challenges_untrusted(headers))
 
 
 @given(st.text(alphabet='Bearer realm="\\,= ', max_size=300))
-def test_what_looks_like_a_challenge_is_parsed_in_one_pass(header: str) -> None:
+def test_challenge_like_input_is_parsed_in_one_pass(header: str) -> None:
     assert len(parse_challenges_untrusted([header])) <= len(header)

@@ -17,11 +17,11 @@ from spegel_gossip.errors import ConfigError
         ("10.0.0.1:5000", False, "https://10.0.0.1:5000"),
     ],
 )
-def test_a_registry_is_asked_where_it_is(registry: str, plain_http: bool, url: str) -> None:
+def test_a_registry_name_maps_to_its_url(registry: str, plain_http: bool, url: str) -> None:
     assert endpoints_of(registry, plain_http=plain_http) == (Endpoint(url, registry),)
 
 
-def test_mirrors_come_first_in_their_order_and_see_their_own_credentials_only() -> None:
+def test_mirrors_come_first_in_order_and_use_only_their_own_credentials() -> None:
     endpoints = endpoints_of("docker.io", mirrors=["http://127.0.0.1:29500/", "https://cache.example/hub"])
 
     assert [endpoint.url for endpoint in endpoints] == [
@@ -64,13 +64,13 @@ def test_the_path_of_a_mirror_may_be_within_the_api_or_before_it(
     "text",
     ["127.0.0.1:29500", "ftp://x", "http://", "http://a/?b=c", "http://u:p@a", "http://[", "http://a:70636"],
 )
-def test_a_mirror_that_is_no_url_is_refused(text: str) -> None:
+def test_an_invalid_mirror_url_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="--mirror"):
         endpoints_of("docker.io", mirrors=[text])
 
 
 @pytest.mark.parametrize("url", ["ftp://a.example/x", "https:///x", "http://["])
-def test_what_is_no_address_of_a_server_is_refused(url: str) -> None:
+def test_an_invalid_server_url_is_rejected(url: str) -> None:
     with pytest.raises(RegistryProtocolError, match="no request was sent"):
         endpoint_of_url(url)
 
@@ -85,5 +85,5 @@ def test_what_is_no_address_of_a_server_is_refused(url: str) -> None:
         ("1.2.3.4:5", False),
     ],
 )
-def test_loopback_is_told_from_its_lookalikes(host: str, expected: bool) -> None:
+def test_loopback_is_distinguished_from_similar_names(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected

@@ -33,7 +33,7 @@ from spegel_gossip.registry import responses
         (501, RegistryProtocolError),
     ],
 )
-def test_a_status_says_what_to_do_next(status: int, error: type[ClientError]) -> None:
+def test_each_status_maps_to_an_actionable_error(status: int, error: type[ClientError]) -> None:
     found = error_of(status, what="manifest v1 of a/b", host="r.example", now=0.0)
 
     assert type(found) is error
@@ -41,13 +41,13 @@ def test_a_status_says_what_to_do_next(status: int, error: type[ClientError]) ->
 
 
 @pytest.mark.parametrize("status", [429, 503])
-def test_how_long_a_registry_wants_to_be_left_alone_is_said(status: int) -> None:
+def test_the_retry_after_delay_is_reported(status: int) -> None:
     found = error_of(status, what="manifest v1 of a/b", host="r.example", retry_after="3600", now=0.0)
 
     assert "try again in 3600 s" in str(found)
 
 
-def test_a_registrys_own_words_are_passed_on_without_what_steers_a_terminal() -> None:
+def test_the_registry_message_is_quoted_without_control_characters() -> None:
     body = json.dumps({"errors": [{"code": "DENIED", "message": "no \x1b[31m entry\nhere"}]}).encode()
 
     assert registry_reason(body) == "no [31m entry here"
@@ -64,12 +64,12 @@ def test_a_registrys_own_words_are_passed_on_without_what_steers_a_terminal() ->
         (b"two\nlines", ""),
     ],
 )
-def test_a_line_of_text_is_passed_on_and_a_page_is_not(body: bytes, words: str) -> None:
+def test_plain_text_is_quoted_but_html_is_not(body: bytes, words: str) -> None:
     assert registry_reason(body) == words
 
 
 @given(st.binary(max_size=300))
-def test_whatever_stands_in_an_error_is_words_or_nothing(body: bytes) -> None:
+def test_any_error_body_yields_printable_text_or_nothing(body: bytes) -> None:
     assert registry_reason(body).isprintable()
 
 
@@ -90,5 +90,5 @@ def test_retry_after_is_seconds_or_a_date(text: str | None, seconds: float | Non
     assert parse_retry_after(text, now=10.0) == seconds
 
 
-def test_the_header_that_names_the_node_is_the_one_that_the_mirror_sends() -> None:
+def test_the_source_header_matches_the_mirrors() -> None:
     assert responses.SOURCE_HEADER == SOURCE_HEADER

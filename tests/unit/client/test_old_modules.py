@@ -6,12 +6,12 @@ from pathlib import Path
 RELEASED = json.loads((Path(__file__).parents[2] / "golden" / "released-0.1.0.json").read_text())["library"]
 
 
-def test_a_released_module_is_found_by_each_way_to_import_it() -> None:
+def test_a_released_module_supports_every_import_form() -> None:
     paths = [path for path in RELEASED if path.startswith("spegel_gossip.client.")]
     lines = [f"import {path}; {path}.{RELEASED[path][0]}" for path in paths]
     lines += ["from spegel_gossip.client import " + ", ".join(path.rpartition(".")[2] for path in paths)]
 
-    # In a process of its own, where no other test has imported any of them.
+    # Use a new process, in which no other test has imported these modules.
     done = subprocess.run(
         [sys.executable, "-c", "\n".join(lines)], capture_output=True, text=True, check=False
     )

@@ -11,7 +11,7 @@ CUT = TransientError("cut")
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_delays_double_up_to_a_bound_and_end(seed: int) -> None:
+def test_delays_double_up_to_a_limit_and_then_retries_stop(seed: int) -> None:
     patience = Patience(CONFIG, random.Random(seed))
 
     delays = [patience.delay_after(CUT) for _ in range(5)]
@@ -22,7 +22,7 @@ def test_delays_double_up_to_a_bound_and_end(seed: int) -> None:
         assert longest / 2 <= delay <= longest
 
 
-def test_progress_begins_the_count_anew_but_not_for_ever() -> None:
+def test_progress_resets_the_failure_count_up_to_a_total_limit() -> None:
     patience = Patience(CONFIG, random.Random(0))
 
     delays = [patience.delay_after(CUT, has_progressed=True) for _ in range(20)]
@@ -31,7 +31,7 @@ def test_progress_begins_the_count_anew_but_not_for_ever() -> None:
     assert delays[-1] is None
 
 
-def test_a_registry_that_nothing_listens_for_is_given_up_sooner() -> None:
+def test_an_unreachable_registry_gets_fewer_attempts() -> None:
     patience = Patience(CONFIG, random.Random(0))
     refused = TransientError("refused", is_unreachable=True)
 
@@ -42,7 +42,7 @@ def test_a_registry_that_nothing_listens_for_is_given_up_sooner() -> None:
 @pytest.mark.parametrize(
     ("asked", "waited"), [(0.0, 0.0), (7.0, 7.0), (60.0, 60.0), (61.0, None), (1e9, None)]
 )
-def test_what_the_registry_asks_for_is_waited_within_reason(asked: float, waited: float | None) -> None:
+def test_retry_after_is_honoured_up_to_a_limit(asked: float, waited: float | None) -> None:
     patience = Patience(CONFIG, random.Random(0))
 
     assert patience.delay_after(TransientError("429", retry_after=asked)) == waited

@@ -42,7 +42,7 @@ def authority() -> bytes:
         lambda pem: ssl.PEM_cert_to_DER_cert(pem.decode()),
     ],
 )
-def test_authorities_are_trusted_however_their_file_was_saved(
+def test_ca_files_are_accepted_in_any_encoding(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, save: Callable[[bytes], bytes]
 ) -> None:
     file = tmp_path / "company ca.crt"
@@ -53,7 +53,7 @@ def test_authorities_are_trusted_however_their_file_was_saved(
 
 
 @pytest.mark.parametrize("content", [None, b"", b"-----BEGIN CERTIFICATE-----\n", b"<html></html>"])
-def test_a_file_without_authorities_is_named(
+def test_a_file_without_certificates_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes | None
 ) -> None:
     file = tmp_path / "ca.crt"
@@ -65,7 +65,7 @@ def test_a_file_without_authorities_is_named(
         checked_tls_context()
 
 
-def test_a_registry_has_authorities_of_its_own_where_docker_and_podman_keep_them(tmp_path: Path) -> None:
+def test_per_registry_cas_are_read_from_docker_and_podman_directories(tmp_path: Path) -> None:
     folder = tmp_path / "certs.d" / "registry.example:5000"
     folder.mkdir(parents=True)
     (folder / "ca.crt").write_bytes(authority())
@@ -77,7 +77,7 @@ def test_a_registry_has_authorities_of_its_own_where_docker_and_podman_keep_them
         assert folders_of(other, parents) == ()
 
 
-def test_a_certificate_without_its_key_is_named(tmp_path: Path) -> None:
+def test_a_certificate_without_its_key_is_reported(tmp_path: Path) -> None:
     (tmp_path / "client.cert").write_bytes(authority())
 
     with pytest.raises(ConfigError, match=r"client\.cert with the key client\.key"):
@@ -85,7 +85,7 @@ def test_a_certificate_without_its_key_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="not run: only root can become somebody else")
-def test_an_ordinary_user_can_pull_where_dockers_folder_is_for_root_alone(tmp_path: Path) -> None:
+def test_an_inaccessible_docker_certs_directory_is_skipped(tmp_path: Path) -> None:
     (tmp_path / "certs.d" / "ghcr.io").mkdir(parents=True)
     tmp_path.chmod(0o700)
     os.seteuid(65_534)

@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.config import SETTINGS, NodeConfig, default_of
-from spegel_gossip.config.surroundings import check_surroundings
+from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import (
     MAX_SOCKET_PATH,
     Discovery,
@@ -65,7 +65,7 @@ def test_a_seed_is_a_name_or_an_address_with_or_without_a_port(text: str, seed: 
         f"{'a' * 64}.example",
     ],
 )
-def test_what_is_no_seed_is_refused(text: str) -> None:
+def test_an_invalid_seed_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError):
         SeedAddress.parse(text)
 
@@ -96,7 +96,7 @@ def test_a_listen_address_is_an_ip_and_a_port(text: str, address: Address) -> No
         "[::1]",
     ],
 )
-def test_what_is_no_listen_address_is_refused_with_an_example(text: str) -> None:
+def test_an_invalid_listen_address_is_rejected_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_listen_address(text)
 
@@ -109,13 +109,13 @@ def test_an_address_that_others_cannot_reach_is_not_advertised(text: str) -> Non
         parse_advertise_address(text)
 
 
-def test_an_advertised_address_has_its_usual_form() -> None:
+def test_an_advertised_address_is_normalised() -> None:
     assert parse_advertise_address("FD00:0::7") == "fd00::7"
 
 
 @pytest.mark.parametrize("parse", [parse_node_name, parse_zone, parse_namespace, parse_seed_dns])
 @pytest.mark.parametrize("text", ["a b", "-a", "a/b", "a\n", "ä", "x" * 300])
-def test_a_name_with_anything_but_letters_digits_and_joints_is_refused(parse: object, text: str) -> None:
+def test_a_name_with_invalid_characters_is_rejected(parse: object, text: str) -> None:
     assert callable(parse)
     with pytest.raises(ConfigError):
         parse(text)
@@ -127,18 +127,18 @@ def test_a_path_is_absolute_and_not_empty() -> None:
         parse_path("")
 
 
-def test_a_socket_may_be_written_as_containerd_writes_it() -> None:
+def test_a_socket_path_may_have_a_unix_prefix() -> None:
     assert parse_socket_path("unix:///run/containerd/containerd.sock") == Path(
         "/run/containerd/containerd.sock"
     )
 
 
-def test_a_path_longer_than_a_socket_may_have_is_refused() -> None:
+def test_an_overlong_socket_path_is_rejected() -> None:
     with pytest.raises(ConfigError, match=str(MAX_SOCKET_PATH)):
         parse_socket_path("/" + "x" * MAX_SOCKET_PATH)
 
 
-def test_a_word_is_one_of_those_there_are() -> None:
+def test_an_enum_setting_accepts_only_its_values() -> None:
     assert one_of(LogLevel)("debug") is LogLevel.DEBUG
     with pytest.raises(ConfigError, match="unknown"):
         one_of(Discovery)("consul")
@@ -150,7 +150,7 @@ def test_without_a_key_nothing_starts_unless_plaintext_is_given() -> None:
     assert NodeConfig(plaintext=True).plaintext
 
 
-def test_plaintext_beside_a_key_is_the_stage_between_the_two() -> None:
+def test_plaintext_and_a_key_can_be_combined_for_migration() -> None:
     assert NodeConfig(plaintext=True, cluster_key_file=Path("/key")).plaintext
 
 
@@ -209,7 +209,7 @@ def test_a_state_directory_too_deep_for_its_socket_is_refused() -> None:
         NodeConfig(plaintext=True, state_dir=Path("/" + "x" * MAX_SOCKET_PATH))
 
 
-def test_a_host_name_that_is_no_node_name_asks_for_one() -> None:
+def test_an_invalid_host_name_requires_an_explicit_node_name() -> None:
     with pytest.raises(ConfigError, match=r"^--node-name: 'my host' is not valid"):
         NodeConfig(plaintext=True, node_name="my host")
 
@@ -222,7 +222,7 @@ def test_mirrored_registries_and_filters_decide_what_is_served() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(set(SETTINGS) - {"node_name"}))
-def test_every_default_is_what_its_own_text_would_be_read_as(name: str) -> None:
+def test_every_default_round_trips_through_its_parser(name: str) -> None:
     setting, default = SETTINGS[name], default_of(name)
     if setting.parse is not None and not setting.is_many and default is not None:
         is_literal = setting.default_text.startswith("`")
@@ -236,9 +236,7 @@ def key_file(tmp_path: Path) -> Path:
     return path
 
 
-def test_surroundings_that_are_there_pass_and_the_state_directory_is_made(
-    tmp_path: Path, key_file: Path
-) -> None:
+def test_existing_paths_pass_and_the_state_directory_is_created(tmp_path: Path, key_file: Path) -> None:
     config = NodeConfig(
         cluster_key_file=key_file,
         state_dir=tmp_path / "state",
@@ -246,13 +244,13 @@ def test_surroundings_that_are_there_pass_and_the_state_directory_is_made(
         write_hosts=True,
     )
 
-    check_surroundings(config)
+    check_paths(config)
 
     assert (tmp_path / "state").stat().st_mode & 0o777 == 0o700
 
 
-def test_a_missing_default_root_of_containerd_is_no_error(tmp_path: Path) -> None:
-    check_surroundings(NodeConfig(plaintext=True, state_dir=tmp_path))
+def test_the_default_containerd_root_may_be_missing(tmp_path: Path) -> None:
+    check_paths(NodeConfig(plaintext=True, state_dir=tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -272,7 +270,7 @@ def test_a_missing_default_root_of_containerd_is_no_error(tmp_path: Path) -> Non
         ("--hosts-dir", {"hosts_dir": "file", "write_hosts": True}),
     ],
 )
-def test_surroundings_that_are_not_there_are_named_with_their_flag(
+def test_a_missing_path_is_reported_with_its_flag(
     tmp_path: Path, flag: str, changes: dict[str, object]
 ) -> None:
     (tmp_path / "file").write_text("not a key")
@@ -282,7 +280,7 @@ def test_surroundings_that_are_not_there_are_named_with_their_flag(
         paths["hosts_dir"] = ConfigPath((tmp_path / str(given["hosts_dir"]),))
 
     with pytest.raises(ConfigError, match=f"^{flag}"):
-        check_surroundings(NodeConfig(**paths))  # type: ignore[arg-type]  # drawn from the table above
+        check_paths(NodeConfig(**paths))  # type: ignore[arg-type]  # drawn from the table above
 
 
 def test_a_dns_seed_may_be_the_name_of_srv_records() -> None:

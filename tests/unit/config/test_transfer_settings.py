@@ -27,18 +27,18 @@ def test_a_size_is_read_with_its_unit(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "1.5G", "GiB", "1  GiB", "1PiB", "1" * 16])
-def test_what_is_no_size_is_refused(text: str) -> None:
+def test_an_invalid_size_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_size(text)
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "1e3", "1000000", "٣"])
-def test_what_is_no_count_is_refused(text: str) -> None:
+def test_an_invalid_count_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_count(text)
 
 
-def test_an_upload_limit_that_no_reader_would_bear_is_refused() -> None:
+def test_an_upload_limit_that_is_too_low_is_rejected() -> None:
     with pytest.raises(ConfigError, match="at least 64KiB"):
         NodeConfig(plaintext=True, upload_limit=63 << 10)
     assert NodeConfig(plaintext=True, upload_limit=64 << 10).upload_limit == 64 << 10
@@ -48,7 +48,7 @@ FILES: dict[str, Any] = {f"peer_tls_{name}": Path(f"/{name}") for name in ("cert
 
 
 @pytest.mark.parametrize("missing", sorted(FILES))
-def test_tls_between_nodes_takes_all_its_files_or_none(missing: str) -> None:
+def test_peer_tls_requires_all_three_files_or_none(missing: str) -> None:
     given = {name: path for name, path in FILES.items() if name != missing}
 
     with pytest.raises(ConfigError, match="used together"):

@@ -2,7 +2,7 @@ import random
 import tarfile
 from pathlib import Path
 
-from spegel_gossip.cli.demo.image import LAYER_PARTS, DemoImage, make_image, wrong_blobs
+from spegel_gossip.cli.demo.image import LAYER_PARTS, DemoImage, invalid_blobs, make_image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.layout.directory import LayoutDirectory
@@ -21,13 +21,15 @@ def path_of(root: Path, blob: Descriptor) -> Path:
     return root / "blobs" / blob.digest.algorithm / blob.digest.hex
 
 
-async def test_it_is_a_tagged_image_of_real_layers_of_about_the_size(tmp_path: Path) -> None:
+async def test_the_image_is_tagged_and_has_tar_layers_of_about_the_requested_size(tmp_path: Path) -> None:
     root = tmp_path / "layout"
 
     image = await make(root)
 
     store = LayoutStore(LayoutConfig(root=root))
-    assert [await store.size(blob.digest) for blob in image.everything] == [b.size for b in image.everything]
+    assert [await store.size(blob.digest) for blob in image.descriptors] == [
+        b.size for b in image.descriptors
+    ]
     (entry,) = LayoutDirectory(root).read_index().entries
     assert (entry.tag, entry.target.digest) == (NAME, image.manifest.digest)
     assert len(image.layers) == len(LAYER_PARTS)
@@ -43,14 +45,14 @@ async def test_the_seed_decides_the_content(tmp_path: Path) -> None:
     assert not {layer.digest for layer in first.layers} & {layer.digest for layer in other.layers}
 
 
-async def test_a_missing_and_a_wrong_blob_are_found_on_disk(tmp_path: Path) -> None:
+async def test_missing_and_corrupt_blobs_are_detected(tmp_path: Path) -> None:
     image = await make(tmp_path / "layout")
-    assert wrong_blobs(tmp_path / "layout", image.everything) == []
+    assert invalid_blobs(tmp_path / "layout", image.descriptors) == []
 
     path_of(tmp_path / "layout", image.layers[1]).unlink()
     damaged = path_of(tmp_path / "layout", image.layers[2])
     damaged.chmod(0o600)
     damaged.write_bytes(damaged.read_bytes()[:-1] + b"\xff")
 
-    found = wrong_blobs(tmp_path / "layout", image.everything)
+    found = invalid_blobs(tmp_path / "layout", image.descriptors)
     assert found == [str(layer.digest) for layer in image.layers[1:3]]

@@ -21,7 +21,7 @@ class Stage:
         self.runner = StepRunner(self.picture, self.lines.append, LOGS)
 
 
-async def test_a_step_is_announced_its_checks_told_and_it_is_closed(
+async def test_a_step_prints_its_title_checks_and_duration(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     stage = Stage()
@@ -35,9 +35,7 @@ async def test_a_step_is_announced_its_checks_told_and_it_is_closed(
     assert stage.picture.steps[0].checks == ["two and two"]
 
 
-async def test_a_check_that_does_not_hold_says_what_was_expected_what_was_seen_and_where_the_logs_are() -> (
-    None
-):
+async def test_a_failed_check_reports_expected_and_actual_values_and_the_log_path() -> None:
     stage = Stage()
 
     with pytest.raises(CheckError) as caught:
@@ -55,7 +53,7 @@ async def test_a_check_that_does_not_hold_says_what_was_expected_what_was_seen_a
     assert stage.picture.steps[1].checks == []
 
 
-async def test_a_step_that_takes_too_long_is_a_check_that_did_not_hold(
+async def test_a_step_timeout_is_a_failed_check(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     stage = Stage()
@@ -67,7 +65,7 @@ async def test_a_step_that_takes_too_long_is_a_check_that_did_not_hold(
     assert trio.current_time() == pytest.approx(10, abs=0.1)
 
 
-async def test_what_takes_a_while_is_waited_for_and_its_time_told(
+async def test_a_pending_check_is_polled_and_its_duration_printed(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     stage = Stage()
@@ -83,7 +81,7 @@ async def test_what_takes_a_while_is_waited_for_and_its_time_told(
 
 
 @pytest.mark.parametrize("stalls", [False, True])
-async def test_what_does_not_become_so_in_time_is_told_as_it_was_last_seen(
+async def test_a_check_that_times_out_reports_the_last_value(
     autojump_clock: trio.testing.MockClock, stalls: bool
 ) -> None:
     stage = Stage()
@@ -103,7 +101,7 @@ async def test_what_does_not_become_so_in_time_is_told_as_it_was_last_seen(
     assert trio.current_time() == pytest.approx(3, abs=0.2)
 
 
-async def test_another_failure_of_the_demo_is_told_with_its_step() -> None:
+async def test_a_demo_error_is_reported_with_its_step() -> None:
     stage = Stage()
 
     with pytest.raises(CheckError, match="first: expected no failure; seen: no such image"):
@@ -111,7 +109,7 @@ async def test_another_failure_of_the_demo_is_told_with_its_step() -> None:
             raise DemoError("no such image")
 
 
-async def test_so_is_one_of_several_at_the_same_time() -> None:
+async def test_one_of_several_concurrent_errors_is_reported_with_its_step() -> None:
     stage = Stage()
 
     async def pull_twice() -> None:
@@ -125,7 +123,7 @@ async def test_so_is_one_of_several_at_the_same_time() -> None:
     assert caught.value.logs == LOGS
 
 
-async def test_a_bug_stays_a_bug() -> None:
+async def test_an_unexpected_exception_propagates() -> None:
     stage = Stage()
 
     async def pull() -> None:

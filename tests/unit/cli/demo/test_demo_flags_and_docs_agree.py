@@ -27,7 +27,7 @@ def test_every_flag_is_documented_with_its_default(option: click.Option) -> None
         assert f"{option.type.min} to {option.type.max}" in row
 
 
-def test_no_flag_is_documented_that_is_not_there() -> None:
+def test_every_documented_flag_exists() -> None:
     known = {name for option in options() for name in option.opts}
 
     named = set(re.findall(r"`(--[a-z-]+)", DOCS)) | set(re.findall(r"scripts/demo (--[a-z-]+)", README))

@@ -30,16 +30,16 @@ def picture_of_a_pull(nodes: int = 6) -> DemoState:
         Step("node-2 pulls", StepState.RUNNING, 11.5, 0.0, [f"check {n}" for n in range(5)]),
         *(Step(f"step {number}") for number in range(3, 7)),
     ]
-    picture = DemoState(steps=steps, image=IMAGE, living=nodes - 1, registry_state="serves")
+    picture = DemoState(steps=steps, image=IMAGE, running_nodes=nodes - 1, registry_state="serves")
     for number in range(1, nodes + 1):
         node = NodeState(f"node-{number}", "alive", nodes - 1, 1 / nodes)
         picture.nodes[node.name] = node
     for layer in LAYERS:
         blob = picture.nodes["node-1"].blob(str(layer.digest))
-        blob.here, blob.is_whole, blob.by_source = layer.size, True, Counter({REGISTRY: layer.size})
-    picture.nodes["node-2"].is_pulling, picture.nodes["node-2"].pull_begun_at = True, 11.0
+        blob.received, blob.is_complete, blob.by_source = layer.size, True, Counter({REGISTRY: layer.size})
+    picture.nodes["node-2"].is_pulling, picture.nodes["node-2"].pull_started_at = True, 11.0
     half = picture.nodes["node-2"].blob(str(LAYERS[0].digest))
-    half.here, half.by_source = 40_000_000, Counter({"node-1": 30_000_000, "node-3": 10_000_000})
+    half.received, half.by_source = 40_000_000, Counter({"node-1": 30_000_000, "node-3": 10_000_000})
     return picture
 
 
@@ -50,21 +50,21 @@ def drawn(picture: DemoState, width: int) -> list[str]:
 
 
 @pytest.mark.parametrize("width", [80, 98, 200])
-def test_it_fits_a_terminal_of_24_lines(width: int) -> None:
+def test_the_view_fits_a_terminal_of_24_lines(width: int) -> None:
     lines = drawn(picture_of_a_pull(), width)
 
     assert len(lines) <= 23
     assert max(map(len, lines)) <= min(width, 98)
 
 
-def test_a_row_says_who_sends_how_fast_and_how_much_is_here() -> None:
+def test_a_row_shows_sources_rate_and_progress() -> None:
     (row,) = [line for line in drawn(picture_of_a_pull(), 98) if "node-2 " in line and "alive" in line]
 
     assert "20 MB/s ← node-1" in row
     assert "████     ···· ····· ·· · ····" in row
 
 
-def test_the_sums_tell_the_registry_from_the_nodes() -> None:
+def test_totals_separate_registry_and_peer_traffic() -> None:
     lines = drawn(picture_of_a_pull(), 98)
 
     assert any("from the registry" in line and "240 MB" in line for line in lines)
@@ -80,7 +80,7 @@ def test_a_killed_node_is_not_shown_as_alive() -> None:
     assert any("node-3" in line and "suspect 5/5" in line for line in drawn(picture, 98))
 
 
-def test_while_it_is_told_only_the_last_checks_are_shown_and_in_the_end_all() -> None:
+def test_the_live_view_shows_recent_checks_and_the_final_view_all() -> None:
     picture = picture_of_a_pull()
     console = Console(width=98, file=io.StringIO(), record=True)
     console.print(draw_steps(picture.steps, 13.0, with_all_checks=True))
@@ -94,5 +94,5 @@ def test_while_it_is_told_only_the_last_checks_are_shown_and_in_the_end_all() ->
     assert "past" in final
 
 
-def test_before_anything_is_known_there_is_something_to_draw() -> None:
+def test_the_initial_state_can_be_rendered() -> None:
     assert drawn(DemoState(), 80)

@@ -3,12 +3,12 @@ import sys
 
 import pytest
 
-# What each takes stays taken: a node runs for months, and needs none of them as long as nobody chose it.
+# An imported module uses memory for as long as the node runs, and the default settings need none of these.
 HEAVY = ("rich", "pygments", "tomlkit", "kubernetes", "httpx", "hypothesis")
 
 
 @pytest.mark.parametrize("module", HEAVY)
-def test_a_node_does_not_load_what_it_does_not_use(module: str) -> None:
+def test_a_node_does_not_import_unused_libraries(module: str) -> None:
     program = f"import spegel_gossip.cli.run, spegel_gossip.node, sys; print({module!r} in sys.modules)"
 
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
@@ -16,7 +16,7 @@ def test_a_node_does_not_load_what_it_does_not_use(module: str) -> None:
     assert loaded.stdout == "False\n"
 
 
-def test_a_command_that_draws_still_finds_rich() -> None:
+def test_a_command_that_prints_a_table_can_still_import_rich() -> None:
     program = (
         "import spegel_gossip.cli.run\n"
         "from spegel_gossip.cli.output import print_table\n"

@@ -26,7 +26,7 @@ def offered():
 
 
 @pytest.mark.parametrize("kind", ["commands", "metrics", "json"])
-def test_each_has_what_it_had(offered, released, kind):
+def test_released_flags_labels_and_json_keys_still_exist(offered, released, kind):
     now = getattr(offered, "json_keys" if kind == "json" else kind)()
     gone = {name: sorted(set(had) - set(now.get(name, ()))) for name, had in released[kind].items()}
     assert {name: words for name, words in gone.items() if words or name not in now} == {}
@@ -36,7 +36,7 @@ def test_each_setting_has_its_key_and_its_variable(offered, released):
     assert released["settings"].items() <= offered.settings().items()
 
 
-def test_each_public_name_is_imported_from_where_it_was(released):
+def test_public_names_keep_their_import_paths(released):
     gone = []
     for path, names in released["library"].items():
         try:
@@ -48,11 +48,11 @@ def test_each_public_name_is_imported_from_where_it_was(released):
     assert gone == []
 
 
-def test_each_value_of_the_chart_is_there(offered, released):
+def test_released_chart_values_still_exist(offered, released):
     assert sorted(set(released["values"]) - set(offered.chart_values())) == []
 
 
-def test_the_page_names_each_route_and_each_file():
+def test_the_compatibility_page_lists_each_route_and_file():
     released = RECORDS["released-0.1.0"]
     page = (HERE.parents[1] / "docs" / "compatibility.md").read_text()
     routes = [route.partition("?")[0] for route in released["routes"]["status"]]

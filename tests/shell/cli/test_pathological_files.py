@@ -1,4 +1,4 @@
-"""Files far past the usual, read by the program with a gigabyte of address space and half a minute."""
+"""The program handles pathological files within a gigabyte of address space and 30 seconds."""
 
 import resource
 import subprocess
@@ -26,7 +26,7 @@ def capped(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("content", ODD.values(), ids=ODD.keys())
-def test_one_odd_hosts_file_is_named_and_keeps_no_other_from_being_written(
+def test_a_pathological_hosts_file_is_reported_and_the_others_are_written(
     content: bytes, tmp_path: Path
 ) -> None:
     for folder, text in {
@@ -48,7 +48,7 @@ def test_one_odd_hosts_file_is_named_and_keeps_no_other_from_being_written(
 
 
 @pytest.mark.parametrize("content", ODD.values(), ids=ODD.keys())
-def test_an_odd_configuration_file_is_a_wrong_setting(content: bytes, tmp_path: Path) -> None:
+def test_a_pathological_settings_file_is_a_config_error(content: bytes, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_bytes(content)
 

@@ -10,7 +10,7 @@ from spegel_gossip.errors import ConfigError
 TEXTS = sorted(name for name, setting in SETTINGS.items() if not setting.is_switch)
 
 
-@pytest.mark.filterwarnings("ignore::FutureWarning")  # re's, about sets in expressions of later Pythons
+@pytest.mark.filterwarnings("ignore::FutureWarning")  # `re` warns about possible nested sets
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("name", TEXTS)
 @given(text=st.text() | st.from_regex(r"[\[\]0-9a-f:.%/=()?*-]+", fullmatch=True))
@@ -20,7 +20,7 @@ TEXTS = sorted(name for name, setting in SETTINGS.items() if not setting.is_swit
 @example(text="1" * 5000)
 @example(text="(" * 5000)
 @example(text="a{99999999999}")
-def test_whatever_an_operator_types_is_a_value_or_a_wrong_setting(name: str, text: str) -> None:
+def test_any_input_yields_a_value_or_a_config_error(name: str, text: str) -> None:
     setting = SETTINGS[name]
     assert setting.parse is not None
     with contextlib.suppress(ConfigError):

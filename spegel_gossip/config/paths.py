@@ -13,8 +13,8 @@ from spegel_gossip.net.wire.keyring import load_keyring
 _STATE_DIR_MODE = 0o700
 
 
-def check_surroundings(config: NodeConfig, *, makes_state_dir: bool = True) -> None:
-    """Check the configured paths, and create the state directory if `makes_state_dir` is set.
+def check_paths(config: NodeConfig, *, create_state_dir: bool = True) -> None:
+    """Check the configured paths, and create the state directory if `create_state_dir` is set.
 
     containerd's socket and default root may be missing: containerd may start later, and blobs can be read
     through its API. An explicitly configured root must exist.
@@ -25,25 +25,25 @@ def check_surroundings(config: NodeConfig, *, makes_state_dir: bool = True) -> N
     if config.cluster_key_file is not None:
         load_keyring(config.cluster_key_file)
     _check_state_dir(config.state_dir)
-    if makes_state_dir:
+    if create_state_dir:
         _make_state_dir(config.state_dir)
-    to_come = None if config.state_dir.exists() else config.state_dir
-    if config.admin_socket_path.parent != to_come:
+    pending_dir = None if config.state_dir.exists() else config.state_dir
+    if config.admin_socket_path.parent != pending_dir:
         _check_dir("--admin-socket", config.admin_socket_path.parent, os.W_OK | os.X_OK)
     if config.containerd_root != default_of("containerd_root"):
         _check_dir("--containerd-root", config.containerd_root, os.X_OK)
-    if config.store is Store.LAYOUT and config.layout_root_path.parent != to_come:
+    if config.store is Store.LAYOUT and config.layout_root_path.parent != pending_dir:
         _check_layout_root(config.layout_root_path)
     if config.write_hosts:
         # When `config_path` lists several directories, containerd skips those that do not exist.
         directories = config.hosts_dir.directories
-        for directory in [one for one in directories if _is_there("--hosts-dir", one)] or directories[:1]:
+        for directory in [path for path in directories if _exists("--hosts-dir", path)] or directories[:1]:
             _check_dir("--hosts-dir", directory, os.W_OK | os.X_OK)
 
 
 def _check_state_dir(path: Path) -> None:
     # Do not create parents: a missing parent means a typo or an unmounted volume.
-    _check_dir("--state-dir", path if _is_there("--state-dir", path) else path.parent, os.W_OK | os.X_OK)
+    _check_dir("--state-dir", path if _exists("--state-dir", path) else path.parent, os.W_OK | os.X_OK)
 
 
 def _make_state_dir(path: Path) -> None:
@@ -56,16 +56,16 @@ def _make_state_dir(path: Path) -> None:
 
 
 def _check_layout_root(path: Path) -> None:
-    if _is_there("--layout-root", path):
+    if _exists("--layout-root", path):
         _check_dir("--layout-root", path, os.R_OK | os.X_OK)
     else:
         _check_dir("--layout-root", path.parent, os.W_OK | os.X_OK)
 
 
 def _check_dir(flag: str, path: Path, wanted: int) -> None:
-    is_there = _is_there(flag, path)
+    exists = _exists(flag, path)
     if not path.is_dir():
-        problem = "is not a directory" if is_there else "does not exist"
+        problem = "is not a directory" if exists else "does not exist"
         raise ConfigError(f"{flag}: {path} {problem}: create or mount it, or use another directory")
     if not os.access(path, wanted):
         what = "written to" if wanted & os.W_OK else "entered"
@@ -75,7 +75,7 @@ def _check_dir(flag: str, path: Path, wanted: int) -> None:
         )
 
 
-def _is_there(flag: str, path: Path) -> bool:
+def _exists(flag: str, path: Path) -> bool:
     try:
         return path.exists()
     except OSError as exc:
