@@ -110,7 +110,7 @@ def remove_hosts_until_stable(config: HostsConfig) -> None:
     """
     remove_and_report(config)
     repairs = 0
-    while (pause := config.pause_after(repairs)) < config.recheck_interval:
+    while (pause := config.repair_delay(repairs)) < config.recheck_interval:
         time.sleep(ROUND_INTERVAL + pause)  # noqa: TID251 - no event loop here
         changes, _ = remove_hosts(config)
         if not changes:
@@ -127,10 +127,10 @@ def _containerd(flags: Mapping[str, object]) -> ContainerdConfig:
 def _release_content(config: ContainerdConfig) -> None:
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.retention import release_all
-    from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
+    from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
     from spegel_gossip.stores.containerd.spares import remove_all
 
-    if (problem := socket_trouble(config.address)) is not None:
+    if (problem := diagnose_socket(config.address)) is not None:
         raise SpegelGossipError(problem)
     with closing(ContainerdService(config)) as service:
         print_line(f"spare copies removed: {remove_all(service)}")

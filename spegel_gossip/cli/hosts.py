@@ -108,9 +108,9 @@ def _link(address: Path, config: HostsConfig) -> None:
     """Create the symlink that makes containerd read the hosts.toml directory, if containerd needs it."""
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.hosts_check import read_configuration
-    from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
+    from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
 
-    if (problem := socket_trouble(address)) is not None:
+    if (problem := diagnose_socket(address)) is not None:
         raise LinkError(f"--link needs a running containerd: {problem}")
     with closing(ContainerdService(ContainerdConfig(address=address))) as service:
         configuration = read_configuration(service, address, config.hosts_dir.directories)

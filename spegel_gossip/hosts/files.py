@@ -54,7 +54,7 @@ class HostsConfig:
     recheck_interval: float = 60.0
     """Seconds between periodic checks. Other programs, such as k3s, rewrite the files."""
 
-    def pause_after(self, repairs: int) -> float:
+    def repair_delay(self, repairs: int) -> float:
         """Return the backoff in seconds before a running node repairs the files again."""
         return backoff(repairs, first=MIN_REPAIR_DELAY, longest=self.recheck_interval)
 

@@ -72,7 +72,7 @@ class HostsKeeper:
             repaired_at = trio.current_time()
             while True:
                 await watch.wait(self._config.recheck_interval)
-                await trio.sleep(self._config.pause_after(self._repairs))
+                await trio.sleep(self._config.repair_delay(self._repairs))
                 watch.drain()
                 if await self._repair(watch):
                     self._repairs += 1

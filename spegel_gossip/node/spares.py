@@ -126,7 +126,7 @@ async def _remove_leftovers(store: ContainerdStore) -> None:
     while True:
         reconnected = store.link.connected
         with suppress(ContentStoreUnavailableError):
-            if count := await store.link.ask(remove_all):
+            if count := await store.link.call(remove_all):
                 log.info("spares dropped because --min-copies is 1", count=count)
             return
         await reconnected.wait()

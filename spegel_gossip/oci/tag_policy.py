@@ -44,7 +44,7 @@ class TagPolicy:
     def reason(self, observed_at: float, now: float) -> str:
         """Describe this policy and how long ago the tag was resolved, for diagnostics."""
         age = f"seen {max(0.0, now - observed_at):.0f} s ago" if observed_at else "age unknown"
-        return f"tag by {self}, {age}"
+        return f"tag policy {self}, {age}"
 
     @property
     def kind(self) -> str:

@@ -128,11 +128,11 @@ def containerd(
         check_configuration,
         read_configuration,
     )
-    from spegel_gossip.stores.containerd.service import ContainerdService, socket_trouble
+    from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
     from spegel_gossip.stores.containerd.survey import choose_root
     from spegel_gossip.stores.content import ContentStoreUnavailableError
 
-    error = socket_trouble(config.address)
+    error = diagnose_socket(config.address)
     if error is not None:
         yield finding_from_error(Check.CONTAINERD, error)
         return

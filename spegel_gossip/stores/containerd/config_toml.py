@@ -62,7 +62,7 @@ _Table = tuple[Path, str, dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Registries:
+class RegistrySettings:
     """The containerd settings that determine whether it reads hosts.toml and whether it keeps layers."""
 
     config_path: str = ""
@@ -145,7 +145,7 @@ def node_root(path: Path) -> Path:
     return NODE_ROOT if os.access(_under_root(path.parent, NODE_ROOT), os.X_OK) else Path("/")
 
 
-def with_link(registries: Registries) -> Registries:
+def with_link(registries: RegistrySettings) -> RegistrySettings:
     """Return a copy of the settings in which `is_linked` says whether the `config_path` symlink exists."""
     if (first := registries.link_target) is not None and first.is_absolute():
         root = node_root(first)
@@ -246,35 +246,35 @@ def parse_release(version: str) -> Release | None:
     return None if found is None else (int(found[1]), int(found[2]))
 
 
-def from_status(config: Mapping[str, Any]) -> Registries | None:
+def from_status(config: Mapping[str, Any]) -> RegistrySettings | None:
     """Extract the registry settings from the CRI plugin's status. Return None if absent, as in 2.x."""
     registry = _table(config, "registry")
     if "configPath" not in registry:
         return None
-    return Registries(
+    return RegistrySettings(
         config_path=str(registry["configPath"]),
         conflicts=_conflicts(registry, (1, 0)),
         discards_layers=_table(config, "containerd").get("discardUnpackedLayers") is True,
     )
 
 
-def from_exports(exports: Mapping[str, str]) -> Registries | None:
+def from_exports(exports: Mapping[str, str]) -> RegistrySettings | None:
     """Extract the registry settings that the CRI image plugin exports. Return None before containerd 2.4."""
     if "RegistryConfigPath" not in exports:
         return None
     discards = exports.get("DiscardUnpackedLayers") == "true"
-    return Registries(
+    return RegistrySettings(
         config_path=exports["RegistryConfigPath"], reads_lists=discards, discards_layers=discards
     )
 
 
-def from_files(release: Release, files: ConfigFiles) -> Registries:
+def from_files(release: Release, files: ConfigFiles) -> RegistrySettings:
     """Return the registry settings that this containerd release derives from its configuration files."""
     settings = _settings(release, files)
     registry = _table(settings, "registry")
     switches = ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")
     default_path = "" if release < _WITH_DEFAULT_PATH or registry.get("mirrors") else _DEFAULT_PATH
-    return Registries(
+    return RegistrySettings(
         config_path=str(registry.get("config_path", "")) or default_path,
         conflicts=_conflicts(registry, release),
         reads_lists=release < WITH_TRANSFER

@@ -25,7 +25,7 @@ from spegel_gossip.stores.containerd.service import (
     ServiceEvent,
     Subscription,
     T,
-    socket_trouble,
+    diagnose_socket,
 )
 from spegel_gossip.stores.containerd.survey import ContentReader, Survey, survey
 from spegel_gossip.stores.containerd.wrong_blobs import IngestVerifier
@@ -138,7 +138,7 @@ class ContainerdFollower:
                     if self._is_connected:
                         retry = self._config.min_retry_interval
                     # grpc's message for a lost socket does not help an operator.
-                    self._on_disconnected(socket_trouble(self._config.address) or str(exc))
+                    self._on_disconnected(diagnose_socket(self._config.address) or str(exc))
                 await trio.sleep(retry)
                 retry = min(2 * retry, self._config.max_retry_interval)
         finally:
@@ -146,14 +146,14 @@ class ContainerdFollower:
 
     async def _follow_one_subscription(self) -> None:
         # Subscribe before reconciling, so that no change is missed in between.
-        subscription = await self.link.ask(ContainerdService.subscribe)
+        subscription = await self.link.call(ContainerdService.subscribe)
         # Raised only at the end, so that a concurrent shutdown sees no error.
         failures: list[ContentStoreUnavailableError] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._listen, subscription, nursery.cancel_scope, failures)
             try:
                 # One round trip ensures that the subscription is active.
-                await self.link.ask(ContainerdService.version)
+                await self.link.call(ContainerdService.version)
                 await self._work()
             except ContentStoreUnavailableError as exc:
                 failures.insert(0, exc)
@@ -212,9 +212,9 @@ class ContainerdFollower:
                 if isinstance(name, str):
                     await self.refresh_image(name)
             if self.disk.root is None and trio.current_time() >= poll_at:
-                self.ingests.replace_all(await self.link.ask(ContainerdService.ingests))
+                self.ingests.replace_all(await self.link.call(ContainerdService.ingests))
             if trio.current_time() >= ping_at:
-                await self.link.ask(ContainerdService.version)
+                await self.link.call(ContainerdService.version)
                 ping_at = trio.current_time() + self._config.ping_interval
 
     async def _reconcile(self) -> None:
@@ -223,7 +223,7 @@ class ContainerdFollower:
         started_at = trio.current_time()
         try:
             known = dict(self._inventory.blobs)
-            result = await self.link.ask(lambda service: survey(service, self._config.root, known))
+            result = await self.link.call(lambda service: survey(service, self._config.root, known))
             self.disk.follow(result.root)
             await self._add(blob for blob in result.added.items() if blob[0] not in removed_meanwhile)
         finally:
@@ -309,7 +309,7 @@ class ContainerdFollower:
 
     async def _read_content(self, call: Callable[[ContentReader], T]) -> T:
         root = self.disk.root
-        return await self.link.ask(lambda service: call(ContentReader(service, root)))
+        return await self.link.call(lambda service: call(ContentReader(service, root)))
 
     def _on_reconciled(self, result: Survey, *, corrections: int) -> None:
         reason = ""

@@ -15,7 +15,7 @@ import trio
 
 from spegel_gossip.stores.containerd import config_toml
 from spegel_gossip.stores.containerd.config_patch import Edit, render_diff, restart_advice
-from spegel_gossip.stores.containerd.config_toml import PluginTable, Registries, Release
+from spegel_gossip.stores.containerd.config_toml import PluginTable, RegistrySettings, Release
 from spegel_gossip.stores.containerd.service import ContainerdService, Link
 from spegel_gossip.stores.content import (
     ContentStoreUnavailableError,
@@ -46,10 +46,10 @@ class Configuration:
     target: PluginTable
     """The file and TOML table in which the operator should change the registry settings."""
 
-    reported: Registries | None = None
+    reported: RegistrySettings | None = None
     """The settings that the running containerd reports (1.x, and 2.4 or later)."""
 
-    written: Registries | None = None
+    written: RegistrySettings | None = None
     """The settings in containerd's files, if readable. containerd may not have loaded them yet."""
 
     has_cri: bool = True
@@ -58,7 +58,7 @@ class Configuration:
     """The content of `target.file`, if visible. It may hold passwords."""
 
     @property
-    def known(self) -> Registries | None:
+    def known(self) -> RegistrySettings | None:
         """The settings in effect: those that containerd reports, or else those in its files."""
         return self.reported or self.written
 
@@ -128,7 +128,7 @@ def check_configuration(
     """
     if configuration is None:
         return
-    written, known = configuration.written or Registries(), configuration.known
+    written, known = configuration.written or RegistrySettings(), configuration.known
     if not configuration.has_cri:
         if written.config_path and written.conflicts:
             yield Check.HOSTS_READ.fail(
@@ -145,10 +145,10 @@ def check_configuration(
 
 
 def _check_directories(
-    configuration: Configuration, known: Registries, hosts_dirs: Sequence[Path]
+    configuration: Configuration, known: RegistrySettings, hosts_dirs: Sequence[Path]
 ) -> Finding:
     """Check that containerd reads the mirror's directories, and suggest a fix if it does not."""
-    read, written = known.directories, configuration.written or Registries()
+    read, written = known.directories, configuration.written or RegistrySettings()
     joined, name = _joined(hosts_dirs), f"containerd {configuration.version}"
     if set(read) == set(hosts_dirs):
         how = f" through the link {known.config_path}" if known.is_linked else ""
@@ -186,7 +186,10 @@ def _config_change(
     configuration: Configuration, hosts_dirs: Sequence[Path], *, is_written: bool
 ) -> tuple[str, str]:
     """Return instructions and a diff for making containerd read the mirror's hosts directories."""
-    target, known = configuration.target, configuration.written or configuration.reported or Registries()
+    target, known = (
+        configuration.target,
+        configuration.written or configuration.reported or RegistrySettings(),
+    )
     edits = [Edit(target.registry, "config_path", _joined(hosts_dirs))]
     if len(hosts_dirs) > 1 and configuration.release >= config_toml.WITH_TRANSFER:
         edits.append(_local_pull(target))
@@ -218,7 +221,7 @@ def _migration_advice(configuration: Configuration, conflicts: Sequence[str]) ->
     return f"move {some_of(conflicts)} from {configuration.target.file} to hosts.toml"
 
 
-def _check_layers(configuration: Configuration, known: Registries, *, keeps_layers: bool) -> Finding:
+def _check_layers(configuration: Configuration, known: RegistrySettings, *, keeps_layers: bool) -> Finding:
     if not known.discards_layers:
         return Check.LAYERS_KEPT.ok("containerd keeps layers after unpacking them")
     if keeps_layers:
@@ -271,7 +274,7 @@ class ConfigurationFollower:
             connection = self.link.connected
             delay = RELOAD_INTERVAL
             try:
-                self._configuration = await self.link.ask(
+                self._configuration = await self.link.call(
                     lambda service: read_configuration(service, self.address, self.hosts_dirs)
                 )
                 self._log_bypass()

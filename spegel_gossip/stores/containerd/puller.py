@@ -50,7 +50,7 @@ class ContainerdPuller:
                 f"--containerd-namespace is {self._config.namespace}",
             )
         try:
-            call = await self._link.ask(lambda service: _start_pull(service, str(image)))
+            call = await self._link.call(lambda service: _start_pull(service, str(image)))
         except ContentStoreUnavailableError as exc:
             raise PullFailedError(PullProblem.UNAVAILABLE, str(exc)) from exc
         try:

@@ -233,7 +233,7 @@ class LayerRetention:
                 continue
             labels = {f"{KEEP_LABEL}{n}": str(layer.digest) for n, layer in enumerate(manifest.layers)}
             if labels != _our_labels(record) and self._has_room_for(manifest):
-                await self.store.link.ask(
+                await self.store.link.call(
                     partial(ContainerdService.set_labels, digest=record.digest, labels=labels)
                 )
                 self._is_stale = True
@@ -242,7 +242,7 @@ class LayerRetention:
 
     async def _refresh(self) -> list[ManifestRecord]:
         """Reload the manifests' labels, and return the manifests whose layers containerd would discard."""
-        records = await self.store.link.ask(ContainerdService.manifests)
+        records = await self.store.link.call(ContainerdService.manifests)
         discarding = [record for record in records if f"{GC_REFERENCE}l.0" not in record.labels]
         self._manifests = {
             record.digest: self._manifests.get(record.digest)
@@ -285,7 +285,7 @@ class LayerRetention:
         """
         if not self.filters.is_set:
             return set()
-        images = await self.store.link.ask(ContainerdService.images)
+        images = await self.store.link.call(ContainerdService.images)
         tagged = {image.target.digest for image in images if image.tag is not None}
         allowed: set[Digest] = set()
         excluded: set[Digest] = set()
@@ -321,7 +321,7 @@ class LayerRetention:
         log.info("deleted retained layers to free disk space", layers=len(sizes), bytes=sum(sizes.values()))
 
     async def _release(self, is_released: Callable[[Digest, str], bool]) -> None:
-        await self.store.link.ask(partial(release, is_released=is_released))
+        await self.store.link.call(partial(release, is_released=is_released))
         await self._refresh()
 
 

@@ -482,7 +482,7 @@ class Link:
         Raises:
             ContentStoreUnavailableError: the connection failed.
         """
-        reason = socket_trouble(self._config.address)
+        reason = diagnose_socket(self._config.address)
         if reason is not None:
             raise ContentStoreUnavailableError(reason)
         service = ContainerdService(self._config)
@@ -502,7 +502,7 @@ class Link:
             self._service.close()
             self._service = None
 
-    async def ask(self, call: Callable[[ContainerdService], T]) -> T:
+    async def call(self, function: Callable[[ContainerdService], T]) -> T:
         """Call containerd in a worker thread.
 
         Raises:
@@ -510,7 +510,7 @@ class Link:
         """
         if self._service is None:
             raise ContentStoreUnavailableError(self._reason)
-        return await self.run(call, self._service)
+        return await self.run(function, self._service)
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
         """Run a blocking function in the bounded thread pool.
@@ -530,7 +530,7 @@ class Link:
             ) from exc
 
 
-def socket_trouble(address: Path) -> str | None:
+def diagnose_socket(address: Path) -> str | None:
     """Return why containerd's socket is unusable and what to do; None if it accepts connections.
 
     grpc only reports "failed to connect", without the cause.

@@ -87,7 +87,7 @@ class ContainerdSpares:
         async with self._refreshing:
             if not self._store.availability().is_connected:
                 raise ContentStoreUnavailableError("containerd's content has not been listed yet")
-            records = await self._store.link.ask(ContainerdService.images)
+            records = await self._store.link.call(ContainerdService.images)
             images: dict[str, LocalImage] = {}
             for record in _without_aliases([record for record in records if record.spare_of is None]):
                 for image in await self._platforms(record):
@@ -114,16 +114,16 @@ class ContainerdSpares:
         link = self._store.link
         labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate(image.blobs)}
         labels |= _CRI_MANAGED | {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
-        await link.ask(lambda service: service.delete_lease(LEASE))
+        await link.call(lambda service: service.delete_lease(LEASE))
         try:
-            await link.ask(lambda service: service.create_lease(LEASE))
+            await link.call(lambda service: service.create_lease(LEASE))
             for blob in reversed(image.blobs):
                 await self._write(blob, read)
             # The target is the platform's manifest: CRI would not list an index for another architecture.
-            await link.ask(lambda service: service.create_image(_record_name(image), image.manifest, labels))
+            await link.call(lambda service: service.create_image(_record_name(image), image.manifest, labels))
         finally:
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
-                await link.ask(lambda service: service.delete_lease(LEASE))
+                await link.call(lambda service: service.delete_lease(LEASE))
         async with self._refreshing:
             # Listed before the refresh, so that even an immediate eviction is noticed.
             self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
@@ -136,12 +136,12 @@ class ContainerdSpares:
         await self.refresh()
 
     async def _delete(self, image: Image) -> None:
-        await self._store.link.ask(lambda service: service.delete_image(_record_name(image)))
+        await self._store.link.call(lambda service: service.delete_image(_record_name(image)))
 
     async def _write(self, blob: Descriptor, read: ReadChunk) -> None:
         """Write a blob to containerd under `LEASE`. A blob that already exists is only added to the lease."""
         link = self._store.link
-        with closing(await link.ask(lambda service: service.writer(blob, lease=LEASE))) as writer:
+        with closing(await link.call(lambda service: service.writer(blob, lease=LEASE))) as writer:
             await link.run(writer.open)
             while writer.offset < blob.size:
                 await link.run(writer.write, await read(blob, writer.offset))
@@ -156,7 +156,7 @@ class ContainerdSpares:
         return LocalImage(image=image, is_complete=is_complete, is_spare=is_spare, is_used=is_used)
 
     async def _is_kept_by_containerd(self, image: Image) -> bool:
-        labels = await self._store.link.ask(lambda service: service.blob_labels(image.manifest.digest))
+        labels = await self._store.link.call(lambda service: service.blob_labels(image.manifest.digest))
         return f"{GC_REFERENCE}l.0" in (labels or {})
 
     async def _platforms(self, record: ImageRecord) -> list[Image]:

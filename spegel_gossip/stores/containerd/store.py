@@ -92,7 +92,7 @@ class ContainerdStore(InventoriedStore):
         if root is None:
             # An ingest's bytes can only be read from disk. The API still lists it, so update `partials`.
             if digest not in self._inventory.partials and self.link.is_up:
-                self._follower.ingests.replace_all(await self.link.ask(lambda service: service.ingests()))
+                self._follower.ingests.replace_all(await self.link.call(lambda service: service.ingests()))
             raise ContentNotFoundError(digest)
         return self._follower.ingests.open(root, digest)
 
@@ -106,7 +106,7 @@ class ContainerdStore(InventoriedStore):
 
     async def pull_sources(self, digest: Digest) -> set[str]:
         """Return each `host/repository` from which containerd pulled a blob. Empty for an imported blob."""
-        labels = await self.link.ask(lambda service: service.blob_labels(digest))
+        labels = await self.link.call(lambda service: service.blob_labels(digest))
         if labels is None:
             raise ContentNotFoundError(digest)
         return {
@@ -159,7 +159,7 @@ class ServiceReader:
         if count <= 0:
             await trio.lowlevel.checkpoint()
             return b""
-        data = await self.link.ask(lambda service: service.read(self.digest, offset, count))
+        data = await self.link.call(lambda service: service.read(self.digest, offset, count))
         if data is None:
             raise ContentNotFoundError(self.digest)
         return data

@@ -133,7 +133,7 @@ class IngestVerifier:
             await self._verify(watched)
         if watched.is_valid is False:
             try:
-                await self._link.ask(partial(_abort, digest=watched.digest))
+                await self._link.call(partial(_abort, digest=watched.digest))
             except ContentStoreUnavailableError as exc:
                 log.warning("cannot abort a corrupt download in containerd; retrying", reason=str(exc))
 

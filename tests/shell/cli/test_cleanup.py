@@ -93,7 +93,7 @@ def test_a_mirror_that_stops_late_leaves_no_hosts_entries(
     def sleep(seconds: float) -> None:
         """Simulate a mirror that restores its hosts.toml entry a fixed number of times and then stops."""
         nonlocal answers
-        if answers < told_to_stop_after and config.pause_after(answers) < seconds:
+        if answers < told_to_stop_after and config.repair_delay(answers) < seconds:
             write_hosts(config)
             answers += 1
 

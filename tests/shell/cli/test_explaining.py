@@ -96,7 +96,11 @@ EXPLAINED: ExplainShape = {
         ],
         "owners": [owner("node-b")],
         "holders": [],
-        "decision": {"source": "upstream", "members": [], "why": "tag by fresh:30s, seen 40 s ago: too old"},
+        "decision": {
+            "source": "upstream",
+            "members": [],
+            "why": "tag policy fresh:30s, seen 40 s ago: too old",
+        },
     },
     "parts": [
         part("manifest", {"source": "local", "members": [], "why": "held here"}),
@@ -150,7 +154,7 @@ async def test_explain_shows_the_tag_its_conflict_and_the_source_of_each_blob(ru
         "the registry resolves the name"
     )
     assert lines[2] == f"tag docker.io/library/nginx:latest -> {NEW}"
-    assert lines[3] == "  from upstream: tag by fresh:30s, seen 40 s ago: too old"
+    assert lines[3] == "  from upstream: tag policy fresh:30s, seen 40 s ago: too old"
     assert any("purged" in line for line in lines)
     assert any(f"conflict: {NEW} at node-b, the newest" in line for line in lines)
     assert any(f"conflict: {OLD} at node-c, older by 1h6m" in line for line in lines)

@@ -13,7 +13,7 @@ from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.pull_log import Bypass
 from spegel_gossip.hosts.values import ConfigPath
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.containerd.config_toml import Registries, default_table
+from spegel_gossip.stores.containerd.config_toml import RegistrySettings, default_table
 from spegel_gossip.stores.containerd.hosts_check import Configuration, ConfigurationFollower
 from spegel_gossip.swim.address import Address
 
@@ -25,7 +25,7 @@ class Node:
         self.pulls = SimpleNamespace(bypasses=self.bypasses.copy, stalled=list, has_requests=False)
 
     async def start(self, written, *, write_hosts, **settings):
-        async def ask(_question):
+        async def call(_question):
             return Configuration(
                 version="v2.1.4", release=(2, 1), target=default_table((2, 1)), written=written
             )
@@ -38,7 +38,7 @@ class Node:
             write_hosts=write_hosts,
             **settings,
         )
-        link = SimpleNamespace(connected=trio.Event(), ask=ask)
+        link = SimpleNamespace(connected=trio.Event(), call=call)
         follower = ConfigurationFollower(link, Path("/missing"), [self.directory] if write_hosts else [])
         self.use = MirrorUse(config, follower, self.pulls)
         self.nursery.start_soon(follower.run)
@@ -76,7 +76,7 @@ async def test_a_pull_shows_a_bypass_when_the_configuration_is_not_visible(node,
 
 
 async def test_a_request_overrules_the_prediction_that_no_mirror_is_configured(node):
-    await node.start(Registries(), write_hosts=False)
+    await node.start(RegistrySettings(), write_hosts=False)
     assert [one.level for one in await node.problems()] == ["fail"]
 
     node.pulls.has_requests = True
@@ -85,7 +85,7 @@ async def test_a_request_overrules_the_prediction_that_no_mirror_is_configured(n
 
 
 async def test_a_bypass_ends_when_its_cause_is_fixed(node):
-    await node.start(Registries(config_path=str(node.directory)), write_hosts=False)
+    await node.start(RegistrySettings(config_path=str(node.directory)), write_hosts=False)
     node.bypass()
     assert [one.level for one in await node.problems()] == ["fail"]
 
@@ -97,6 +97,6 @@ async def test_a_bypass_ends_when_its_cause_is_fixed(node):
 
 
 async def test_cri_settings_do_not_apply_to_other_namespaces(node):
-    await node.start(Registries(), write_hosts=True, containerd_namespace="default")
+    await node.start(RegistrySettings(), write_hosts=True, containerd_namespace="default")
 
     assert await node.problems() == []

@@ -57,7 +57,7 @@ async def test_the_decision_header_explains_the_response(
         return (await client.ask(f"/v2/library/nginx/{path}?ns=docker.io")).headers["spegel-gossip-decision"]
 
     assert await decision(f"manifests/{held}") == "digest held here"
-    assert await decision("manifests/1.27") == "tag by cluster, seen 12 s ago"
+    assert await decision("manifests/1.27") == "tag policy cluster, seen 12 s ago"
     assert await decision(f"blobs/{elsewhere}") == "digest held by another member"
 
 

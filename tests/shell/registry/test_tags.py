@@ -57,7 +57,7 @@ async def test_a_purged_local_tag_is_not_resolved(store: MemoryStore, router: Me
     ("policy", "why"),
     [
         (NEVER, "the policy for this tag is `never`"),
-        (TagPolicy(5.0), r"too old \(tag by fresh:5s, seen 10 s ago\)"),
+        (TagPolicy(5.0), r"too old \(tag policy fresh:5s, seen 10 s ago\)"),
         (TagPolicy(15.0), None),
         (CLUSTER, None),
     ],

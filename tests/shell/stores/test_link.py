@@ -9,7 +9,7 @@ from typing import NoReturn
 import pytest
 
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.service import Link, socket_trouble
+from spegel_gossip.stores.containerd.service import Link, diagnose_socket
 from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot
 
@@ -39,7 +39,7 @@ def as_nobody() -> Iterator[None]:
 
 def test_a_listening_socket_has_no_error(tmp_path: Path) -> None:
     with listening(tmp_path / "sock"):
-        assert socket_trouble(tmp_path / "sock") is None
+        assert diagnose_socket(tmp_path / "sock") is None
 
 
 def test_socket_errors_include_a_remedy(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_socket_errors_include_a_remedy(tmp_path: Path) -> None:
         tmp_path / "file": "refuses connections",
     }
     for address, remedy in expected.items():
-        reason = socket_trouble(address)
+        reason = diagnose_socket(address)
         assert reason is not None
         assert remedy in reason
 
@@ -68,7 +68,7 @@ def test_missing_permission_is_reported(tmp_path: Path) -> None:
     with listening(address):
         address.chmod(0o600)
         with as_nobody():
-            reason = socket_trouble(address)
+            reason = diagnose_socket(address)
 
     assert reason is not None
     assert "permission denied" in reason
@@ -84,7 +84,7 @@ def test_an_inaccessible_root_is_not_waited_for(tmp_path: Path) -> None:
 
 def test_descriptor_exhaustion_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "socket", without_descriptors)
-    reason = socket_trouble(tmp_path / "sock")
+    reason = diagnose_socket(tmp_path / "sock")
     assert reason is not None
     assert "Too many open files" in reason
 

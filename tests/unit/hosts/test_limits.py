@@ -57,4 +57,4 @@ async def test_without_inotify_the_files_are_polled_and_doctor_warns(tmp_path, n
 def test_the_repair_delay_stays_capped_after_days_of_conflict(tmp_path):
     _, config = configure(tmp_path, 1)
 
-    assert config.pause_after(5_000) == config.recheck_interval
+    assert config.repair_delay(5_000) == config.recheck_interval

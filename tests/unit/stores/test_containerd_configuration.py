@@ -9,7 +9,7 @@ from spegel_gossip.stores.containerd.config_toml import (
     NEW_PLUGIN,
     OLD_PLUGIN,
     PluginTable,
-    Registries,
+    RegistrySettings,
     default_table,
     from_exports,
     from_files,
@@ -132,9 +132,11 @@ def test_settings_reported_by_containerd_are_parsed() -> None:
     }
     exports = {"RegistryConfigPath": "/a:/b", "DiscardUnpackedLayers": "true"}
 
-    assert from_status(status) == Registries(config_path="/a", discards_layers=True)
+    assert from_status(status) == RegistrySettings(config_path="/a", discards_layers=True)
     assert from_status({"containerd": {}}) is None
-    assert from_exports(exports) == Registries(config_path="/a:/b", reads_lists=True, discards_layers=True)
+    assert from_exports(exports) == RegistrySettings(
+        config_path="/a:/b", reads_lists=True, discards_layers=True
+    )
     assert from_exports({}) is None
 
 
@@ -186,7 +188,7 @@ def test_an_unknown_configuration_is_not_reported() -> None:
 
 
 def test_a_snap_revision_is_replaced_by_the_current_symlink() -> None:
-    reported = Registries(config_path="/var/snap/microk8s/8511/args/certs.d")
+    reported = RegistrySettings(config_path="/var/snap/microk8s/8511/args/certs.d")
 
     read, _ = check_configuration(
         configuration(reported=reported), [Path("/var/snap/microk8s/current/args/certs.d")]
@@ -196,7 +198,7 @@ def test_a_snap_revision_is_replaced_by_the_current_symlink() -> None:
 
 
 def test_the_remedy_suggests_the_directory_that_containerd_already_reads() -> None:
-    reported = Registries(config_path="/etc/rancher/certs.d")
+    reported = RegistrySettings(config_path="/etc/rancher/certs.d")
 
     read, _ = check_configuration(configuration(reported=reported), [CERTS])
 
@@ -204,7 +206,7 @@ def test_the_remedy_suggests_the_directory_that_containerd_already_reads() -> No
 
 
 def test_an_already_edited_file_needs_only_a_restart() -> None:
-    changed = configuration(reported=Registries(), written=Registries(config_path=str(CERTS)))
+    changed = configuration(reported=RegistrySettings(), written=RegistrySettings(config_path=str(CERTS)))
 
     read, _ = check_configuration(changed, [CERTS])
 
@@ -212,7 +214,7 @@ def test_an_already_edited_file_needs_only_a_restart() -> None:
 
 
 def test_the_mirror_must_be_in_every_directory_that_containerd_reads() -> None:
-    both = Registries(config_path=f"{CERTS}:/etc/docker/certs.d")
+    both = RegistrySettings(config_path=f"{CERTS}:/etc/docker/certs.d")
 
     read, _ = check_configuration(configuration(reported=both, written=both), [CERTS])
 
@@ -222,7 +224,7 @@ def test_the_mirror_must_be_in_every_directory_that_containerd_reads() -> None:
 
 
 def test_the_advice_to_keep_layers_includes_the_setting_that_a_list_needs() -> None:
-    eks = Registries(config_path=f"{CERTS}:/etc/docker/certs.d", discards_layers=True)
+    eks = RegistrySettings(config_path=f"{CERTS}:/etc/docker/certs.d", discards_layers=True)
 
     read, kept = check_configuration(
         configuration(written=eks), [CERTS, Path("/etc/docker/certs.d")], keeps_layers=False
@@ -234,6 +236,6 @@ def test_the_advice_to_keep_layers_includes_the_setting_that_a_list_needs() -> N
 
 
 def test_the_hosts_check_is_skipped_if_the_node_writes_no_hosts_files() -> None:
-    (kept,) = check_configuration(configuration(written=Registries()), [])
+    (kept,) = check_configuration(configuration(written=RegistrySettings()), [])
 
     assert kept.check is Check.LAYERS_KEPT
