@@ -187,7 +187,7 @@ class Bottlenecks:
             if now < at + (RECENT if rate == math.inf else MEMORY)
         ]
 
-    def measured_rate(self, source: str, now: float) -> float:
-        """Return a slow source's rate if it was measured recently, else infinity."""
+    def measured_rate(self, source: str, now: float, *, max_age: float = RECENT) -> float:
+        """Return a slow source's rate if it was measured within `max_age` seconds, else infinity."""
         at, rate = self._slow_sources.get(source, (-math.inf, 0.0))
-        return rate if now < at + RECENT else math.inf
+        return rate if now < at + max_age else math.inf

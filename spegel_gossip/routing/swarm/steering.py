@@ -38,6 +38,9 @@ RETRY_INTERVAL: Final = 2.0
 
 MAX_RETRY_INTERVAL: Final = 30.0
 
+BYPASS_MEMORY: Final = 60.0
+"""Seconds for which later pulls prefer a measured registry to a slow peer without trying that peer again."""
+
 REMOTE_WARMUP: Final = 1.5
 """Seconds that TCP gets to reach its rate between zones, where round trips may be long."""
 
@@ -141,8 +144,10 @@ class Steering:
             # Where all links are equally slow, a second copy from the registry helps nobody.
             rate = min(rate, capacity)
         slow = self.bottlenecks.slow_sources(now)
+        max_age = BYPASS_MEMORY if pull.upstream.known_rate(now) else RECENT
         rates = {
-            name: pull.slow_relays.get(name) or self.bottlenecks.measured_rate(name, now) for name in slow
+            name: pull.slow_relays.get(name) or self.bottlenecks.measured_rate(name, now, max_age=max_age)
+            for name in slow
         }
         return [name for name in slow if SLOW_RATIO * rates[name] < rate]
 
