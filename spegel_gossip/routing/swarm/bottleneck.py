@@ -54,6 +54,8 @@ class ReaderState:
     is_relaying: bool
     upload_capacity: float
     """The reader's own best upload rate; 0 if unknown."""
+    write_rate: float = 0.0
+    """The rate at which the reader's containerd writes; 0 if not measured yet."""
     is_remote: bool = False
     """Whether the source is in another zone."""
     can_test_speed: bool = False
@@ -98,12 +100,14 @@ class Bottlenecks:
 
     def judge(self, source: str, link: LinkReport, reader: ReaderState, now: float) -> Bottleneck | None:
         """Return and remember the bottleneck of a slow link; None if there is nothing to do."""
-        total = max(self.download.rate(now), link.rate, 1.0)
+        # In front of a slow containerd, the link also fills tens of megabytes of socket buffers.
+        delivered = reader.write_rate if reader.is_blocked and reader.write_rate else link.rate
+        total = max(self.download.rate(now), delivered, 1.0)
         rate = max(min(total, link.rate / reader.share), 1.0)
         is_from_root = reader.is_from_holder or link.registry_rate
         # In a herd, a move on a wrong assumption delays other nodes, so the reader waits for a speed test.
         is_in_herd = reader.is_relaying or link.saturated_readers > 1
-        may_assume = is_from_root and not (is_in_herd and reader.can_test_speed)
+        may_assume = is_from_root and (reader.is_blocked or not (is_in_herd and reader.can_test_speed))
         expected = max(
             link.download_rate,
             link.peak_upload_rate,

@@ -284,6 +284,7 @@ class Steering:
             remaining_bytes=max(in_pull, on_link),
             is_from_holder=any(self._reading[one].patience is None for one in requests),
             is_blocked=all(max(one.starved_at, one.attached_at) + BLOCKED_AFTER < now for one in requests),
+            write_rate=self._download.rate,
             is_relaying=bool(self.uplink.readers()),
             upload_capacity=self.uplink.capacity.rate(now),
         )

@@ -54,6 +54,13 @@ def test_a_pause_of_the_process_hardly_lowers_the_rate():
         pytest.param({"saturated_readers": 2}, {}, Bottleneck.SOURCE, id="slow to two readers"),
         pytest.param({"saturated_readers": 2}, {"is_blocked": True}, Bottleneck.READER, id="slow disk"),
         pytest.param({**FAST_SOURCE, "fair_rate": 25 * MB}, {}, Bottleneck.READER, id="fast to others"),
+        pytest.param(
+            {**FAST_SOURCE, "rate": 25 * MB},
+            {"is_blocked": True, "write_rate": 7 * MB},
+            Bottleneck.READER,
+            id="socket buffers hide a slow containerd",
+        ),
+        pytest.param({}, {"is_relaying": True, "can_test_speed": True}, None, id="a relay tests first"),
         pytest.param(FAST_SOURCE, {}, None, id="shared by many"),
         pytest.param({}, {"remaining_bytes": 5 * MB}, None, id="almost done"),
         pytest.param({}, {"upload_capacity": 2 * MB}, None, id="all links are slow"),
