@@ -102,11 +102,14 @@ class Bottlenecks:
         """Return and remember the bottleneck of a slow link; None if there is nothing to do."""
         # In front of a slow containerd, the link also fills tens of megabytes of socket buffers.
         delivered = reader.write_rate if reader.is_blocked and reader.write_rate else link.rate
-        total = max(self.download.rate(now), delivered, 1.0)
+        written = self.download.rate(now) or self._sustained_download.rate(now)  # 0 between slow writes
+        total = max(written, delivered, 1.0)
         rate = max(min(total, link.rate / reader.share), 1.0)
         is_from_root = reader.is_from_holder or link.registry_rate
         # In a herd, a move on a wrong assumption delays other nodes, so the reader waits for a speed test.
-        is_in_herd = reader.is_relaying or link.saturated_readers > 1
+        is_in_herd = (
+            reader.is_relaying or reader.share < 1 or link.registry_rate or link.saturated_readers > 1
+        )
         may_assume = is_from_root and (reader.is_blocked or not (is_in_herd and reader.can_test_speed))
         expected = max(
             link.download_rate,

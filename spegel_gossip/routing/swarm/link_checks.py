@@ -8,7 +8,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE, MIN_GAIN, RECHECK_INTERVAL, SIMILAR_RATIO
+from spegel_gossip.routing.swarm.bottleneck import (
+    ASSUMED_RATE,
+    MIN_GAIN,
+    RECHECK_INTERVAL,
+    SIMILAR_RATIO,
+    SLOW_RATIO,
+)
 from spegel_gossip.routing.swarm.downloads import STEP_BYTES
 from spegel_gossip.routing.swarm.pulls import Pull
 from spegel_gossip.routing.swarm.rates import RECENT
@@ -113,7 +119,9 @@ class LinkChecks:
         is_due = now >= last.repeat_at or SIMILAR_RATIO * transfer.rate < last.rate
         gain = transfer.remaining_bytes / transfer.rate * (1 - 1 / REQUIRED_SPEEDUP)
         can_run = not self.tests.is_running and self.has_neighbour(but=transfer.source)
-        if not (is_due and can_run and gain >= MIN_GAIN):
+        # A test slows the transfers beside it, so an acceptable rate needs a stronger reason.
+        min_gain = MIN_GAIN if transfer.rate < ASSUMED_RATE / SLOW_RATIO else 2 * MIN_GAIN
+        if not (is_due and can_run and gain >= min_gain):
             return False
         interval = RECHECK_INTERVAL if last.rate else FIRST_REPEAT
         self._checked[transfer.source, tested] = _LastCheck(now + interval, transfer.rate)

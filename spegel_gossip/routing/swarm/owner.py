@@ -40,6 +40,9 @@ FAILED_PAUSE: Final = 1.0
 A registry that is down refuses at once, and each node that is sent there loses its pull.
 """
 
+TEST_HEAD_START: Final = 0.05
+"""Seconds for which the first requester runs its speed test alone. On a fast link, no other node has to."""
+
 TURN_COST: Final = 0.000_1
 """Seconds between passes over the pending requests, per receiver. It bounds the owner's CPU use."""
 
@@ -182,7 +185,10 @@ class Owner:
         if source is not None or _will_have_source(placements, sources, me, had_lease=bool(token)):
             return FetchResponse(id_, Verdict.WAIT, why="other nodes are downloading it; waiting for one")
         if me.is_untested:
-            return FetchResponse(id_, Verdict.TEST)
+            if not rollout.first_tester:
+                rollout.first_tester, rollout.others_test_at = me.name, now + TEST_HEAD_START
+            is_early = now < rollout.others_test_at and me.name != rollout.first_tester
+            return FetchResponse(id_, Verdict.WAIT if is_early else Verdict.TEST)
         return self._grant(placements, me, id_, token, why="no node has it; this node gets the fetch lease")
 
     def _grant(
@@ -396,8 +402,8 @@ class Owner:
             if response.verdict != Verdict.WAIT:
                 one.pending_id = None
                 self._outbox.append((one.name, response))
-        if rollout.paused_until > now and rollout.waiting:
-            rollout.turn_at = rollout.paused_until
+        if (resume_at := max(rollout.paused_until, rollout.others_test_at)) > now and rollout.waiting:
+            rollout.turn_at = resume_at
 
     def _record_of(self, rollout: Rollout, requester: str = NOBODY) -> BlobRecord:
         """Return the directory's record without holders that are downloading the blob again."""

@@ -6,6 +6,8 @@ import math
 from collections import deque
 from typing import Final
 
+from spegel_gossip.routing.swarm.downloads import STEP_BYTES
+
 RATE_WINDOW: Final = 0.6
 """Seconds over which a rate is averaged: three times TCP's shortest retransmission timeout."""
 
@@ -51,7 +53,8 @@ class StepMeter:
 
     def add(self, count: int, now: float) -> None:
         if self._since is None:
-            self._since = now
+            # A manifest or config can precede the first layer by an idle second.
+            self._since = now if count >= STEP_BYTES // 2 else None
             return
         self._bytes += count
         if now >= self._since + RATE_WINDOW:

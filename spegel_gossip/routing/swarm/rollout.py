@@ -85,6 +85,9 @@ class Rollout:
     last_stamp: int = 0
     bypasser: str = NOBODY
     """The one node that got a lease because its sources were slow."""
+    first_tester: str = NOBODY
+    """The first node that was told to run a speed test."""
+    others_test_at: float = 0.0
     failures: int = 0
     """Consecutive leases whose pull failed without a byte."""
     paused_until: float = 0.0

@@ -181,7 +181,7 @@ class Steering:
         """Let the readers check this node's downlink, when it has no faster relay above it."""
         self._report_download_at = now + REPORT_INTERVAL
         reads_complete_copy = any(source.patience is None for source in self._reading.values())
-        rate = self._download.rate
+        rate = max(self._download.rate, self.bottlenecks.recent_download.rate(now))
         is_widely_shared = (
             self.uplink.saturated_readers(now) and self.uplink.total.rate(now) > SLOW_RATIO * rate
         )

@@ -4,7 +4,7 @@ import pytest
 
 from spegel_gossip.routing.swarm.bottleneck import Bottleneck, Bottlenecks, ReaderState
 from spegel_gossip.routing.swarm.messages import LinkReport
-from spegel_gossip.routing.swarm.rates import MEMORY
+from spegel_gossip.routing.swarm.rates import MEMORY, StepMeter
 from spegel_gossip.routing.swarm.uplink import SAMPLE_INTERVAL, Uplink, Upload
 
 MB = 1_000_000
@@ -89,3 +89,12 @@ def test_a_reader_that_became_slow_accuses_one_source_and_then_finds_itself():
     found = [known.judge(source, LINK, READER, 1.0) for source in "abcd"]
     assert found == [Bottleneck.SOURCE, Bottleneck.UNKNOWN, Bottleneck.UNKNOWN, Bottleneck.READER]
     assert known.slow_sources(1.0) == []
+
+
+def test_the_idle_time_after_a_manifest_does_not_lower_the_download_rate():
+    meter = StepMeter()
+    meter.add(2_000, 0.0)
+    meter.add(2 * MB, 5.0)
+    assert meter.rate == 0
+    meter.add(2 * MB, 6.0)
+    assert meter.rate == 2 * MB
