@@ -85,6 +85,14 @@ def test_a_slow_holder_is_bypassed_by_one_node_and_the_others_follow():
     assert swarm.egress <= 1
 
 
+def test_nodes_that_remember_faster_pulls_keep_sources_that_the_registry_limits():
+    swarm = VirtualSwarm(6, [10 * SIZE], node_rate=10 * GBIT, registry_rate=GBIT)
+    for node in swarm.nodes.values():
+        node.swarm.steering.bottlenecks.reached(10 * GBIT, swarm.now - 10)
+    finish(swarm, list(swarm.nodes))
+    assert (swarm.moves, swarm.egress) == (0, 1)
+
+
 def test_an_unmeasured_registry_does_not_replace_a_gigabit_holder():
     swarm = VirtualSwarm(3, [6 * SIZE], node_rate=10 * GBIT, registry_rate=200 * MBIT)
     swarm.nodes["n0"].uplink.rate = GBIT

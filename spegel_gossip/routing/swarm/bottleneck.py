@@ -100,6 +100,9 @@ class Bottlenecks:
 
     def judge(self, source: str, link: LinkReport, reader: ReaderState, now: float) -> Bottleneck | None:
         """Return and remember the bottleneck of a slow link; None if there is nothing to do."""
+        keeps_up = not reader.is_from_holder and 0 < link.download_rate <= SIMILAR_RATIO * link.rate
+        if keeps_up and reader.can_test_speed and not (reader.is_blocked or reader.is_remote):
+            return None  # the source forwards all that it receives, so the bottleneck is further up
         # In front of a slow containerd, the link also fills tens of megabytes of socket buffers.
         delivered = reader.write_rate if reader.is_blocked and reader.write_rate else link.rate
         written = self.download.rate(now) or self._sustained_download.rate(now)  # 0 between slow writes

@@ -221,7 +221,7 @@ class Steering:
             can_test_speed=self._checks.has_neighbour(but=source),
         )
         found = self.bottlenecks.judge(source, link, reader, now)
-        if found is None and (reader.is_from_holder or link.registry_rate) and not reader.is_blocked:
+        if found is None and reader.is_from_holder and not reader.is_blocked:
             transfer = Transfer(source, max(link.upload_rate, link.rate, 1), reader.remaining_bytes)
             self._checks.check_reader(transfer, now, if_fast=self._passed_speed_test)
         elif found is Bottleneck.READER:
