@@ -26,7 +26,7 @@ class DecodeError(SpegelGossipError):
     """A network message is malformed. The receiver counts it and drops it."""
 
 
-def first_leaf(group: BaseExceptionGroup) -> BaseException:
+def first_of(group: BaseExceptionGroup) -> BaseException:
     """Return the first leaf exception of a possibly nested group."""
     first: BaseException = group
     while isinstance(first, BaseExceptionGroup):
@@ -35,7 +35,7 @@ def first_leaf(group: BaseExceptionGroup) -> BaseException:
 
 
 @contextmanager
-def unwrap_expected_errors() -> Iterator[None]:
+def one_failure() -> Iterator[None]:
     """Re-raise an exception group as its first error, if it contains only `SpegelGossipError`s.
 
     Several tasks often fail for the same reason, and the user needs only one message. A group that contains
@@ -47,4 +47,4 @@ def unwrap_expected_errors() -> Iterator[None]:
         expected, unexpected = group.split(SpegelGossipError)
         if expected is None or unexpected is not None:
             raise
-        raise first_leaf(expected) from group
+        raise first_of(expected) from group

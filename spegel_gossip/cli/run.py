@@ -28,7 +28,7 @@ from spegel_gossip.config import SETTINGS, NodeConfig
 from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import LogFormat, LogLevel
 from spegel_gossip.diagnostics.admin.server import keep_line
-from spegel_gossip.errors import unwrap_expected_errors
+from spegel_gossip.errors import one_failure
 
 _Result = TypeVar("_Result")
 
@@ -55,7 +55,7 @@ def run(**flags: object) -> None:
 
     from spegel_gossip.node import run_node
 
-    with unwrap_expected_errors():
+    with one_failure():
         trio.run(run_node, config)
 
 
@@ -97,7 +97,7 @@ def run_interruptible(
                 nursery.cancel_scope.cancel()
 
     try:
-        with unwrap_expected_errors():
+        with one_failure():
             trio.run(main)
     except BaseExceptionGroup as group:
         # rich turns a broken pipe into SystemExit.

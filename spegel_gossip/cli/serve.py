@@ -14,7 +14,7 @@ from spegel_gossip.cli.layouts import HUB_PREFIX, opened_layout, short_tag_of
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.run import configure_logs, termination_signals
 from spegel_gossip.config.values import LogFormat, LogLevel, named, parse_listen_address
-from spegel_gossip.errors import unwrap_expected_errors
+from spegel_gossip.errors import one_failure
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen as listen_at
 from spegel_gossip.oci.filters import ContentFilter
@@ -65,7 +65,7 @@ def serve(layout: Path, listen: str) -> None:
         print_line(f"serving {layout} at http://{address}; press Ctrl-C to stop")
         for name in listed:
             print_line(f"  {address}/{name}")
-        with unwrap_expected_errors():
+        with one_failure():
             trio.run(_run, store, listener)
 
 

@@ -10,7 +10,7 @@ from typing import Protocol, TypeVar
 import trio
 
 from spegel_gossip.client.errors import TransientError
-from spegel_gossip.errors import unwrap_expected_errors
+from spegel_gossip.errors import one_failure
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 
@@ -108,7 +108,7 @@ async def wait_for(
         await trio.sleep(patient_for)
         tell(f"still waiting for {what}")
 
-    with unwrap_expected_errors():
+    with one_failure():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
             with scope:

@@ -16,7 +16,7 @@ from spegel_gossip.client.config import ClientConfig
 from spegel_gossip.client.endpoint import Endpoint, endpoint_of_url
 from spegel_gossip.client.errors import ClientError, NotThereError, TransientError, WrongBytesError
 from spegel_gossip.client.progress import ProgressListener
-from spegel_gossip.errors import unwrap_expected_errors
+from spegel_gossip.errors import one_failure
 from spegel_gossip.util.backoff import backoff
 
 _Result = TypeVar("_Result")
@@ -155,7 +155,7 @@ async def run_together(jobs: Sequence[Job], *, at_once: int) -> None:
         for function, *arguments in waiting:
             await function(*arguments)
 
-    with unwrap_expected_errors():
+    with one_failure():
         async with trio.open_nursery() as nursery:
             for _ in range(min(at_once, len(jobs))):
                 nursery.start_soon(work)

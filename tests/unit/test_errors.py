@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.errors import ConfigError, SpegelGossipError, unwrap_expected_errors
+from spegel_gossip.errors import ConfigError, SpegelGossipError, one_failure
 
 PORT_TAKEN = ConfigError("--registry-listen: the port is taken")
 
@@ -8,7 +8,7 @@ PORT_TAKEN = ConfigError("--registry-listen: the port is taken")
 def test_a_group_of_expected_errors_raises_the_first() -> None:
     inner = ExceptionGroup("nursery", [PORT_TAKEN, SpegelGossipError("because of it")])
 
-    with pytest.raises(ConfigError) as raised, unwrap_expected_errors():
+    with pytest.raises(ConfigError) as raised, one_failure():
         raise ExceptionGroup("outer", [inner])
 
     assert raised.value is PORT_TAKEN
@@ -18,7 +18,7 @@ def test_a_group_of_expected_errors_raises_the_first() -> None:
 def test_an_unexpected_error_in_a_group_is_not_hidden(failures: list[Exception]) -> None:
     group = ExceptionGroup("nursery", failures)
 
-    with pytest.raises(ExceptionGroup) as raised, unwrap_expected_errors():
+    with pytest.raises(ExceptionGroup) as raised, one_failure():
         raise group
 
     assert raised.value is group

@@ -23,7 +23,7 @@ from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError
 from spegel_gossip.cli.demo.scenario import REPOSITORY, TAG, CheckError, Scenario, StepRunner
 from spegel_gossip.cli.demo.state import MAX_MANIFEST_SHOWN, PEERS, DemoState, by_number, megabytes, run_watch
 from spegel_gossip.cli.demo.view import VIEW_WIDTH, draw_steps, run_screen, save_busiest_frame
-from spegel_gossip.errors import unwrap_expected_errors
+from spegel_gossip.errors import one_failure
 
 PREFIX: Final = "spegel-gossip-demo-"
 MB: Final = 1_000_000
@@ -43,7 +43,7 @@ async def run_demo(
     if not console.is_terminal:
         # Do not wrap lines that go to a pipe or a file.
         console = Console(width=_WIDE, color_system=None, highlight=False, soft_wrap=True)
-    with _folder(needed=(nodes + 2) * size * MB + _SPARE_BYTES) as folder, unwrap_expected_errors():
+    with _folder(needed=(nodes + 2) * size * MB + _SPARE_BYTES) as folder, one_failure():
         cluster = Cluster(folder, nodes + 1)
         try:
             await _run_scenario(console, cluster, random.Random(seed), size * MB, picture)

@@ -16,7 +16,7 @@ import trio
 from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError, DemoNode
 from spegel_gossip.cli.demo.image import DemoImage, invalid_blobs, make_image
 from spegel_gossip.cli.demo.state import PEERS, DemoState, NodeState, Step, StepState, by_number, megabytes
-from spegel_gossip.errors import SpegelGossipError, unwrap_expected_errors
+from spegel_gossip.errors import SpegelGossipError, one_failure
 from spegel_gossip.oci.reference import Reference, TagName
 
 CHECK_INTERVAL: Final = 0.1
@@ -78,7 +78,7 @@ class StepRunner:
         self._print(f"{number + 1}/{len(self._demo.steps)} {step.title}")
         try:
             # If several pulls fail, report the first.
-            with trio.fail_after(limit), unwrap_expected_errors():
+            with trio.fail_after(limit), one_failure():
                 yield
         except trio.TooSlowError as exc:
             raise self._failure(f"completion within {limit:.0f} s", "still running") from exc
