@@ -286,8 +286,8 @@ class SourceSession(Protocol):
     def on_interrupt(self, interrupt: Callable[[], None]) -> None:
         """Set the function that stops the current transfer when the rate rule wants another source."""
 
-    def waited_for_source(self) -> None:
-        """Record that the source, and not the client, limits the transfer."""
+    def report_waiting(self, *, for_client: bool) -> None:
+        """Record whether the transfer has recently waited mostly for the client, or mostly for the source."""
 
     async def begin(self, fetch_first_byte: Callable[[], Awaitable[None]]) -> None:
         """Run `fetch_first_byte`, or raise `SlotYieldedError` if a lease needs the download slot first."""

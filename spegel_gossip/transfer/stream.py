@@ -265,8 +265,7 @@ class PeerSegment:
         if self.is_interrupted:
             return False
         since, self.judged_at = self.judged_at, trio.current_time()
-        if 2 * waited >= self.judged_at - since:
-            self.sources.session.waited_for_source()
+        self.sources.session.report_waiting(for_client=bool(moved) and 2 * waited < self.judged_at - since)
         if moved:
             self.sources.received_from(self.holder)
         self.verdict = self.pace.judge(waited=waited, moved=moved)

@@ -173,7 +173,6 @@ class VirtualMirror:
             source = fetch.request.source
             if fetch.is_done or not fetch.is_open or fetch.source in {"", REGISTRY} or source is None:
                 continue
-            fetch.request.starved_at = swarm.now
             patience = source.patience or CONFIG.stall_timeout
             is_gone = swarm.is_cut(node.name, fetch.source)
             is_silent = (is_gone or fetch.drips_until <= swarm.now) and (

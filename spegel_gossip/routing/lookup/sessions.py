@@ -141,7 +141,7 @@ class HolderSession:
     def on_interrupt(self, interrupt: Callable[[], None]) -> None:
         pass
 
-    def waited_for_source(self) -> None:
+    def report_waiting(self, *, for_client: bool) -> None:
         pass
 
     def timed_out(self) -> None:
@@ -218,8 +218,8 @@ class SwarmSession(HolderSession):
     def on_interrupt(self, interrupt: Callable[[], None]) -> None:
         self._request.interrupt = interrupt
 
-    def waited_for_source(self) -> None:
-        self._request.starved_at = trio.current_time()
+    def report_waiting(self, *, for_client: bool) -> None:
+        self._request.is_blocked = for_client
 
     def timed_out(self) -> None:
         if self._total() and self._node.slots.may_yield(self._request.digest, trio.current_time()):

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Final
 
 from spegel_gossip.routing.swarm.messages import MAX_FAILED_SOURCES, LinkReport
-from spegel_gossip.routing.swarm.rates import MEMORY, RECENT, Meter, Peak
+from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW, RECENT, Meter, Peak
 from spegel_gossip.util.bounded import BoundedTable
 
 SLOW_RATIO: Final = 3.0
@@ -19,6 +19,12 @@ SIMILAR_RATIO: Final = 1.5
 
 MIN_GAIN: Final = 3.0
 """Seconds that a change of source must promise to save. Short pulls are too noisy to judge."""
+
+MIN_SHORTFALL: Final = 10e6
+"""Bytes by which a link must fall short of its expected rate before it counts as slow.
+
+A narrow link is thus watched for longer, because packet loss can throttle a connection on it for seconds.
+"""
 
 ASSUMED_RATE: Final = 25e6
 """Bytes per second expected of a registry or a complete copy that was never measured."""
@@ -72,6 +78,8 @@ class Bottlenecks:
         self._best_download = Peak(MEMORY)
         self._slow_sources: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
         """When each was found slow, and its upload rate (infinity if unknown)."""
+        self._slow_spells: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
+        """The times of the first and the latest of each source's consecutive reports of a low rate."""
         self._slow_download = self._slow_upload = (-math.inf, 0.0)
         """When this node was found slow, and at which rate."""
         self._proven_slow_until = -math.inf
@@ -100,26 +108,12 @@ class Bottlenecks:
 
     def judge(self, source: str, link: LinkReport, reader: ReaderState, now: float) -> Bottleneck | None:
         """Return and remember the bottleneck of a slow link; None if there is nothing to do."""
+        slow_since, reported_at = self._slow_spells.pop(source, (now, -math.inf))
         keeps_up = not reader.is_from_holder and 0 < link.download_rate <= SIMILAR_RATIO * link.rate
         if keeps_up and reader.can_test_speed and not (reader.is_blocked or reader.is_remote):
             return None  # the source forwards all that it receives, so the bottleneck is further up
-        # In front of a slow containerd, the link also fills tens of megabytes of socket buffers.
-        delivered = reader.write_rate if reader.is_blocked and reader.write_rate else link.rate
-        written = self.download.rate(now) or self._sustained_download.rate(now)  # 0 between slow writes
-        total = max(written, delivered, 1.0)
+        total, expected = self._total_rate(link, reader, now), self._expected_rate(link, reader, now)
         rate = max(min(total, link.rate / reader.share), 1.0)
-        is_from_root = reader.is_from_holder or link.registry_rate
-        # In a herd, a move on a wrong assumption delays other nodes, so the reader waits for a speed test.
-        is_in_herd = (
-            reader.is_relaying or reader.share < 1 or link.registry_rate or link.saturated_readers > 1
-        )
-        may_assume = is_from_root and (reader.is_blocked or not (is_in_herd and reader.can_test_speed))
-        expected = max(
-            link.download_rate,
-            link.peak_upload_rate,
-            ASSUMED_RATE if may_assume else 0.0,
-            0.0 if reader.is_blocked else self._best_download.rate(now),
-        )
         if reader.is_remote and not 0 < reader.upload_capacity < SIMILAR_RATIO * total:
             # Rates within a zone say nothing about the path between zones, which all sources there share.
             rate, expected = total, min(expected, ASSUMED_RATE)
@@ -128,12 +122,39 @@ class Bottlenecks:
             self._slow_sources.pop(source, None)
         if rate >= enough or reader.remaining_bytes * (1 / rate - 1 / expected) < MIN_GAIN:
             return None
+        if now > reported_at + RATE_WINDOW:
+            slow_since = now
+        self._slow_spells[source] = (slow_since, now)
+        if (expected - rate) * (now - slow_since + RATE_WINDOW) < MIN_SHORTFALL:
+            return None
         found = self._blame(source, link, reader, enough=enough, total=total, now=now)
         if found is Bottleneck.READER:
             self._slow_download = (now, total)
         elif found is not None:
             self._slow_sources[source] = (now, max(link.upload_rate, link.rate))
         return found
+
+    def _total_rate(self, link: LinkReport, reader: ReaderState, now: float) -> float:
+        """Return this node's current download rate from all sources."""
+        # In front of a slow containerd, the link also fills tens of megabytes of socket buffers.
+        delivered = reader.write_rate if reader.is_blocked and reader.write_rate else link.rate
+        written = self.download.rate(now) or self._sustained_download.rate(now)  # 0 between slow writes
+        return max(written, delivered, 1.0)
+
+    def _expected_rate(self, link: LinkReport, reader: ReaderState, now: float) -> float:
+        """Return the rate that a link should reach, judging by what its two ends have reached before."""
+        is_from_root = reader.is_from_holder or link.registry_rate
+        # In a herd, a move on a wrong assumption delays other nodes, so the reader waits for a speed test.
+        is_in_herd = (
+            reader.is_relaying or reader.share < 1 or link.registry_rate or link.saturated_readers > 1
+        )
+        may_assume = reader.is_blocked or not (is_in_herd and reader.can_test_speed)
+        return max(
+            link.peak_upload_rate,
+            link.download_rate if may_assume or link.registry_rate or not reader.is_from_holder else 0.0,
+            ASSUMED_RATE if may_assume and is_from_root else 0.0,
+            0.0 if reader.is_blocked else self._best_download.rate(now),
+        )
 
     def _blame(
         self, source: str, link: LinkReport, reader: ReaderState, *, enough: float, total: float, now: float

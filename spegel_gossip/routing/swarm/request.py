@@ -114,8 +114,8 @@ class SwarmRequest:
         """Attempts to leave a slow source that were made without new information."""
 
         self.attached_at = -math.inf
-        self.starved_at = -math.inf
-        """When the request last spent most of its time waiting for the source, not for containerd."""
+        self.is_blocked = False
+        """Whether the request has recently waited more for containerd than for its source."""
 
         self.drip = Drip()
         self.failed: dict[int, None] = {}

@@ -44,9 +44,6 @@ BYPASS_MEMORY: Final = 60.0
 REMOTE_WARMUP: Final = 1.5
 """Seconds that TCP gets to reach its rate between zones, where round trips may be long."""
 
-BLOCKED_AFTER: Final = 0.8
-"""Seconds without waiting for the source after which containerd counts as the bottleneck."""
-
 
 class Steering:
     """Connects this node's measurements to its requests."""
@@ -283,7 +280,7 @@ class Steering:
             share=len(requests) / (len(self._reading) + len(self._downloads.leases())),
             remaining_bytes=max(in_pull, on_link),
             is_from_holder=any(self._reading[one].patience is None for one in requests),
-            is_blocked=all(max(one.starved_at, one.attached_at) + BLOCKED_AFTER < now for one in requests),
+            is_blocked=all(request.is_blocked for request in requests),
             write_rate=self._download.rate,
             is_relaying=bool(self.uplink.readers()),
             upload_capacity=self.uplink.capacity.rate(now),

@@ -98,3 +98,10 @@ def test_the_idle_time_after_a_manifest_does_not_lower_the_download_rate():
     assert meter.rate == 0
     meter.add(2 * MB, 6.0)
     assert meter.rate == 2 * MB
+
+
+def test_a_dip_on_a_narrow_link_counts_only_if_it_lasts():
+    bottlenecks, reader = Bottlenecks(), replace(READER, is_from_holder=False)
+    dip = LinkReport(1, MB, upload_rate=MB, peak_upload_rate=5 * MB)
+    verdicts = [bottlenecks.judge("s", dip, reader, now) for now in (0, 0.5, 1, 3, 3.5, 4, 4.5, 5)]
+    assert verdicts == [None] * 7 + [Bottleneck.UNKNOWN]
