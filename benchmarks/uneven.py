@@ -16,7 +16,7 @@ from benchmarks.pulls import Case, measure_cases
 from e2e.herds import Links
 
 HEAD_START = 0.25
-"""Seconds, enough for the slow node to take the leases."""
+"""Seconds, enough for the slow node to request the leases first."""
 
 SLOW_LINK = Case(
     nodes=6, slow_link=(40.0, 40.0), limits={"registry copies": 1.5}, max_ratios={"no_mirror": 1.1}
