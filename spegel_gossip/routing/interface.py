@@ -1,4 +1,4 @@
-"""The routing interfaces: finding holders, and reporting how they performed."""
+"""The interfaces for finding the nodes that have a blob or tag, and for reporting how they performed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ _DIGEST_PREFIXES = ("sha256:", "sha512:")
 
 
 def parse_key(text: str) -> Key:
-    """Parse a key. Docker's short names are accepted, and a digest takes precedence over a tag.
+    """Parse a digest or an image reference into a directory key.
+
+    Docker's short names are accepted, and a digest takes precedence over a tag.
 
     Raises:
         InvalidDigestError: the text has a digest prefix but is malformed.
@@ -51,7 +53,7 @@ class RoutingError(SpegelGossipError):
 
 
 class NoHolderError(RoutingError):
-    """The owners know of no holder."""
+    """The directory lists no node that has the blob or tag."""
 
     def __init__(self, key: Key) -> None:
         self.key = key
@@ -59,7 +61,7 @@ class NoHolderError(RoutingError):
 
 
 class HoldersSkippedError(NoHolderError):
-    """All holders are skipped for some seconds after failed connections."""
+    """Every node that has the content is temporarily skipped, because connections to it failed."""
 
     remedy = OPEN_PORTS
 
@@ -68,11 +70,11 @@ class HoldersSkippedError(NoHolderError):
 
 
 class FetchLeasedError(NoHolderError):
-    """This node has the lease and must fetch the blob from the registry."""
+    """This node was chosen to fetch the blob from the registry on behalf of the cluster."""
 
 
 class OwnersUnreachableError(RoutingError):
-    """No owner could be reached."""
+    """None of the members that track the key's holders (its ring owners) could be reached."""
 
     remedy = OPEN_PORTS
 
@@ -102,7 +104,7 @@ class Purpose(Enum):
     """For a GET: a cached result is used once, since a repeated GET means that its holders failed."""
 
     SEARCH = "search"
-    """For a GET after one owner's holders were unusable: every owner is asked."""
+    """For a GET after the nodes listed by one ring owner were unusable: all of the key's owners are asked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +123,7 @@ class Holders:
 
     key: Key
     holders: tuple[Peer, ...]
-    """Complete holders; never empty, never this node."""
+    """The peers that have the whole blob. The tuple is never empty and never includes this node."""
 
     size: int
     """The blob's size in bytes, or 0 if no holder reported it."""
@@ -140,7 +142,7 @@ class TagHolders:
 
 
 class Router(Protocol):
-    """Finds holders and keeps the owners informed.
+    """Finds the nodes that have a blob or tag, and receives reports about transfers from them.
 
     Implemented by `lookup.router.Lookup`, and by `registry.standalone.NoPeers` without a cluster.
     """
@@ -167,8 +169,8 @@ class Router(Protocol):
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         """Record the mirror's response to containerd's request for a tag.
 
-        `observed_at` is the time of the observation that was served. It is None for a 404, in which case the
-        next image event reflects the registry's own response.
+        `observed_at` is when the registry confirmed the digest that was served. It is None for a 404, in
+        which case the next image event reflects the registry's own response.
         """
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
@@ -179,7 +181,7 @@ class Router(Protocol):
         """
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Notify the owners that a holder responded with 404 for a blob that it advertises."""
+        """Notify a blob's ring owners that a node which advertises the blob responded with 404."""
 
     def report_unreachable(self, holder: str) -> None:
         """Record a failed connection, so that this node skips the holder temporarily."""
@@ -192,16 +194,22 @@ class Facts(Protocol):
     """Versioned values shared through the directory. Implemented by `FactTable`."""
 
     def own(self, key: FactKey) -> Fact | None:
-        """Return the fact that this node publishes."""
+        """Return the value that this node publishes under `key`, if any."""
 
     def publish(self, key: FactKey, fact: Fact) -> None:
-        """Replace this node's fact. A fact about a tag is dropped if it predates a purge of that tag."""
+        """Publish this node's value for `key`.
+
+        A value about a tag is dropped if it predates the tag's purge.
+        """
 
     def withdraw(self, key: FactKey) -> None:
-        """Remove this node's fact, if there is one."""
+        """Stop publishing this node's value for `key`, if there is one."""
 
     async def lookup(self, key: FactKey) -> Fact | None:
-        """Return the highest version that a live node publishes; this node's if no owner responds."""
+        """Return the value with the highest version that a live node publishes under `key`.
+
+        If no other member responds, return this node's own value, if any.
+        """
 
 
 class SpeedTester(Protocol):
@@ -215,14 +223,14 @@ class SpeedTester(Protocol):
 
 
 class FetchRouter(Protocol):
-    """The swarm engine with its I/O, as sessions use it. Implemented by `FetchDriver`."""
+    """Finds sources for downloads through the swarm engine. Implemented by `FetchDriver`."""
 
     @property
     def node(self) -> SwarmNode:
-        """The engine."""
+        """This node's swarm engine."""
 
     async def find(self, request: SwarmRequest) -> Holders:
-        """Return the peer for `request.source`, waiting until the owner assigns one.
+        """Wait until the blob's ring owner assigns a source to the request, and return that peer.
 
         Raises:
             FetchLeasedError: this node must fetch the blob from the registry.
@@ -237,13 +245,13 @@ class FetchRouter(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlobQuery:
-    """What a session is opened for."""
+    """The blob that a `SourceSession` finds sources for, and the limits on those sources."""
 
     digest: Digest
     purpose: Purpose
     is_banned: Callable[[str], bool]
     max_holders: int
-    """Complete copies to try, not counting banned ones."""
+    """Maximum number of peers with the whole blob to try, not counting banned peers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,13 +260,13 @@ class Assignment:
 
     peer: Peer
     partial: Source | None = None
-    """The owner's terms, if the source is still downloading the blob."""
+    """The details of the assignment, such as its stall timeout, if the peer is still downloading the blob."""
     drip: Drip | None = None
-    """With a partial copy: detects that it has almost stopped growing."""
+    """Detects that the peer's own download has almost stopped. None if the peer has the whole blob."""
 
 
 class SourceSession(Protocol):
-    """Yields the sources of one blob for one request, and takes the outcomes."""
+    """Yields the sources of one blob for one request, and records the result of each attempt."""
 
     size: int
     """The blob's size according to the directory; 0 if unknown."""
@@ -275,28 +283,36 @@ class SourceSession(Protocol):
         """Record why a source was abandoned."""
 
     def pardon(self, peer: Peer) -> None:
-        """Withdraw a failure, because there is no better source."""
+        """Clear a peer's recorded failure, so that it stays usable when there is no better source."""
 
     def transferred(self, peer: Peer, *, moved_bytes: int, seconds: float) -> None:
         """Record a finished transfer."""
 
     def put_back(self, peer: Peer) -> None:
-        """Make a source the next one again."""
+        """Put a peer that was already tried at the front of the queue, so that it is retried next."""
 
     def on_interrupt(self, interrupt: Callable[[], None]) -> None:
-        """Set the function that stops the current transfer when the rate rule wants another source."""
+        """Set the callback that stops the current transfer when the swarm engine wants a faster source."""
 
     def report_waiting(self, *, for_client: bool) -> None:
         """Record whether the transfer has recently waited mostly for the client, or mostly for the source."""
 
     async def begin(self, fetch_first_byte: Callable[[], Awaitable[None]]) -> None:
-        """Run `fetch_first_byte`, or raise `SlotYieldedError` if a lease needs the download slot first."""
+        """Run `fetch_first_byte`, unless the request must first make room for another download.
+
+        Raises:
+            SlotYieldedError: containerd's download slot is needed to fetch a blob from the registry.
+        """
 
     def must_end_midway(self) -> bool:
-        """Return whether the response must end early because a lease needs the download slot."""
+        """Return whether the response must end early to free a download slot for a registry fetch."""
 
     def timed_out(self) -> None:
-        """Raise `SlotYieldedError` if the client tolerates another empty response."""
+        """Handle a timeout of the search for a source.
+
+        Raises:
+            SlotYieldedError: the client will retry after another empty response, so one should be sent.
+        """
 
     def close(self, *, is_abandoned: bool) -> None:
         """End the session. A blob is abandoned if its request ends before its last byte."""

@@ -26,10 +26,10 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 MAX_ARRIVALS: Final = 4_096
-"""Blobs tracked. An image has at most 128."""
+"""Maximum number of blob downloads that are tracked. An image has at most 128 blobs."""
 
 MAX_IMAGES: Final = 256
-"""Incomplete images tracked. An evicted image is not logged."""
+"""Maximum number of incomplete images that are tracked. An evicted image is not logged."""
 
 TAG_TIMEOUT: Final = 5.0
 """Seconds to wait for a complete image's tag. An image pulled by digest never gets one."""
@@ -55,7 +55,7 @@ class Origin(StrEnum):
     """A node that had the whole blob."""
 
     PARTIAL = "partial"
-    """A node that was still receiving it."""
+    """A node that was still downloading the blob."""
 
 
 PEERS: Final = (Origin.COMPLETE, Origin.PARTIAL)
@@ -186,7 +186,7 @@ class _Image:
 
 
 class Arrivals:
-    """The blobs that were requested from the mirror and missing from the store."""
+    """Tracks the download of each blob that was requested from the mirror and missing from the store."""
 
     def __init__(self) -> None:
         self._arrivals: BoundedTable[Digest, _Arrival] = BoundedTable(MAX_ARRIVALS)
@@ -254,7 +254,7 @@ class Arrivals:
             self._settle(arrival)
 
     def is_sent(self, digest: Digest) -> bool:
-        """Return whether a stream from peers is open."""
+        """Return whether a peer is currently sending the blob to this node."""
         arrival = self._arrivals.get(digest)
         return arrival is not None and arrival.streams > 0
 
@@ -275,9 +275,10 @@ class Arrivals:
         self._arrivals.pop(digest, None)
 
     def last_pull(self, digests: Iterable[Digest], now: float) -> Pull | None:
-        """Return the latest run of these blobs that arrived together; None if none was requested.
+        """Return the most recent pull that requested any of these blobs, or None if none was requested.
 
-        Earlier blobs came with another image that shares them.
+        Blobs that finished over `MAX_PULL_GAP` seconds before that pull are left out. They were downloaded
+        for another image that shares them.
         """
         known = {digest: self._arrivals[digest] for digest in digests if digest in self._arrivals}
         if not known:
@@ -309,7 +310,10 @@ class Arrivals:
         return sums[Origin.UPSTREAM], sum(sums[origin] for origin in PEERS)
 
     def take(self, digests: Iterable[Digest]) -> Arrived | None:
-        """Report an image's blobs, once. Return None if some are in progress or none was downloaded."""
+        """Return the download totals of the blobs that are not reported yet, and mark them as reported.
+
+        Return None if a download is still in progress, or if there is nothing to report.
+        """
         unreported = self._unreported(digests)
         if not unreported or self.is_pending(unreported):
             return None
@@ -360,7 +364,7 @@ class Arrived:
     """The blobs that were downloaded."""
 
     by_origin: dict[Origin, int]
-    """Bytes, which add up to the size of those blobs."""
+    """The number of bytes from each origin. The sum is the total size of the downloaded blobs."""
 
     begun_at: float
     ended_at: float
@@ -371,7 +375,7 @@ class Arrived:
 
     @property
     def from_peers(self) -> int:
-        """Bytes that the registry did not send."""
+        """The number of bytes that peers sent."""
         return sum(self.by_origin[origin] for origin in PEERS)
 
 
@@ -385,11 +389,11 @@ class _Arrival:
     """Open streams. Their bytes are counted when they end."""
 
     size: int | None = None
-    """Set when the blob is committed."""
+    """The blob's size in bytes, or None until the blob is committed to the store."""
 
     ended_at: float = 0.0
     unpacked_at: float | None = None
-    """Set on the root manifest or index of an image."""
+    """When the image was unpacked. Only set for an image's root manifest or index."""
 
     is_settled: bool = False
     is_reported: bool = False

@@ -31,19 +31,25 @@ class TransferConfig:
     """Seconds of waiting after which a source's rate is judged. Also the timeout for a busy holder."""
 
     slow_fraction: float = 0.125
-    """Below this fraction of the median recent rate, another source is tried."""
+    """Another source is tried if the current one is slower than this fraction of the recent median rate."""
 
     min_rate: int = 16 << 10
-    """Bytes per second below which a source counts as stalled; the only source gets the slow timeout."""
+    """Bytes per second below which a source counts as stalled.
+
+    If there is no other source, the transfer continues until `slow_timeout` has passed.
+    """
 
     max_sources: int = 5
     """Maximum holders tried per request. containerd then retries, and finally falls back to the registry."""
 
     max_uploads: int = 256
-    """Concurrent uploads; further requests get a 503."""
+    """Maximum number of concurrent uploads. Further requests get a 503."""
 
     max_partial_uploads: int = 64
-    """Concurrent uploads of partial copies; further requests get a 503."""
+    """Maximum number of concurrent uploads of blobs that are still downloading.
+
+    Further requests get a 503.
+    """
 
     upload_rate: int | None = None
     """Total upload limit in bytes per second; None for no limit."""

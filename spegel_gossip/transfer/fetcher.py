@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 
 
 class PeerBlobFetcher:
-    """Fetches content from the sources that routing yields."""
+    """Fetches blobs and manifests from the peers that the router selects."""
 
     def __init__(
         self,
@@ -75,7 +75,11 @@ class PeerBlobFetcher:
 
     @contextmanager
     def _in_time(self, sources: Sources, *, may_yield: bool = False) -> Iterator[None]:
-        """Limit the search for a source. On timeout, yield the slot if containerd will retry."""
+        """Apply `answer_timeout` to the search for a source.
+
+        A timeout raises `SlotYieldedError` if `may_yield` is set and containerd will retry the request.
+        Otherwise it raises `AllHoldersFailedError`.
+        """
         timeout = self._config.answer_timeout
         try:
             with trio.fail_after(timeout):

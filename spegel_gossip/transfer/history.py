@@ -24,7 +24,7 @@ MAX_REMEMBERED: Final = 4_096
 """Maximum number of digests with recorded sources, and of digests with bans. The oldest are evicted."""
 
 MAX_ZONES: Final = 64
-"""Zones with their own metric label. Members choose their zone, so this bounds the cardinality."""
+"""Maximum number of zones with their own metric label. Peers can report any zone, so a limit is needed."""
 
 OTHER_ZONES: Final = "other"
 
@@ -33,7 +33,7 @@ MIN_SAMPLES: Final = 3
 """Transfers needed before a typical rate is known."""
 
 MIN_SAMPLE_BYTES: Final = 1 << 20
-"""Shorter transfers measure latency rather than throughput."""
+"""Minimum size of a transfer whose rate is recorded. Shorter transfers mostly measure latency."""
 
 
 class TransferHistory:
@@ -46,7 +46,7 @@ class TransferHistory:
         self.active_at: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
         """When each peer last sent bytes."""
         self.bytes_from: BoundedTable[str, int] = BoundedTable(MAX_REMEMBERED)
-        """A running total per peer, over all requests."""
+        """The total number of bytes received from each peer, over all requests."""
         self.arrivals = arrivals
         self._zones = ZoneCounter(zone)
 
@@ -100,7 +100,7 @@ class Rates:
         self._recent: deque[float] = deque(maxlen=REMEMBERED_RATES)
 
     def add(self, *, moved_bytes: int, seconds: float) -> None:
-        """Remember one transfer."""
+        """Record the rate of a transfer, unless the transfer was too short to measure."""
         if moved_bytes >= MIN_SAMPLE_BYTES and seconds > 0:
             self._recent.append(moved_bytes / seconds)
 

@@ -20,19 +20,19 @@ from spegel_gossip.routing.swarm.request import Fault
 from spegel_gossip.stores.content import PartialStatus
 
 TAIL_HEADER = "Spegel-Gossip-Tail"
-"""On a GET: a partial copy is acceptable. The value is `<reader's offset> <reader's stamp>`."""
+"""Request header that accepts a blob which the source is still downloading. See `TailRequest`."""
 
 BEHIND_HEADER = "Spegel-Gossip-Behind"
-"""On a 503: the source is not ahead of the reader."""
+"""Header of a 503 response: the source's own download of the blob is not ahead of the requester's."""
 
 PlaceOf = Callable[[Digest], tuple[int, int]]
-"""Returns this node's offset and stamp for a blob."""
+"""Returns this node's download position for a blob: the offset, and a stamp that orders equal offsets."""
 
 BUSY_HEADER = "Spegel-Gossip-Busy"
-"""On a 503: the source has reached its upload limit."""
+"""Header of a 503 response: the source has reached its upload limit."""
 
 BACKGROUND_HEADER = "Spegel-Gossip-Background"
-"""On a GET: no pull is waiting for the response, so the source may delay it."""
+"""Request header that lets the source delay its response, because no image pull is waiting for it."""
 
 BLOBS_PATH = "/blobs/"
 
@@ -47,37 +47,37 @@ class Reason(Enum):
     """Why a source was abandoned. The values are metric labels."""
 
     MISS = "miss"
-    """It responded 404 for an advertised blob; this is reported to the owners."""
+    """The source responded 404 for a blob that it advertises. This is reported to the blob's ring owners."""
 
     BUSY = "busy"
-    """It is at its upload limit, or timed out while serving other requests."""
+    """The source is at its upload limit, or timed out while serving other requests."""
 
     UNAVAILABLE = "unavailable"
-    """It cannot read its content store."""
+    """The source cannot read its content store."""
 
     UNREACHABLE = "unreachable"
     """The connection failed or the response timed out. This node skips the holder temporarily."""
 
     REFUSED = "refused"
-    """It rejected this node's credentials, or another member now has its address."""
+    """The source rejected this node's credentials, or another member now has the source's address."""
 
     WRONG_ANSWER = "wrong_answer"
-    """Its status, length, range or content is invalid."""
+    """The response has an invalid status, length, range or content."""
 
     STALLED = "stalled"
-    """No byte for the stall timeout, with the connection open."""
+    """The connection stayed open, but no data arrived within the stall timeout."""
 
     SLOW = "slow"
-    """Its rate is far below the typical one."""
+    """The source's rate is far below the median rate of recent transfers."""
 
     REROUTED = "rerouted"
-    """The rate rule found one end of the link slow."""
+    """The swarm engine interrupted the transfer, because it found the sender or the receiver slow."""
 
     BANNED = "banned"
-    """It sent part of a copy of this blob that failed verification."""
+    """The source previously sent part of a copy of this blob that failed verification."""
 
     EMPTY = "empty"
-    """It closed before the first byte, as a source does whose own download ended."""
+    """The source closed the connection before the first body byte, as it does if its own download ended."""
 
     ENDED = "ended"
     """The connection ended before the last byte."""
@@ -97,7 +97,7 @@ TROUBLES = frozenset(
 
 
 def fault_of(reason: Reason, *, is_growing: bool) -> Fault:
-    """Translate a failure into what routing needs to know."""
+    """Convert the reason for a source's failure to the `Fault` that is reported to the routing session."""
     if reason in {Reason.BUSY, Reason.REROUTED}:
         return Fault.NONE
     if reason is Reason.STALLED or (is_growing and reason in {Reason.SLOW, Reason.MISS, Reason.EMPTY}):
@@ -268,7 +268,10 @@ def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailed
 
 @dataclass(frozen=True, slots=True)
 class TailRequest:
-    """The reader's position, sent with a request for a partial copy."""
+    """The requester's download position, sent to a source that is still downloading the blob itself.
+
+    `stamp` breaks ties: of two nodes at the same offset, the node with the lower stamp is ahead.
+    """
 
     offset: int
     stamp: int
@@ -279,7 +282,7 @@ class TailRequest:
 
 
 def parse_tail_untrusted(value: str | None) -> TailRequest | None:
-    """Parse the header; None if it is missing or malformed."""
+    """Parse the value of `TAIL_HEADER`. Return None if it is missing or malformed."""
     parts = (value or "").split(" ")
     if len(parts) != 2 or not all(part.isascii() and part.isdigit() and len(part) < 20 for part in parts):
         return None
@@ -287,8 +290,9 @@ def parse_tail_untrusted(value: str | None) -> TailRequest | None:
 
 
 def is_ahead(status: PartialStatus, stamp: int, child: TailRequest) -> bool:
-    """Return whether this node is ahead of a reader: by offset, or by stamp at equal offsets.
+    """Return whether this node's download of a blob is ahead of the requester's.
 
-    This repeats the owner's check with current values, so that two nodes never read from each other.
+    At equal offsets, the lower stamp is ahead. The blob's ring owner has made the same check. Repeating it
+    with current values ensures that two nodes never read from each other.
     """
     return status.offset > child.offset or (status.offset == child.offset and stamp < child.stamp)

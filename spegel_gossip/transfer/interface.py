@@ -8,13 +8,13 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.oci.digest import Digest
 
 MAX_BACKGROUND_PAUSE: Final = 5.0
-"""Seconds that a background request waits for a node's pulls. The limit prevents starvation."""
+"""Maximum seconds that a background transfer waits for image pulls to end. The limit prevents starvation."""
 
 
 class SlotYieldedError(SpegelGossipError):
-    """Another request of the same client needs the download slot.
+    """The request must end, because the client limits concurrent downloads and another is more urgent.
 
-    Send the headers and end the response early; the client retries.
+    The caller should send the headers and end the response early. The client then retries.
     """
 
     def __init__(self, digest: Digest, size: int) -> None:
@@ -46,7 +46,7 @@ class Segment(Protocol):
         """The non-blocking socket to read the rest from."""
 
     def gather(self, count: int) -> None:
-        """Set the socket's low-water mark."""
+        """Set how many bytes must arrive before the socket becomes readable (SO_RCVLOWAT)."""
 
     def keeps_pace(self, *, waited: float, moved: int) -> bool:
         """Report progress periodically. False means that the caller should switch to the next segment.
@@ -80,7 +80,7 @@ class BlobStream(Protocol):
 
     @property
     def head(self) -> bytes:
-        """The first segment's `head`."""
+        """The body bytes that arrived with the first source's response headers."""
 
     async def next_segment(self, offset: int) -> Segment:
         """Return the segment that starts at `offset`.
@@ -122,8 +122,9 @@ class BlobFetcher(Protocol):
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
         """Return a manifest from another node, verified against its digest.
 
-        Set `may_lease` only if the client falls back to fetching it from the registry, as after a GET by
-        digest. A HEAD or a tag must not take the lease.
+        With `may_lease`, this node may be chosen to fetch the manifest from the registry for the cluster. Set
+        it only if the client would then do so, as after a GET by digest. Do not set it for a HEAD request or
+        a request by tag.
 
         Raises:
             RoutingError: as for `open`. A digest mismatch counts as a failed holder.

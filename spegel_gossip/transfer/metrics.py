@@ -57,7 +57,7 @@ MANIFEST_CACHE_HITS = Counter(
     "Manifest requests coalesced with a concurrent one.",
 )
 
-# Dashboards of the first release may have it (docs/compatibility.md).
+# Kept because dashboards made for the first release may use this metric (docs/compatibility.md).
 Counter("spegel_gossip_transfer_hedges", "Always 0: transfers are not hedged.")
 
 HELD = Gauge(

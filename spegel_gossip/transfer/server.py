@@ -54,7 +54,7 @@ GROWING = "partial"
 
 
 class _RefusedError(SpegelGossipError):
-    """A request is rejected with this status."""
+    """A peer's request must be rejected with the given HTTP status and headers."""
 
     def __init__(self, status: int, outcome: str, headers: Mapping[str, str] = NO_HEADERS) -> None:
         self.status = status
@@ -77,16 +77,16 @@ class TransferServer:
         is_given_up: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
         measuring: Callable[[Upload], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        """Register the two routes.
+        """Register the HTTP routes for blobs and manifests.
 
         Args:
-            store: what this node has
-            server: where others ask for it
-            config: how many at once, how fast
-            pump: the process's one
-            place_of: how far this node is with a blob; None: growing copies are not sent
-            is_given_up: whether nobody need wait for more of an ingest here than so many bytes
-            measuring: samples an upload's rate while it lasts
+            store: the local content store
+            server: receives requests from peers
+            config: the limits on concurrent uploads and on bandwidth
+            pump: sends the response bodies; shared by the whole process
+            place_of: returns this node's download position for a blob; None serves only complete blobs
+            is_given_up: returns whether the local download of a blob has stopped at the given offset
+            measuring: returns a context manager that samples an upload's rate
         """
         self._measuring = measuring
         self._readers = Readers(config.max_partial_uploads)
@@ -158,10 +158,10 @@ class TransferServer:
             raise _RefusedError(503, "unavailable") from exc
 
     async def _open_growing(self, digest: Digest, request: PeerRequest) -> PartialBlob:
-        """Open a partial copy for a child that has fewer bytes of it.
+        """Open a blob that this node is still downloading, for a peer whose download is behind.
 
         Raises:
-            ContentNotFoundError: there is no partial copy, or the child did not request one.
+            ContentNotFoundError: there is no partial copy, or the peer did not request one.
         """
         child = parse_tail_untrusted(request.headers.get(TAIL_HEADER.lower()))
         if child is None or self._place_of is None or request.method != "GET":
@@ -182,10 +182,10 @@ class TransferServer:
         return growing
 
     def _has_no_more(self, digest: Digest, status: PartialStatus, child: TailRequest) -> bool:
-        """Return whether a reader would wait for a download that ended or yielded its slot.
+        """Return whether the peer already has every byte of a local download that has ended or is paused.
 
-        A yielded download resumes seconds later. The reader has better sources by then, and would hold one of
-        its own slots meanwhile.
+        A download that was paused to free a containerd download slot resumes seconds later. The peer has
+        better sources by then, and waiting would occupy one of its own slots.
         """
         is_waiting = status.offset <= child.offset and status.offset < status.total
         return is_waiting and self._is_given_up(digest, status.offset)
@@ -265,7 +265,7 @@ class Readers:
         self._readers: dict[str, Counter[str]] = {}
 
     def is_full(self, digest: str) -> bool:
-        """Return whether the limit on partial uploads applies.
+        """Return whether another upload of this incomplete blob must be refused because of the limit.
 
         A blob's first reader is exempt, because this may be the only copy.
         """

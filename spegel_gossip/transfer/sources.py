@@ -19,7 +19,7 @@ from spegel_gossip.transfer.holder import TROUBLES, HolderFailedError, Reason, T
 log = structlog.get_logger(__name__)
 
 MIN_TIMEOUT_FRACTION: Final = 0.125
-"""The least part of the first-byte timeout that a holder gets after others timed out."""
+"""The minimum fraction of the first-byte timeout that a source gets after earlier sources timed out."""
 
 BUSY_RETRY_INTERVAL: Final = 0.25
 
@@ -36,7 +36,7 @@ class Candidate(Assignment):
     stall_timeout: float
 
     def tail_request(self, offset: int) -> TailRequest | None:
-        """Return this node's position, which a source with a partial copy checks."""
+        """Return the download position to send to the source, or None if the source has the whole blob."""
         return None if self.partial is None else TailRequest(offset, self.partial.stamp)
 
 
@@ -98,7 +98,7 @@ class Sources:
         if failure is not None:
             self._give_up(holder, failure)
         if failure is None or failure.reason is not Reason.STALLED:
-            # A reported transfer marks its holder as healthy.
+            # A stalled transfer is not reported, because a report marks the source as healthy.
             self.session.transferred(holder.peer, moved_bytes=moved_bytes, seconds=seconds)
 
     async def _try(self, ask: Callable[[Candidate], Awaitable[T]], holder: Candidate) -> T:
@@ -122,7 +122,7 @@ class Sources:
         self.session.failed(holder, fault_of(reason, is_growing=holder.partial is not None))
 
     def _serves_others(self, name: str) -> bool:
-        """Return whether a holder sent bytes while this request waited: it is then busy, not gone."""
+        """Return whether a peer recently sent bytes to another request, which shows that it is only busy."""
         window = min(self._config.first_byte_timeout, self._config.stall_timeout) / 2
         return self._active_at.get(name, -math.inf) > max(self._received_at, trio.current_time() - window)
 
@@ -141,7 +141,7 @@ class Sources:
     def _timeouts(self, source: Assignment) -> tuple[float, float]:
         config = self._config
         if source.partial is not None and source.partial.patience is not None:
-            # After the silence timeout the owner knows whether the source is alive.
+            # After `SILENCE_TIMEOUT`, the blob's ring owner knows whether the source is alive.
             return SILENCE_TIMEOUT, source.partial.patience
         if source.peer.name in self._was_busy:
             return config.slow_timeout, config.slow_timeout

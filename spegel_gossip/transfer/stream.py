@@ -57,7 +57,7 @@ class PeerBlobStream:
 
     @property
     def digest(self) -> Digest:
-        """The blob."""
+        """The blob's digest."""
         return self._wanted.digest
 
     @property
@@ -142,7 +142,7 @@ class PeerBlobStream:
         self._sources.session.close(is_abandoned=not is_whole)
 
     async def _open(self, offset: int) -> PeerSegment:
-        """Open the next source at `offset`, and only then drop a slow one."""
+        """Open the next source at `offset`. The current source, if any, is closed only if that succeeds."""
         wanted = replace(self._wanted, start=offset)
         holder, opened = await self._sources.first(partial(self._ask, wanted), offset=offset)
         if self._segment is not None:
@@ -152,7 +152,7 @@ class PeerBlobStream:
             pace = Pace(
                 self._config, rates=self._history.rates, totals=self._history.bytes_from, source=self._source
             )
-        else:  # a partial source is limited by its own parent
+        else:  # this source can send only as fast as it downloads
             pace = Pace(self._config, drip=holder.drip, patience=holder.stall_timeout)
         now = trio.current_time()
         self._segment = PeerSegment(holder, opened, pace, now, opened.start, self._sources, judged_at=now)
@@ -204,21 +204,24 @@ class Judgement(Enum):
     FINE = "fine"
 
     SLOW = "slow"
-    """Far below the typical rate: switch if there is another source."""
+    """The source is much slower than recent transfers. Switch if there is another source."""
 
     DRIPPING = "dripping"
-    """Below the minimum rate, which counts as a stall."""
+    """The source is below the minimum rate, which counts as a stall."""
 
     FALLEN_BEHIND = "fallen behind"
-    """A partial copy slowed down sharply: ask the owner again."""
+    """A source that is still downloading slowed down sharply.
+
+    Ask the blob's ring owner for a source again.
+    """
 
     ENOUGH = "enough"
-    """A lease needs the download slot."""
+    """End the response, so that containerd can use its download slot to fetch a blob from the registry."""
 
 
 @dataclass(slots=True)
 class PeerSegment:
-    """One holder's answer (`Segment`)."""
+    """The part of a blob that one peer sends in one response. Implements `Segment`."""
 
     holder: Candidate
     opened: Opened
@@ -257,7 +260,7 @@ class PeerSegment:
         return self.opened.response.socket.fileno()
 
     def gather(self, count: int) -> None:
-        """Set the socket's low-water mark."""
+        """Set how many bytes must arrive before the socket becomes readable (SO_RCVLOWAT)."""
         self.opened.response.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
     def keeps_pace(self, *, waited: float, moved: int) -> bool:
@@ -305,10 +308,10 @@ class PeerSegment:
 
 
 class Pace:
-    """A watchdog for transfers that the swarm's rate rule does not cover, such as those from 0.2.0.
+    """Detects slow sources in transfers that the swarm engine does not monitor, such as from 0.2.0 nodes.
 
-    A source is compared with the typical rate after the slow timeout. A trickle is replaced after the stall
-    timeout, or abandoned after the slow timeout if there is no other source.
+    After `slow_timeout`, the source's rate is compared with the median of recent transfers. A source below
+    `min_rate` is replaced after `stall_timeout`, or abandoned after `slow_timeout` if there is no other.
     """
 
     def __init__(
@@ -321,9 +324,11 @@ class Pace:
         totals: MutableMapping[str, int] | None = None,
         source: str = "",
     ) -> None:
-        """Pass `rates` for a complete copy, or `drip` and its stall timeout for a partial copy.
+        """Start monitoring the rate of one source.
 
-        Requests that share `totals` judge a source by what it sends to all of them: a busy one is not slow.
+        Pass `rates` if the source has the whole blob. If it is still downloading, pass the slowdown detector
+        `drip` and the stall timeout `patience`. Requests that share `totals` add up the bytes that a source
+        sends to them, so that a busy source is not considered slow.
         """
         self._totals = {} if totals is None else totals
         self._source = source
@@ -338,7 +343,7 @@ class Pace:
         self._moved = 0
 
     def keep(self) -> None:
-        """Stop comparing with the typical rate."""
+        """Accept a slow source: stop comparing its rate with that of recent transfers."""
         self._rates = None
 
     def judge(self, *, waited: float, moved: int) -> Judgement:

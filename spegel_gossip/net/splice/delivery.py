@@ -75,10 +75,10 @@ BURST_SECONDS = 0.25
 """Seconds of unused bandwidth that may be spent in one burst."""
 
 ROUND_SECONDS = 0.25
-"""Seconds in which every transfer gets a turn. Readers abandon a source that is silent for 2 s."""
+"""Seconds within which every throttled transfer gets to send. Peers abandon a source after 2 s of silence."""
 
 MIN_TURN = 16 << 10
-"""Minimum bytes per turn. Below this, scheduling costs more than sending."""
+"""Minimum bytes that a throttled transfer sends at once. Below this, scheduling costs more than sending."""
 
 
 class Throttle:
@@ -112,7 +112,7 @@ class Throttle:
 
 
 QUEUE_BUDGET = 32 << 20
-"""Unsent bytes in all send queues together. They pin pages that count against the pod's memory limit."""
+"""Maximum unsent bytes in all send queues together. Their pages count against the pod's memory limit."""
 
 MIN_QUEUE, MAX_QUEUE = 32 << 10, 1 << 20
 
@@ -147,7 +147,7 @@ class Outlet:
 
     @property
     def deadline(self) -> float:
-        """The deadline for the next progress, on trio's clock."""
+        """The time on trio's clock at which the transfer times out unless more bytes are sent."""
         return self._progress_at + self._progress_timeout
 
     def fileno(self) -> int:
@@ -225,7 +225,11 @@ class Outlet:
         raise ClientStalledError(f"the client read nothing for {self._progress_timeout:g} s")
 
     def _limit_queue(self) -> None:
-        """Unlike SO_SNDBUF, this does not limit the bytes in flight, so long links stay full."""
+        """Limit the socket's unsent bytes to this transfer's share of `QUEUE_BUDGET`.
+
+        Unlike SO_SNDBUF, TCP_NOTSENT_LOWAT does not limit the bytes in flight, so links with high latency
+        keep their throughput.
+        """
         limit = min(max(QUEUE_BUDGET // max(self._count_transfers(), 1), MIN_QUEUE), MAX_QUEUE)
         if limit != self.queue_limit:
             self.queue_limit = limit

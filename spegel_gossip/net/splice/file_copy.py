@@ -1,4 +1,4 @@
-"""Sends files and growing ingests to sockets. Worker threads keep disk waits off the event loop."""
+"""Sends complete and still downloading files to sockets. Threads keep disk waits off the event loop."""
 
 from __future__ import annotations
 
@@ -32,13 +32,16 @@ def read_first(fd: int, offset: int, count: int) -> bytes:
 
 
 THREADS: Final = 8
-"""Worker threads. Additional transfers take turns."""
+"""The number of worker threads that send files. If there are more transfers, they take turns."""
 
 ROUND_SECONDS: Final = 0.1
-"""Seconds in which every transfer gets a turn, and the length of a turn without contention."""
+"""Seconds within which every transfer gets a turn on a worker thread. Also the maximum length of a turn."""
 
 FAST_CLIENT_BYTES: Final = 256 << 10
-"""Bytes per turn above which the worker thread waits for a client. The event loop waits for slower ones."""
+"""Bytes that a client must accept in one turn to count as fast.
+
+When a socket is full, the worker thread waits for a fast client, and the event loop waits for a slow client.
+"""
 
 FAST_CLIENT_TIMEOUT: Final = 0.002
 """Seconds that a worker thread waits for a fast client. A client at 1 GB/s needs half of this."""
@@ -47,11 +50,11 @@ MAX_SENDFILE_BYTES: Final = 1 << 20
 """Maximum bytes per sendfile call, so that a turn ends on time even with a fast client."""
 
 MAX_INLINE_BYTES: Final = 2 << 20
-"""Newly written bytes up to which the event loop sends them itself. A thread switch would cost more."""
+"""Maximum size of newly written data that is sent from the event loop. A thread switch would cost more."""
 
 
 class FileSender:
-    """Schedules the file transfers of one pump on its worker threads."""
+    """Sends files to sockets. The transfers take turns on a limited number of worker threads."""
 
     def __init__(self, pipes: PipePool) -> None:
         self._pipes = pipes
@@ -155,10 +158,10 @@ def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:
 
 
 POLL_INTERVAL: Final = 0.2
-"""Seconds between polls of an ingest, for file systems without change notifications."""
+"""Seconds between size checks of a downloading blob, for file systems without change notifications."""
 
 GROWTH_TIMEOUT: Final = 20.0
-"""Seconds without growth after which the response ends. Readers have their own, shorter timeout."""
+"""Seconds without new bytes in a downloading blob after which the response ends. Peers time out sooner."""
 
 
 async def push_growing(
@@ -170,7 +173,7 @@ async def push_growing(
     files: FileSender,
     is_over: Callable[[int], bool],
 ) -> None:
-    """Send `count` bytes from `offset` of an ingest as they arrive.
+    """Send `count` bytes from `offset` of a blob that is still downloading (an ingest), as they arrive.
 
     `is_over(size)` returns whether the ingest will not grow beyond `size`.
 

@@ -46,7 +46,7 @@ class Pipe:
 
 
 class PipePool:
-    """The idle pipes of one pump."""
+    """Keeps empty pipes for reuse by later splice calls."""
 
     def __init__(self, *, max_idle: int = MAX_IDLE_PIPES) -> None:
         self._idle: list[Pipe] = []

@@ -64,7 +64,7 @@ class Responder(Protocol):
 
 
 Observer = Callable[[Outlet], AbstractContextManager[object]]
-"""Entered while a body is sent, to measure it."""
+"""Returns a context manager that measures a transfer. It is entered while the response body is sent."""
 
 READ_CHUNK = 256 << 10
 """Bytes per `read_at` where a blob has no descriptor; containerd's Read sends 1 MiB messages at most."""
@@ -83,7 +83,7 @@ async def close_source(source: BlobReader | BlobStream, *, delivered: int = 0) -
 
 
 class Pump:
-    """Sends blobs. Not thread-safe: use it from one event loop."""
+    """Sends blobs from files or peers to client sockets. Not thread-safe: use it from one event loop."""
 
     def __init__(
         self,
@@ -200,9 +200,9 @@ class Pump:
         throttle: Throttle | None = None,
         observer: Observer = nullcontext,
     ) -> Delivery:
-        """Send `count` bytes from `offset` of an ingest as they arrive, and close it.
+        """Send `count` bytes from `offset` of a downloading blob as they arrive, and close the blob.
 
-        The body ends early once `is_over(size)` reports that the ingest will not grow.
+        The body ends early once `is_over(size)` reports that the download has stopped.
         """
         outlet = self._outlet(sock, throttle)
         try:

@@ -130,17 +130,20 @@ BYTES_PER_ITERATION = 8 << 20
 
 
 MAX_AUTOTUNED = 16
-"""Concurrent relays whose receive buffers may grow. Behind a slow client, each fills with megabytes."""
+"""Maximum number of relays whose receive buffers may grow. With a slow client, each buffers megabytes."""
 
 FIXED_RECEIVE_BUFFER = 128 << 10
-"""SO_RCVBUF of all further relays. The kernel doubles it."""
+"""SO_RCVBUF of the relays beyond the first `MAX_AUTOTUNED`. The kernel doubles this value."""
 
 _SO_BUF_LOCK = 72
 
 
 @contextlib.contextmanager
 def _fixed_receive_buffer(fd: int) -> Iterator[None]:
-    """Suspend autotuning. Does nothing before Linux 5.14, where a pooled connection could not resume it."""
+    """Fix the size of a socket's receive buffer for the duration of the context.
+
+    This does nothing before Linux 5.14, where autotuning could not be turned back on for a pooled connection.
+    """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             sock = stack.enter_context(socket.socket(fileno=os.dup(fd)))
@@ -182,7 +185,10 @@ class SocketCopier:
             self._active -= 1
 
     async def _try_splice(self, inlet: Inlet, outlet: Outlet, stop: int) -> bool:
-        """Return False if splice is unavailable, or if the pipe is so small that copying is cheaper."""
+        """Relay bytes with splice.
+
+        Return False if it is unavailable, or the pipe is too small to be useful.
+        """
         with self._pipes.lend() as pipe:
             if not pipe.is_useful:
                 return False
@@ -197,7 +203,8 @@ class SocketCopier:
         has_more = True
         while outlet.moved < stop and inlet.should_continue():
             room = min(stop - outlet.moved, outlet.queue_limit)
-            # containerd writes whole MiBs. Waiting beyond the next one would delay every node below this one.
+            # containerd writes whole MiBs. Waiting for bytes beyond the next MiB boundary would delay every
+            # node that reads the blob from this node.
             batch = min(room, MAX_GATHERED - outlet.moved % MAX_GATHERED)
             if not has_more and not await inlet.wait(batch, until=outlet.deadline):
                 return

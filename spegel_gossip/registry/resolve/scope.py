@@ -1,7 +1,8 @@
 """Serves a manifest only under a repository for which some node holds it.
 
-A registry's consent covers its own repository. Without this check, a pod could name a private digest under a
-registry that it controls, or under one that does not exist and is therefore always down.
+A registry can authorize access only to its own repositories. Without this check, a pod could request a
+private digest under a registry that it controls, or under one that does not exist and is therefore always
+down.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ RETRY_DELAYS: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
 """Seconds between lookups for a manifest that a peer has only just fetched from the registry."""
 
 RETRY_TIMEOUT: Final = 3.0
-"""Seconds after which no lookup is retried. Each takes over a second while its owners are unreachable."""
+"""Seconds after which lookups are no longer retried.
+
+With unreachable ring owners, each takes over a second.
+"""
 
 SETTLED_DELAY: Final = 0.1
 """Longest retry delay once some node is known to have published the manifest."""
@@ -47,7 +51,7 @@ class _BlobLookup:
 
 class ManifestScope:
     def __init__(self, facts: Facts, router: Router, is_legacy: Callable[[str], bool]) -> None:
-        """`is_legacy` tells whether a member runs a release that publishes no facts."""
+        """`is_legacy` tells whether a member's release is too old to publish its manifests' repositories."""
         self._facts = facts
         self._router = router
         self._is_legacy = is_legacy
@@ -85,7 +89,10 @@ class ManifestScope:
         return not await self._is_published(digest) and await self._has_legacy_holder(digest)
 
     async def allows_soon(self, name: Reference, digest: Digest) -> bool:
-        """Like `allows`, for a manifest whose bytes may have arrived ahead of its holder's facts."""
+        """Return whether a manifest may be served under the repository of `name`, retrying briefly.
+
+        The manifest can arrive from a peer before that peer has published its repository in the directory.
+        """
         deadline = trio.current_time() + RETRY_TIMEOUT
         for delay in RETRY_DELAYS:
             if await self.allows(name, digest):
@@ -98,7 +105,11 @@ class ManifestScope:
         return await self._is_published(pinned(name, digest))
 
     async def allows_as_blob(self, name: Reference, digest: Digest) -> bool:
-        """Layers and configs are shared across repositories; a manifest requested as a blob is not."""
+        """Return whether a digest may be served as a blob under the repository of `name`.
+
+        Layers and configs are shared across repositories. A manifest is allowed only under a repository for
+        which some node holds it.
+        """
         is_manifest = self._facts.own(_key(digest)) is not None
         # Parallel ranges and resumed downloads share one lookup, which keeps them in their order.
         if (lookup := self._blob_lookups.get(digest)) is None:

@@ -1,7 +1,7 @@
-"""Orders holders: same zone first, then by load, skipping unreachable ones.
+"""Orders the nodes that have a blob: same zone first, then by load. Unreachable nodes are skipped.
 
-The better of two random choices spreads load almost as well as global knowledge, and keeps all nodes from
-rushing to a holder that was fast once.
+Each position goes to the less loaded of two random candidates. This spreads load almost as well as global
+knowledge would, and keeps all nodes from choosing a holder that was fast once.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ MIN_SKIP: Final = 10.0
 MAX_SKIP: Final = 30.0
 
 BUSY_AFTER: Final = 1.0
-"""Seconds after a completed transfer in which a timeout means busy, not unreachable."""
+"""Seconds after a completed transfer during which a holder that times out is considered merely busy."""
 
 ASSUMED_TRANSFER: Final = 10.0
 """Seconds after which a transfer without a reported end is assumed to be over."""
 
 MAX_REMEMBERED: Final = 4_096
-"""Holders tracked; the least recently used is evicted."""
+"""Maximum number of holders with statistics. The least recently used holder is evicted."""
 
 _RATE_WEIGHT = 0.3
 """Weight of the latest transfer in a holder's rate."""

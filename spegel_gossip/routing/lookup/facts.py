@@ -1,4 +1,4 @@
-"""Publishes this node's facts, saves the durable ones, and looks up the cluster's."""
+"""Publishes, saves and looks up facts: small versioned values about images and registries."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from spegel_gossip.util.durable import StateFile
 FILE_NAME: Final = "facts.json"
 
 MAX_DURABLE_FACTS: Final = 4_096
-"""Limit for each durable kind. The fact that was updated least recently is evicted."""
+"""Maximum number of facts of each kind that is saved to disk. The least recently updated is evicted."""
 
 
 class FactTable:
-    """Implements the `Facts` port on top of the directory."""
+    """Shares small versioned values (facts) with other nodes through the directory. Implements `Facts`."""
 
     def __init__(
         self,

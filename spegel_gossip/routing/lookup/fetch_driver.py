@@ -50,7 +50,7 @@ COUNT_INTERVAL: Final = 1.0
 
 
 class FetchDriver:
-    """Runs the engines' timers and I/O. Implements `FetchRouter`."""
+    """Runs the timers and network I/O of the directory and swarm engines. Implements `FetchRouter`."""
 
     def __init__(
         self,
@@ -129,7 +129,10 @@ class FetchDriver:
         self._wakeup.set()
 
     def wake_if_due(self) -> None:
-        """Wake `run` only if work is queued or a deadline moved forward. Frequent events use this."""
+        """Wake `run` only if work is queued or a timer is due earlier than planned.
+
+        Use for frequent events.
+        """
         has_work = self._transport.streams or self._rechecks or self.node.speed_tests.has_unstarted
         if has_work or self._next_timer_at() < self._sleeps_until:
             self.wake()
@@ -161,7 +164,7 @@ class FetchDriver:
                 raise NoHolderError(digest)
 
     def left(self, digest: Digest) -> None:
-        """Report that a request ended early, so that the owners free its place."""
+        """Report that a blob request ended early, so that the ring owners stop counting on this download."""
         self.node.downloads.left(digest)
         self.wake()
 
@@ -182,7 +185,7 @@ class FetchDriver:
         return peer is not None and bool(self._choice.order([peer], trio.current_time()))
 
     def on_content(self, event: ContentEvent) -> None:
-        """Follow the ingests of the local store."""
+        """Pass the progress and the end of local blob downloads to the swarm engine."""
         now = trio.current_time()
         match event:
             case PartialChanged(digest, status):
@@ -193,7 +196,7 @@ class FetchDriver:
                 self.node.ingest_ended(digest, is_done=False, now=now)
             case _:
                 return
-        # An ingest grows fifty times a second, but is reported only twice.
+        # A download progresses fifty times a second, but is reported only twice a second.
         self.wake_if_due()
 
     # -- messages -----------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The table of requests that wait for an owner: directory lookups and lease requests alike."""
+"""Tracks the directory lookups and download requests that await a response from a key's ring owner."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ class _Entry:
 
 
 class PendingRequests:
-    """Parks the requesting tasks. The driver's timer loop runs their retries."""
+    """Suspends each requesting task until its request is done. `FetchDriver`'s timer loop runs retries."""
 
     def __init__(self, wake_driver: Callable[[], None]) -> None:
         self._wake_driver = wake_driver
         self._entries: dict[Hashable, _Entry] = {}
 
     async def wait(self, key: Hashable, step: Step) -> None:
-        """Return when `step` is done. It runs now, at each deadline, and on each `advance`."""
+        """Wait until the callback `step` returns None.
+
+        `step` is called immediately, at each deadline that it returns, and on each `advance(key)`.
+        """
         entry = self._entries[key] = _Entry(step)
         try:
             self.advance(key)
@@ -37,7 +40,7 @@ class PendingRequests:
             del self._entries[key]
 
     def advance(self, key: Hashable) -> None:
-        """Run a request's next step, if it is still pending."""
+        """Call a request's retry callback now, if the request is still pending."""
         entry = self._entries.get(key)
         if entry is not None and not entry.done.is_set():
             deadline = entry.step(trio.current_time())
@@ -50,7 +53,7 @@ class PendingRequests:
         return min((entry.deadline for entry in self._entries.values()), default=math.inf)
 
     def handle_timer(self, now: float) -> None:
-        """Run the steps that are due."""
+        """Call the retry callback of each request whose deadline has passed."""
         for key, entry in self._entries.items():
             if entry.deadline <= now:
                 self.advance(key)

@@ -25,10 +25,10 @@ from spegel_gossip.routing.lookup.transport import Transport
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_OPEN_QUESTIONS: Final = 4_096
-"""Messages that may await a response; further ones are not sent."""
+"""Maximum number of lookup requests that await a response. Further requests are not sent."""
 
 ANYBODY_TIMEOUT: Final = 0.25
-"""Seconds to wait for non-owners. Live members respond within milliseconds."""
+"""Seconds to wait for other members after a key's ring owners failed. Live members need milliseconds."""
 
 _Receive = Callable[[str, KeyAnswer | None], None]
 """Takes a member's response, or None if the request could not be delivered."""
@@ -40,7 +40,7 @@ MAX_CACHED: Final = 4_096
 """Maximum number of cached responses. The oldest is evicted first."""
 
 MAX_STRANGERS_ASKED: Final = 16
-"""Members that are asked about their own content when no owner responds."""
+"""Maximum number of members that are asked about their own content when no ring owner responds."""
 
 _LOOKUPS = {
     (kind, verdict): metrics.LOOKUPS.labels(kind, verdict.value)
@@ -52,7 +52,7 @@ _LOOKUP_SECONDS = {verdict: metrics.LOOKUP_SECONDS.labels(verdict.value) for ver
 
 
 class HolderFinder:
-    """Looks up keys, with a short cache."""
+    """Looks up which nodes have a blob or tag, and caches the results briefly."""
 
     def __init__(
         self,
@@ -67,13 +67,14 @@ class HolderFinder:
         self._cache = AnswerCache()
 
     async def find_answer(self, key: Key, purpose: Purpose, kind: str) -> KeyAnswer:
-        """Return a key's holders.
+        """Return the directory's response that lists the nodes which have a blob or tag.
 
-        Any owner may respond, this node first, because no lease is granted.
+        The lookup grants no lease, so any of the key's ring owners may respond. This node is tried first if
+        it is an owner.
 
         Raises:
-            NoHolderError: no node has it.
-            OwnersUnreachableError: no owner responded.
+            NoHolderError: no node has the blob or tag.
+            OwnersUnreachableError: no ring owner responded.
         """
         packed = pack_key(key)
         started_at = trio.current_time()
@@ -103,7 +104,7 @@ class HolderFinder:
                 raise OwnersUnreachableError(key)
 
     async def query(self, key: PackedKey) -> KeyAnswer:
-        """Return the owners' uncached response for a key; an empty one if no member knows it."""
+        """Look up a key without using the cache. The response is empty if no member knows the key."""
         order = query_order(self._directory.live_owners(key), self._directory.name)
         answer, outcome = await self._asker.inquire(key, order)
         if outcome is LookupOutcome.UNREACHABLE:
@@ -119,9 +120,10 @@ class HolderFinder:
         self._cache.drop(key)
 
     def _strangers(self, key: PackedKey) -> list[str]:
-        """Return a sample of live non-owners, which can report their own content.
+        """Return random members other than the key's ring owners, to ask whether they have the content.
 
-        If all three owners fail at once, no records exist until membership notices.
+        If all three owners fail at once, the directory has no records for the key until the failures are
+        detected.
         """
         known = {self._directory.name, *self._directory.owners(key)}
         others = sorted(name for name in self._directory.members if name not in known)
@@ -129,9 +131,10 @@ class HolderFinder:
 
 
 class AnswerCache:
-    """Caches positive results briefly: a manifest request follows its tag, and a GET its HEAD.
+    """Caches successful lookups briefly, because a pull looks up the same key several times in a row.
 
-    Negative results are not cached, because a node may get the key at any moment.
+    A manifest request follows the request for its tag, and a GET follows its HEAD. Negative results are not
+    cached, because a node may get the content at any moment.
     """
 
     def __init__(self) -> None:
@@ -153,7 +156,7 @@ class AnswerCache:
 
 
 class DirectoryClient:
-    """Sends lookups to owners, including this node."""
+    """Sends lookup requests to a key's ring owners, which may include this node."""
 
     def __init__(self, directory: Directory, transport: Transport, pending: PendingRequests) -> None:
         self._directory = directory
@@ -164,7 +167,10 @@ class DirectoryClient:
     async def inquire(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
     ) -> tuple[KeyAnswer, LookupOutcome]:
-        """Run a hedged lookup. No packet is sent if this node has an authoritative result."""
+        """Query a key's ring owners in `order`, adding the next owner when one is slow or inconclusive.
+
+        No packet is sent if this node has an authoritative result.
+        """
         lookup = HedgedLookup(order, trio.current_time())
 
         def receive(owner: str, answer: KeyAnswer | None) -> None:
@@ -189,7 +195,7 @@ class DirectoryClient:
         return lookup.outcome
 
     async def ask_any(self, key: PackedKey, members: Sequence[str]) -> KeyAnswer | None:
-        """Ask non-owners in parallel, and return the best result or None.
+        """Query `members` for a key in parallel, and return the best result, or None if none has the key.
 
         For a digest the first holder suffices. Otherwise the newest result before the timeout wins.
         """
@@ -245,7 +251,7 @@ class DirectoryClient:
 
 @dataclass(frozen=True, slots=True)
 class _Sent:
-    """Routes the response to one message."""
+    """A lookup request that awaits a response: its recipient, and the callback for the response."""
 
     owner: str
     receive: _Receive

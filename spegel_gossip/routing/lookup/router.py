@@ -73,10 +73,10 @@ class LookupConfig:
     """Settings of the routing component."""
 
     spread_interval: float = SPREAD_INTERVAL
-    """Seconds over which advertisements to a new owner are spread."""
+    """Seconds over which this node spreads out sending its keys to a member that became their ring owner."""
 
     state_dir: Path | None = None
-    """The directory that persists tag observations and purges, or None to keep them in memory."""
+    """The directory in which tag confirmation times and purges are saved, or None to keep them in memory."""
 
     advertises_reached_only: bool = False
     """Whether to advertise only blobs referenced by an image or request that the filters allow."""
@@ -183,7 +183,7 @@ class Lookup:
         return Holders(digest, tuple(peers), answer.size)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        """Resolve a tag in the cluster, by its newest observation.
+        """Return the tag's digest that the registry confirmed most recently, and the nodes that have it.
 
         `holders` is empty if only this node has the manifest.
 
@@ -206,7 +206,7 @@ class Lookup:
         self._driver.node.lacks(parts)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record the mirror's response to a resolve request."""
+        """Record how the mirror responded to containerd's request to resolve a tag."""
         self._tagging.answered(name, observed_at)
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
@@ -214,7 +214,7 @@ class Lookup:
         return self._tagging.observed_at(name, digest)
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Tell the owners that a holder returned 404 for a blob that it advertises."""
+        """Notify a blob's ring owners that a node which advertises the blob responded with 404."""
         metrics.MISSES.labels("reported").inc()
         key = pack_key(digest)
         self._finder.forget(key)
@@ -233,7 +233,7 @@ class Lookup:
 
     @property
     def fetches(self) -> FetchDriver:
-        """The swarm's driver."""
+        """The driver that runs the swarm engine, which assigns sources to blob downloads."""
         return self._driver
 
     # Events from other components.
@@ -290,7 +290,7 @@ class Lookup:
     # Inspection.
 
     def peer(self, name: str) -> Peer | None:
-        """Return a live member other than this node."""
+        """Return the live peer with this name, or None if there is none."""
         return self._transport.peer(name)
 
     @property
@@ -299,11 +299,11 @@ class Lookup:
         return self._directory.ring
 
     def owners(self, key: Key) -> tuple[str, ...]:
-        """Return a key's owners in order of preference."""
+        """Return the members that track which nodes have a key, in order of preference."""
         return self._directory.owners(pack_key(key))
 
     async def survey(self, key: Key) -> KeyView:
-        """Query all owners of a key, within one second."""
+        """Query all ring owners of a key, and merge the responses that arrive within one second."""
         return await survey(key, self._directory, self._asker, zone_of=self._zone_of)
 
     async def purge(self, name: TagName) -> PurgeView:

@@ -36,13 +36,13 @@ from spegel_gossip.transfer.interface import SlotYieldedError
 
 
 class HolderSessions:
-    """Opens sessions that read complete copies only."""
+    """Opens sessions that use only peers which have the whole blob."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
 
     async def open(self, query: BlobQuery) -> HolderSession:
-        """Return a session; nothing is sent yet."""
+        """Create a session that finds sources for the blob. No message is sent yet."""
         return HolderSession(self._router, query)
 
 
@@ -58,7 +58,7 @@ class SwarmSessions(HolderSessions):
         is_read: Callable[[Digest], bool] = lambda _digest: False,
         fallback_registry: Callable[[Digest], str | None] = lambda _digest: None,
     ) -> None:
-        """Take the collaborators.
+        """Create the session factory.
 
         Args:
             router: looks up complete copies
@@ -74,7 +74,7 @@ class SwarmSessions(HolderSessions):
         self.fallback_registry = fallback_registry
 
     async def open(self, query: BlobQuery) -> HolderSession:
-        """Return a session; nothing is sent yet."""
+        """Create a session that finds sources for the blob. No message is sent yet."""
         if query.purpose is Purpose.FETCH:
             status, is_readable = await self._ingest_of(query.digest)
             if status is not None:
@@ -85,7 +85,7 @@ class SwarmSessions(HolderSessions):
         return await super().open(query)
 
     async def _ingest_of(self, digest: Digest) -> tuple[PartialStatus | None, bool]:
-        """Return the progress of containerd's ingest, and whether its file is readable."""
+        """Return the progress of containerd's download of a blob, and whether its file is readable."""
         try:
             ingest = await self.store.open_partial(digest)
         except ContentNotFoundError:
@@ -175,7 +175,11 @@ class HolderSession:
 
 
 class SwarmSession(HolderSession):
-    """Yields the sources that the owner assigns, and gives up containerd's download slot when needed."""
+    """Yields the sources that a blob's ring owner assigns to one of containerd's downloads.
+
+    containerd limits its concurrent downloads, so the session ends the request early if another is more
+    urgent.
+    """
 
     def __init__(self, router: Router, query: BlobQuery, swarm: SwarmSessions, request: SwarmRequest) -> None:
         super().__init__(router, query)

@@ -35,18 +35,18 @@ ANSWER_INTERVAL: Final = 1_800.0
 """Maximum seconds between a resolve request and the resulting image event. It covers a slow, large pull."""
 
 MAX_CLOCK_LEAD: Final = 300.0
-"""Maximum seconds by which an observation can be in the future before its clock is considered wrong."""
+"""Maximum seconds by which a tag's confirmation time may be in the future. Later times count as unknown."""
 
 MAX_ANSWERS: Final = 4_096
 """Maximum number of remembered resolve responses, and of restored purges."""
 
 MAX_OBSERVED: Final = 50_000
-"""Maximum number of tags with an observation time, sized for the largest stores."""
+"""Maximum number of tags whose registry confirmation time is kept, sized for the largest stores."""
 
 FILE_NAME: Final = "tags.json"
 
 MAX_FILE_BYTES: Final = 64 * 1024 * 1024
-"""Large enough for all observations and purges with names of maximum length."""
+"""Maximum size of the state file. It fits all tags and purges, even with names of maximum length."""
 
 SAVE_INTERVAL: Final = 2.0
 """Seconds to batch changes before writing the file."""
@@ -120,7 +120,7 @@ class Tagging:
         self._compare_clocks()
 
     def purged(self, item: PurgeItem) -> None:
-        """Discard the observations that a purge invalidates."""
+        """Apply a tag purge: forget that the registry confirmed the tag, unless it did so after the purge."""
         name = unpack_key_untrusted(item.key)
         if isinstance(name, TagName):
             self._tags.purge(name, self._directory.purges.to_local_time(item.at_ms) / 1000)
@@ -152,9 +152,10 @@ class Tagging:
 class TagObservations:
     """Infers when the registry last confirmed each local tag. All times are Unix seconds.
 
-    containerd does not report who resolved an image, but it asks the mirror first. After a 404, the registry
-    resolved it at that time. If the mirror resolved it, the pull inherits the observation that was used.
-    Imports, local tags and images found at startup have no observation.
+    containerd does not report where it resolved a tag, but it asks the mirror first. If the mirror responded
+    with 404, the registry resolved the tag at that time. If the mirror resolved the tag, the image inherits
+    the confirmation time of the digest that was served. The time is unknown for imports, local tags and
+    images found at startup.
     """
 
     def __init__(self) -> None:
@@ -166,7 +167,7 @@ class TagObservations:
         self._answers[name] = _MirrorAnswer(now, observed_at)
 
     def observe(self, name: TagName, digest: Digest, now: float) -> float:
-        """Record that a tag now points to `digest`, and return the observation time, or 0 if unknown."""
+        """Record that a tag points to `digest`. Return when the registry confirmed that, or 0 if unknown."""
         observed_at = self._from_answer(name, now)
         known, known_at = self._observed.get(name, (digest, 0.0))
         if known == digest:
@@ -185,11 +186,11 @@ class TagObservations:
         return known_at if known == digest else self._answered_at(self._answers.get(name), now)
 
     def recall(self, name: TagName, digest: Digest, observed_at: float) -> None:
-        """Restore an observation saved before a restart."""
+        """Restore a tag's digest and confirmation time, which were saved before a restart."""
         self._observed[name] = (digest, observed_at)
 
     def purge(self, name: TagName, until: float) -> None:
-        """Discard a tag's observation and resolve response if they are no later than `until`."""
+        """Discard a tag's confirmation time and resolve response if they are no later than `until`."""
         known = self._observed.get(name)
         if known is not None and known[1] <= until:
             # Keep the digest, or the next resolve request would be credited to this old image.
@@ -200,11 +201,11 @@ class TagObservations:
 
     @property
     def observed(self) -> Mapping[TagName, tuple[Digest, float]]:
-        """A live mapping of each tag to its digest and observation time."""
+        """A live mapping of each tag to its digest and the time at which the registry confirmed it."""
         return self._observed
 
     def forget(self, name: TagName) -> None:
-        """Drop the observation of a removed tag."""
+        """Forget the digest and confirmation time of a removed tag."""
         self._observed.pop(name, None)
 
     def _from_answer(self, name: TagName, now: float) -> float:
@@ -223,11 +224,11 @@ class _MirrorAnswer:
 
     answered_at: float
     observed_at: float | None
-    """The time of the observation that was served, or None for a 404."""
+    """When the registry confirmed the digest that the mirror served, or None for a 404."""
 
 
 class TagMemory:
-    """Persists tag observations and purges in a JSON file. File errors only log a warning.
+    """Saves tag confirmation times and purges in a JSON file. File errors only log a warning.
 
     Without the file, every image would be of unknown age after a restart, and a `fresh:` policy would send
     the whole cluster to the registry after each upgrade.
@@ -279,7 +280,7 @@ def _write(
 
 
 def _parse_untrusted(data: bytes) -> tuple[list[tuple[TagName, Digest, float]], dict[TagName, int]]:
-    """Return observations and purges.
+    """Parse `tags.json`, and return each tag's digest and confirmation time, and the purge times.
 
     Raises:
         ValueError: the file is corrupt or has an unknown format.

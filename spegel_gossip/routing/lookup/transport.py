@@ -19,16 +19,16 @@ from spegel_gossip.swim.address import Address
 log = structlog.get_logger(__name__)
 
 BATCH_PATH: Final = "/directory/batch"
-"""Accepts any directory message, and returns the same response as over UDP."""
+"""The HTTP path that accepts any directory message, and returns the same response as over UDP."""
 
 STREAM_TIMEOUT: Final = 10.0
-"""Seconds per request; shorter than the engine's own timeout for a batch."""
+"""Timeout of an HTTP request in seconds. It is shorter than the directory engine's timeout for a batch."""
 
 MAX_STREAMS: Final = 8
-"""Concurrent requests. After a mass join, batches queue here and not in the peers' kernels."""
+"""Maximum number of concurrent HTTP requests. After a mass join, batches queue here and not at the peers."""
 
 MAX_WAITING: Final = 8_192
-"""Queued requests. The oldest is dropped first, and the engine resends it."""
+"""Maximum number of queued HTTP requests. The oldest is dropped first, and the engine resends it."""
 
 DATAGRAMS_LOST_INTERVAL: Final = 60.0
 """Seconds for which TCP is used for a member that responded only over TCP."""
@@ -76,7 +76,7 @@ class Transport:
             table.pop(name, None)
 
     def peer(self, name: str) -> Peer | None:
-        """Return a live member other than this node."""
+        """Return the live peer with this name, or None if there is none."""
         return self._peers.get(name)
 
     def heard(self, name: str, address: Address) -> None:
@@ -126,8 +126,8 @@ class Transport:
         return answer.body if is_taken else None
 
     def _is_deaf(self, name: str, now: float) -> bool:
-        # The local observation expires, because nothing else would retry UDP. Membership's
-        # holds until its own pings get through.
+        # This transport's own TCP-only mark expires, because nothing else would retry UDP. The membership
+        # layer reports UDP as blocked until its own pings get through.
         return self._deaf_until.get(name, 0.0) > now or self._is_udp_blocked(name)
 
     def _address(self, peer: Peer) -> Address:

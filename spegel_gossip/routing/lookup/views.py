@@ -19,22 +19,22 @@ from spegel_gossip.routing.lookup.queries import DirectoryClient
 
 @dataclass(frozen=True, slots=True)
 class OwnerView:
-    """One owner's response."""
+    """The response of one of a key's ring owners to a diagnostic lookup."""
 
     name: str
     has_answered: bool
     is_young: bool
-    """It became an owner recently and may not know every holder yet."""
+    """Whether the member became the key's ring owner recently, and so may not know every holder yet."""
     has_same_view: bool
-    """Whether its ring gives the same owners as this node's."""
+    """Whether the member and this node agree on the key's ring owners."""
     holders: tuple[str, ...]
     hidden: tuple[str, ...] = ()
-    """Holders that it temporarily withholds after a reported miss."""
+    """Holders that this ring owner temporarily omits from lookups, because a peer got a 404 from them."""
 
 
 @dataclass(frozen=True, slots=True)
 class HolderView:
-    """A holder that at least one owner reports."""
+    """A node that has all or part of the content, according to at least one of the key's ring owners."""
 
     name: str
     zone: str
@@ -53,7 +53,7 @@ class AdviceView:
 
 @dataclass(frozen=True, slots=True)
 class KeyView:
-    """A key as its owners see it now."""
+    """The directory's current information about a blob or tag, merged from all of its ring owners."""
 
     key: Key
     owners: tuple[OwnerView, ...]
@@ -68,13 +68,16 @@ class KeyView:
     purged_at: float = 0.0
     """For a tag: when it was purged, in Unix seconds; 0 if never."""
     arrivals: tuple[DownloadProgress, ...] = ()
-    """For a blob: downloads in progress. The lease holder is first, then the most advanced."""
+    """For a blob: downloads in progress.
+
+    The node that fetches from the registry is first, then by progress.
+    """
     name_of: Callable[[int], str | None] = lambda _hash: None
     """Resolves the name hashes in `versions` and `arrivals`."""
     waiting: int = 0
     """For a blob: members waiting for a source."""
     advice: AdviceView | None = None
-    """For a blob: the decision of the first established owner, or else of the first owner."""
+    """For a blob: where a ring owner would send this node. Long-standing owners are preferred to new ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,17 +86,17 @@ class PurgeView:
 
     name: TagName
     at: float
-    """Observations up to this time are discarded. Unix seconds."""
+    """The purge time in Unix seconds. The tag's registry confirmations up to this time are discarded."""
     members: int
-    """All members, including this node."""
+    """The number of members, including this node."""
     told: int
-    """Members that have acknowledged it."""
+    """The number of members that have acknowledged the purge."""
 
 
 async def survey(
     key: Key, directory: Directory, asker: DirectoryClient, *, zone_of: Callable[[str], str]
 ) -> KeyView:
-    """Query all owners concurrently. An owner has one second to respond."""
+    """Query all ring owners of a key concurrently, and merge the responses that arrive within one second."""
     packed = pack_key(key)
     owners = directory.owners(packed)
     answers: dict[str, KeyAnswer | None] = {}
@@ -137,7 +140,9 @@ async def survey(
 async def preview(
     digest: Digest, advice: AdviceView | None, router: Router, *, can_reach: Callable[[str], bool]
 ) -> AdviceView:
-    """Return where a fetch would go, without taking a lease: the owner's decision, or else a plain lookup.
+    """Return where this node would fetch a blob from, without starting a fetch.
+
+    The ring owner's `advice` is used if its sources are reachable. Otherwise the holders are looked up.
 
     Raises:
         RoutingError: no holder is available.
