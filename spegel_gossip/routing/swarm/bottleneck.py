@@ -1,4 +1,4 @@
-"""The rate rule: whether a saturated link is too slow, and which of its ends is the bottleneck."""
+"""Decides whether a saturated link to a peer is too slow, and which of its ends is the bottleneck."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW, RECENT, Meter
 from spegel_gossip.util.bounded import BoundedTable
 
 SLOW_RATIO: Final = 3.0
-"""A rate is slow if another is this many times higher. Two readers of one source each get half."""
+"""A rate counts as slow if the expected rate is this many times higher.
+
+The ratio is above 2 because two readers of one source each get half of its rate.
+"""
 
 SIMILAR_RATIO: Final = 1.5
 """Upload and download rates within this ratio suggest that the node's own link limits both."""
 
 MIN_GAIN: Final = 3.0
-"""Seconds that a change of source must promise to save. Short pulls are too noisy to judge."""
+"""Seconds that a change of source must be expected to save. Rates of short pulls are too noisy to use."""
 
 MIN_SHORTFALL: Final = 10e6
 """Bytes by which a link must fall short of its expected rate before it counts as slow.
@@ -30,24 +33,27 @@ ASSUMED_RATE: Final = 25e6
 """Bytes per second expected of a registry or a complete copy that was never measured."""
 
 RECHECK_INTERVAL: Final = 30.0
-"""Seconds for which evidence of a slow download link explains every slow transfer."""
+"""Seconds for which this node, once proven slow, blames its own link for every slow transfer."""
 
 MAX_SUSPECTS: Final = 2
-"""Sources that a node finds slow before it suspects its own link; one more if that link used to be fast."""
+"""How many other sources must have been slow before this node blames its own link.
+
+One more is required if this node's link used to be fast.
+"""
 
 
 class Bottleneck(Enum):
-    """The end of a slow link that is blamed."""
+    """The end of a slow link that limits the transfer rate."""
 
     READER = auto()
     SOURCE = auto()
     UNKNOWN = auto()
-    """The reader tries another source, and nobody else is told."""
+    """Either end may be slow. The reader tries another source and notifies no other node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReaderState:
-    """What the reader knows about a link."""
+    """The downloading node's side of a link, used to decide which end is the bottleneck."""
 
     share: float
     """The fraction of the reader's downloads that use the link."""
@@ -69,7 +75,7 @@ class ReaderState:
 
 
 class Bottlenecks:
-    """This node's download rates, and its conclusions about itself and its sources."""
+    """Tracks this node's download rates, and whether this node or its sources were found to be slow."""
 
     def __init__(self) -> None:
         self.download = Meter()
@@ -77,7 +83,7 @@ class Bottlenecks:
         self.recent_download = Peak(RECENT)
         self._best_download = Peak(MEMORY)
         self._slow_sources: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
-        """When each was found slow, and its upload rate (infinity if unknown)."""
+        """For each slow source: when it was found slow, and its upload rate (infinity if unknown)."""
         self._slow_spells: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
         """The times of the first and the latest of each source's consecutive reports of a low rate."""
         self._slow_download = self._slow_upload = (-math.inf, 0.0)
@@ -102,12 +108,15 @@ class Bottlenecks:
             self._slow_download, self._proven_slow_until = (-math.inf, 0.0), -math.inf
 
     def sent(self, rate: float) -> None:
-        """Record the current total upload rate, which may refute an earlier conclusion."""
+        """Record this node's total upload rate, and stop treating its uploads as slow if the rate is high."""
         if rate > SLOW_RATIO * self._slow_upload[1]:
             self._slow_upload = (-math.inf, 0.0)
 
     def judge(self, source: str, link: LinkReport, reader: ReaderState, now: float) -> Bottleneck | None:
-        """Return and remember the bottleneck of a slow link; None if there is nothing to do."""
+        """Decide which end of a slow link is the bottleneck, and record the result.
+
+        Returns None if the link is fast enough, or if a change of source is not known to help.
+        """
         slow_since, reported_at = self._slow_spells.pop(source, (now, -math.inf))
         keeps_up = not reader.is_from_holder and 0 < link.download_rate <= SIMILAR_RATIO * link.rate
         if keeps_up and reader.can_test_speed and not (reader.is_blocked or reader.is_remote):
@@ -144,7 +153,8 @@ class Bottlenecks:
     def _expected_rate(self, link: LinkReport, reader: ReaderState, now: float) -> float:
         """Return the rate that a link should reach, judging by what its two ends have reached before."""
         is_from_root = reader.is_from_holder or link.registry_rate
-        # In a herd, a move on a wrong assumption delays other nodes, so the reader waits for a speed test.
+        # When many nodes pull at once, a needless change of source delays the other nodes. The reader then
+        # waits for a speed test instead of assuming a rate.
         is_in_herd = (
             reader.is_relaying or reader.share < 1 or link.registry_rate or link.saturated_readers > 1
         )
@@ -173,7 +183,7 @@ class Bottlenecks:
         if reader.is_blocked or now < self._proven_slow_until:
             return Bottleneck.READER if total < enough else None
         if max(link.upload_rate, link.rate) >= enough:
-            return None  # a fast source that many share
+            return None  # the source is fast, but many readers share it
         can_do_better = self.can_do_better(link.upload_rate, reader.upload_capacity, now)
         if (
             can_do_better
@@ -181,7 +191,8 @@ class Bottlenecks:
             and (link.saturated_readers > 1 or (is_reader_fast and not suspects))
         ):
             return Bottleneck.SOURCE
-        # Without evidence a relay steps aside once. Its reader then tests the same source, which settles it.
+        # Without evidence, a relaying node blames itself once and becomes a leaf. Its reader then reads from
+        # the same source, which shows whether that source is slow.
         is_known = link.saturated_readers > 1 or source in self.slow_sources(now)
         is_untested = not is_known or link.peak_upload_rate >= enough
         if reader.is_relaying and total < enough and is_untested and not self.is_slow(now):
@@ -189,7 +200,10 @@ class Bottlenecks:
         return Bottleneck.UNKNOWN if can_do_better else None
 
     def can_do_better(self, rate: float, upload_capacity: float, now: float) -> bool:
-        """Return False if this node's own link is known to be no faster: all links may be that slow."""
+        """Return whether this node's own link may be much faster than `rate`.
+
+        If it is not, all links may be equally slow, and a change of source would not help.
+        """
         return not upload_capacity or max(upload_capacity, self._best_download.rate(now)) > SLOW_RATIO * rate
 
     def blamed_by_reader(self, upload_rate: float, now: float) -> None:
@@ -207,11 +221,15 @@ class Bottlenecks:
         return rate if now < at + RECENT else 0.0
 
     def is_slow(self, now: float) -> bool:
-        """Return whether this node should be a leaf."""
+        """Return whether this node was recently found slow, and so should not relay blobs to peers."""
         return now < max(self._slow_download[0], self._slow_upload[0]) + MEMORY
 
     def slow_sources(self, now: float) -> list[str]:
-        """Return the sources to avoid. One that stepped aside tells the owners itself from then on."""
+        """Return the names of the sources that were recently found slow.
+
+        A source that declared itself slow without giving a rate is listed only briefly, because it also
+        reports its slowness to the blobs' ring owners.
+        """
         return [
             name
             for name, (at, rate) in self._slow_sources.items()

@@ -1,4 +1,7 @@
-"""Tracks this node's downloads, reports their progress, and releases leases that stall."""
+"""Tracks this node's downloads, reports their progress, and releases leases that stall.
+
+A lease is the right to fetch a blob from the registry on behalf of the cluster.
+"""
 
 from __future__ import annotations
 
@@ -14,22 +17,25 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
 STEP_BYTES: Final = 1 << 20
-"""containerd writes a growing blob in steps of this size."""
+"""containerd writes a blob to disk in chunks of this size. One such write is called a step."""
 
 REPORT_INTERVAL: Final = 0.5
-"""Seconds between progress reports. First bytes, leases and ends are reported at once."""
+"""Seconds between progress reports. A new lease and a download's start and end are reported at once."""
 
 FINAL_REPORTS: Final = 2
-"""How often the end of a download is reported, since a datagram may be lost."""
+"""How many times the end of a download is reported, since a datagram may be lost."""
 
 FIRST_STEP_TIMEOUT: Final = 10.0
-"""Seconds allowed for a lease's first steps, per blob that shares the link, while nothing else grows."""
+"""Seconds that a new registry download may take to start while no other download makes progress.
+
+The timeout is multiplied by the number of blobs that share the link to the registry.
+"""
 
 STALL_TIMEOUT: Final = 2.0
-"""The minimum time allowed for three steps before a node releases its leases."""
+"""The minimum time, in seconds, allowed for three 1 MiB writes before registry downloads count as stalled."""
 
 SLOW_FACTOR: Final = 8.0
-"""A lease or source that slows down by this factor counts as stalled."""
+"""A download from the registry or a peer counts as stalled if it slows down by this factor."""
 
 IDLE_TIMEOUT: Final = 600.0
 """Seconds of inactivity after which a download is forgotten. Committing 8 GB takes minutes."""
@@ -53,16 +59,16 @@ class Download:
     begun_at: int = 0
     """The offset at the first request, or when the lease was granted."""
     parent: str = ""
-    """The source; empty for none."""
+    """The name of the peer that the blob is read from; empty for none."""
     decider: str = ""
-    """The owner that assigned the source. It may no longer be an owner after a ring change."""
+    """The ring owner that assigned the source. After a ring change, it may no longer own the blob."""
     state: ProgressState = ProgressState.ARRIVING
     final_reports: int = FINAL_REPORTS
-    """How many more times its end or idle state is reported."""
+    """How many more progress reports include the download once it has ended or become idle."""
     is_urgent: bool = False
-    """Whether to report it before the next regular round."""
+    """Whether to report the download at once instead of in the next periodic report."""
     steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=3))
-    """The times of its latest steps under a lease, each with the total step count of all leases."""
+    """The latest writes under this download's lease, as (time, number of writes of all leases so far)."""
 
     @property
     def is_open(self) -> bool:
@@ -71,12 +77,12 @@ class Download:
 
     @property
     def has_lost(self) -> bool:
-        """Whether its lease was released and has not recovered."""
+        """Whether the download released its fetch lease after a stall, and has not recovered since."""
         return bool(self.token) and self.state is ProgressState.IDLE
 
     @property
     def is_byteless(self) -> bool:
-        """Whether nothing has arrived since the first request or the lease."""
+        """Whether the download has received no bytes since it was first requested or got its lease."""
         return self.is_open and self.offset <= self.begun_at
 
     @property
@@ -91,12 +97,12 @@ class Download:
 
     @property
     def item(self) -> ProgressItem:
-        """Its entry in a progress report."""
+        """The download's entry in a progress report."""
         parent = name_hash(self.parent) if self.parent else 0
         return ProgressItem(pack_key(self.digest), self.token, self.offset, self.total, self.state, parent)
 
     def arrives(self) -> None:
-        """Mark it as active again."""
+        """Mark the download as active again."""
         self.state, self.final_reports = ProgressState.ARRIVING, FINAL_REPORTS
 
 
@@ -105,16 +111,19 @@ class RegistryLink:
     """Detects stalls on the link to the registry, which all of this node's leases share."""
 
     latest: deque[float] = field(default_factory=lambda: deque(maxlen=3))
-    """The times of the latest steps of any lease."""
+    """The times of the last three writes of any download from the registry."""
     pause: float = 0.0
-    """The longest pause between two steps so far. A similar pause is not a stall."""
+    """The longest pause between two writes so far, in seconds. A similar pause is not a stall."""
     count: int = 0
-    """Steps of all leases."""
+    """The number of writes of all downloads from the registry."""
     fastest: float = math.inf
-    """The best time for three steps, averaged over three steps of one lease because leases take turns."""
+    """The shortest time that three writes have taken, in seconds.
+
+    Downloads take turns on the link, so each sample spans three writes of the same download.
+    """
 
     def stepped(self, one: Download, now: float) -> None:
-        """Record that a lease grew."""
+        """Record that containerd wrote another chunk of a blob that it fetches from the registry."""
         self.count += 1
         self.pause = max(self.pause, now - max(self.latest, default=now))
         self.latest.append(now)
@@ -125,17 +134,17 @@ class RegistryLink:
 
     @property
     def patience(self) -> float:
-        """Seconds that three steps may take."""
+        """Seconds that three consecutive writes may take before the link counts as stalled."""
         return max(STALL_TIMEOUT, SLOW_FACTOR * self.fastest, 2 * self.pause)
 
     def has_stalled(self, now: float) -> bool:
-        """Return whether the latest three steps took too long."""
+        """Return whether the last three writes of registry data took longer than the stall timeout."""
         return now - min(self.latest, default=now) >= self.patience
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The downloads to report now. `Progress` describes the other fields."""
+    """The downloads to include in the next progress report. See `Progress` for the other fields."""
 
     sharing: int
     is_growing: bool
@@ -143,7 +152,7 @@ class Report:
 
 
 class Downloads:
-    """The downloads for which an owner was asked."""
+    """Tracks the blobs that this node downloads through the swarm, and schedules their progress reports."""
 
     def __init__(self) -> None:
         self._downloads: BoundedTable[Digest, Download] = BoundedTable(MAX_DOWNLOADS)
@@ -155,7 +164,7 @@ class Downloads:
     # -- events ---------------------------------------------------------------------------------
 
     def asked(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
-        """Start to track a blob whose source was requested."""
+        """Start tracking a blob's download when this node requests a source for it."""
         one = self._downloads.get(digest)
         if one is None or not one.is_open:
             one = Download(digest, offset, total, now, begun_at=offset)
@@ -165,7 +174,7 @@ class Downloads:
         one.offset, one.total = max(offset, one.offset), total or one.total
 
     def leased(self, digest: Digest, token: int, decider: str = "", *, now: float) -> None:
-        """Record a lease and the owner that granted it."""
+        """Record that the ring owner `decider` granted this node the lease to fetch a blob."""
         one = self._coming(digest)
         if one is not None:
             if not self.leases():
@@ -176,7 +185,7 @@ class Downloads:
             one.steps.clear()
 
     def attached(self, digest: Digest, stamp: int, decider: str = "", parent: str = "") -> None:
-        """Record a source and the owner that assigned it."""
+        """Record that the ring owner `decider` assigned the peer `parent` as a blob's source."""
         one = self._coming(digest)
         if one is not None:
             one.arrives()
@@ -184,7 +193,10 @@ class Downloads:
             one.is_urgent |= one.offset > 0  # the backup owner must learn the new parent
 
     def left(self, digest: Digest) -> None:
-        """Record that a request ended early. A leased download continues regardless."""
+        """Mark a download as idle because containerd's request to the mirror ended early.
+
+        A download with a lease is not changed, because containerd continues it from the registry.
+        """
         one = self._downloads.get(digest)
         if one is not None and one.is_open and not one.token:
             self._finish(one, ProgressState.IDLE)
@@ -197,7 +209,7 @@ class Downloads:
         if offset > one.offset:
             if one.token and one.is_byteless and not self._growing():
                 self._link.latest.clear()  # the link was idle, not stalled
-            # A trickle does not revive a released lease.
+            # A released lease becomes valid again only when the link's rate has recovered.
             if not (one.has_lost and self._link.has_stalled(now)):
                 is_resumed = one.state is not ProgressState.ARRIVING
                 one.is_urgent |= one.offset == 0 or offset >= total > 0 or is_resumed
@@ -221,9 +233,10 @@ class Downloads:
         one.state, one.parent, one.is_urgent, one.final_reports = state, "", True, FINAL_REPORTS
 
     def _coming(self, digest: Digest) -> Download | None:
-        """Return a download unless it is done.
+        """Return a blob's download, or None if it is untracked or already committed.
 
-        The event that closes an ingest can arrive after the next pull has resumed it.
+        Abandoned downloads are returned too, because the event that closes an ingest can arrive after the
+        next pull has resumed it.
         """
         one = self._downloads.get(digest)
         return None if one is None or one.state is ProgressState.DONE else one
@@ -235,12 +248,12 @@ class Downloads:
         return self._downloads.get(digest)
 
     def place_of(self, digest: Digest) -> tuple[int, int]:
-        """Return a download's offset and stamp."""
+        """Return a download's byte offset and its sequence number among the nodes receiving the blob."""
         one = self._downloads.get(digest)
         return (0, 0) if one is None else (one.offset, one.stamp)
 
     def is_given_up(self, digest: Digest, offset: int) -> bool:
-        """Return whether readers should stop waiting for bytes beyond `offset`."""
+        """Return whether a download was abandoned, so peers should not wait for bytes beyond `offset`."""
         one = self._downloads.get(digest)
         if one is None:
             return False
@@ -270,7 +283,10 @@ class Downloads:
         return 0.0 if any(one.is_urgent for one in self._downloads.values()) else self._round_at
 
     def report(self, now: float) -> Report | None:
-        """Return the report that is due: all downloads in a regular round, otherwise the urgent ones."""
+        """Return the progress report that is due, or None.
+
+        A periodic report covers all downloads. Between periodic reports, only urgent changes are reported.
+        """
         is_round = now >= self._round_at
         everything = tuple(self._downloads.values())
         # Blobs that other nodes fetch for us share the registry's link too.
@@ -294,10 +310,10 @@ class Downloads:
         return report
 
     def _release_stalled(self, sharing: int, now: float) -> None:
-        """Release all leases if the link has stalled, otherwise only those that make no progress.
+        """Release all leases if the registry link has stalled, otherwise only those without progress.
 
-        A lease without bytes may be queued for a slot, so it is kept while any download grows. So are all
-        leases until the link's rate is known.
+        A leased download without bytes may be waiting for one of containerd's download slots, so its lease is
+        kept while any download makes progress. The same applies to all leases until the link's rate is known.
         """
         growing = self._growing()
         has_stalled = bool(growing) and self._link.has_stalled(now)

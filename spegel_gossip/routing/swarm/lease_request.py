@@ -1,4 +1,4 @@
-"""Asks a blob's owners, one at a time, until one of them decides."""
+"""Requests a source or a fetch lease for a blob from its ring owners, trying one owner at a time."""
 
 from __future__ import annotations
 
@@ -15,19 +15,22 @@ RESEND_INTERVAL: Final = 0.15
 """Seconds before an unanswered request is resent, and between two requests for one download."""
 
 MAX_UNHEARD: Final = 4
-"""Unanswered sends after which the next owner decides: 0.6 s, or 2 s after a WAIT.
+"""How many sends may go unanswered before the next ring owner is tried: 0.6 s, or 2 s after a WAIT.
 
-This exceeds an owner's worst event loop delay, because a second lease costs a second copy. The wait is paid
-once, since a silent owner is then asked last. Sends are counted rather than timed: after a local pause, the
-response may be waiting unread.
+This exceeds an owner's worst event loop delay, because a second lease costs a second download from the
+registry. The delay occurs only once, since later requests try an unresponsive owner last. Sends are counted
+rather than timed, because after a pause of this process the response may be waiting unread.
 """
 
 SILENT_PAUSE: Final = 10.0
-"""Seconds for which an owner that timed out is asked last."""
+"""Seconds for which a ring owner that timed out is moved to the end of the list of owners to try."""
 
 
 class LeaseRequest:
-    """The retry policy of one request. The caller sends the messages."""
+    """Decides which ring owner gets a request for a blob's source, and when the request is resent.
+
+    The caller sends the messages.
+    """
 
     def __init__(
         self,
@@ -58,7 +61,7 @@ class LeaseRequest:
         """The owner being asked; empty when all have been tried."""
 
         self.id = 0
-        """The message id, which resends keep."""
+        """The message id. It stays the same when the request is resent to the same owner."""
 
         self.is_held = False
         """Whether an owner responded WAIT."""
@@ -67,7 +70,7 @@ class LeaseRequest:
         """When the request is next sent."""
 
         self.need = need
-        """A snapshot taken when the request started."""
+        """The state of the download when the request started."""
 
         self._former = None if former is None or silent_until.get(former, 0.0) > now else former
         self._is_ring_new = former is not None
@@ -80,11 +83,14 @@ class LeaseRequest:
 
     @property
     def is_over(self) -> bool:
-        """Whether an owner has decided, or none is left."""
+        """Whether the request has its final response, or all ring owners have been tried."""
         return self.answer is not None or not self.owner
 
     def must_send(self, now: float) -> bool:
-        """Return whether a send is due, and count it."""
+        """Return whether the request must be sent now, and if so record the attempt.
+
+        After too many unanswered attempts, the request moves on to the next ring owner.
+        """
         if self.is_over or now < self.next_timer_at:
             return False
         if self._unheard >= MAX_UNHEARD:
@@ -93,7 +99,8 @@ class LeaseRequest:
             self.need = replace(self.need, stalled=())
             if self.owner == self._former:
                 self._former = None
-            # After a ring change the next owner may be young, so it decides only as a last resort.
+            # After a ring change the next owner may not know all holders yet, so it decides only as a last
+            # resort.
             self._ask_next(must_decide=not (self._is_ring_new or self._young))
             if not self.owner:
                 return False
@@ -124,14 +131,15 @@ class LeaseRequest:
         return True
 
     def gone(self, owner: str) -> None:
-        """Handle a member's failure or departure."""
+        """Move on to the next ring owner if the one being queried has failed or left the cluster."""
         if owner == self.owner and not self.is_over:
             self._ask_next(must_decide=not self._young)
 
     def _turn_to_former(self) -> bool:
-        """Ask the former owner next unless it was already asked, and return whether it will be.
+        """Put the blob's owner from before the ring change next in line, and return True.
 
-        All requesters agree on the former owner, whichever of the new owners they know.
+        Returns False if there is no such owner, or it was already queried. All requesters agree on the former
+        owner, even if they disagree on the new owners.
         """
         former, self._former = self._former, None
         if former is None or former in self._young:
@@ -140,7 +148,11 @@ class LeaseRequest:
         return True
 
     def _ask_next(self, *, must_decide: bool) -> None:
-        """Move to the next owner. If only young owners responded, the first of them must decide."""
+        """Direct the request to the next ring owner.
+
+        If none is left, the first owner that responded YOUNG (its records may be incomplete) is queried again
+        and must decide.
+        """
         if not self._left and self._young and not self._is_last:
             self._is_last, self._left, must_decide = True, self._young[:1], True
         self.owner = self._left.pop(0) if self._left else ""

@@ -33,7 +33,10 @@ MIN_TESTED_BYTES: Final = 32_000_000
 """The smallest pull that is worth a speed test."""
 
 DELAY_FRACTION: Final = 0.125
-"""A node that fails its speed test leaves the lease to others for this part of the assumed download time."""
+"""The fraction of a pull's estimated duration for which a node waits after failing its speed test.
+
+The wait lets a faster node take the fetch lease.
+"""
 
 MAX_DELAY: Final = 0.5
 """The longest that a failed speed test delays a pull, in seconds."""
@@ -79,7 +82,10 @@ class LinkChecks:
     def check_before_lease(
         self, request: SwarmRequest, pull: Pull, now: float, *, on_pass: Callable[[], None]
     ) -> float:
-        """Start to test this node's link, and return when the request may take a lease even if it fails."""
+        """Start a speed test of this node's link, unless one ran recently.
+
+        Returns the time from which the request may take a fetch lease even if the test fails.
+        """
 
         def passed(at: float) -> None:
             self._may_lease_at = min(self._may_lease_at, at)
@@ -91,7 +97,7 @@ class LinkChecks:
         return self._may_lease_at
 
     def check_source(self, transfer: Transfer, now: float, *, if_slow: Callable[[float], None]) -> None:
-        """Start to test whether the link of a transfer's source is its bottleneck."""
+        """Test whether a source's own link limits a transfer, if a test is due. If so, call `if_slow`."""
         if self._is_neighbour(transfer.source) and self._claim(transfer, transfer.source, now):
             check = is_source_slow(transfer.source, transfer.rate, self._peers(but=transfer.source))
             self.tests.start(check, now, if_true=if_slow)
@@ -99,27 +105,33 @@ class LinkChecks:
     def check_reader(
         self, transfer: Transfer, now: float, *, if_fast: Callable[[float, float], None]
     ) -> None:
-        """Start to test whether this node could download much faster. `if_fast` gets the rate and time."""
+        """Test whether this node could download much faster, if a test is due.
+
+        If it could, `if_fast` is called with the tested rate and the current time.
+        """
         if self._claim(transfer, self._name, now):
             rate = REQUIRED_SPEEDUP * transfer.rate
             check = is_own_link_fast(self._peers(but=transfer.source), rate)
             self.tests.start(check, now, if_true=partial(if_fast, rate))
 
     def forget_sources(self) -> None:
-        """Allow every source to be checked again."""
+        """Forget the recent speed tests, so that every source can be tested again at once."""
         self._checked.clear()
 
     def has_neighbour(self, *, but: str = "") -> bool:
-        """Return whether this node's zone has a peer to test with."""
+        """Return whether this node's zone has a peer, other than `but`, to run a speed test with."""
         return any(name != but and self._is_neighbour(name) for name in self._zones)
 
     def _claim(self, transfer: Transfer, tested: str, now: float) -> bool:
-        """Return whether a check is due, and record it. It is repeated early only if the rate has dropped."""
+        """Return whether the node `tested` should get a speed test now, and if so record the attempt.
+
+        A test is repeated ahead of schedule only if the transfer's rate has dropped.
+        """
         last = self._checked.get((transfer.source, tested), _LastCheck())
         is_due = now >= last.repeat_at or SIMILAR_RATIO * transfer.rate < last.rate
         gain = transfer.remaining_bytes / transfer.rate * (1 - 1 / REQUIRED_SPEEDUP)
         can_run = not self.tests.is_running and self.has_neighbour(but=transfer.source)
-        # A test slows the transfers beside it, so an acceptable rate needs a stronger reason.
+        # A test slows concurrent transfers, so it must save more time if the rate is already acceptable.
         min_gain = MIN_GAIN if transfer.rate < ASSUMED_RATE / SLOW_RATIO else 2 * MIN_GAIN
         if not (is_due and can_run and gain >= min_gain):
             return False
@@ -128,7 +140,7 @@ class LinkChecks:
         return True
 
     def _peers(self, *, but: str = "") -> list[str]:
-        """Return the next neighbours in hash order, so that tests are spread over the whole zone."""
+        """Return the next peers to run speed tests with, rotating through the zone to spread the load."""
         start = name_hash(self._last_peer) + 1
         neighbours = (name for name in self._zones if name != but and self._is_neighbour(name))
         peers = heapq.nsmallest(

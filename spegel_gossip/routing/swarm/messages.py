@@ -1,4 +1,7 @@
-"""The swarm's messages. They share the directory's transport and its numbering of kinds."""
+"""The messages that nodes exchange to coordinate blob downloads.
+
+They use the same transport as the directory's messages, so the type numbers of the two must not overlap.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,20 @@ from typing import Final
 from spegel_gossip.routing.directory.keys import PackedKey
 
 MAX_FAILED_SOURCES: Final = 8
-"""Length of each list of sources in a request; the latest are kept."""
+"""The maximum length of each list of sources to avoid in a request. The newest entries are kept."""
 
 MAX_SOURCES: Final = 8
-"""Sources in one response."""
+"""The maximum number of sources in one response."""
 
 MAX_PROGRESS_ITEMS: Final = 16
-"""Downloads in one report, so that it fits in a datagram."""
+"""The maximum number of downloads in one progress report, so that it fits in a datagram."""
 
 
 class FetchKind(IntEnum):
-    """A message's first field, numbered above `DirectoryKind`. Append only."""
+    """The message type, sent as the first field.
+
+    The numbers are above those of `DirectoryKind`. Existing numbers must not change.
+    """
 
     REQUEST = 32
     RESPONSE = 33
@@ -30,7 +36,7 @@ class FetchKind(IntEnum):
 
 
 class Verdict(IntEnum):
-    """What the requester must do. The numbers are on the wire: append only."""
+    """A ring owner's instruction to a node that needs a blob. The numbers are sent, and must not change."""
 
     READ = 1
     """Read the source's complete copy."""
@@ -48,14 +54,14 @@ class Verdict(IntEnum):
     """Fetch from the registry without a lease."""
 
     YOUNG = 6
-    """Ask another owner: this one may not know all holders yet."""
+    """Query another ring owner, because this owner may not know all of the blob's holders yet."""
 
     TEST = 7
     """The lease is free: run a speed test, then ask again. Sent only for a request with `is_untested`."""
 
 
 class Role(Enum):
-    """A node's part in one blob's tree when several large layers are in flight."""
+    """Whether a node forwards a blob to peers or only receives it, in a pull of several large layers."""
 
     ANY = auto()
     RELAY = auto()
@@ -85,16 +91,20 @@ class FetchNeed:
     """Bytes of the whole image that were missing when the pull started; 0 if unknown."""
 
     is_lease_only: bool = False
-    """The download slot is needed: accept a lease, but do not wait or read. 0.1.0 may name a source."""
+    """Whether the requester accepts only a fetch lease, and will not wait or read from a peer.
+
+    It is set when the request's containerd download slot is needed for another blob. An owner that runs 0.1.0
+    may still respond with a source.
+    """
 
     slow: tuple[int, ...] = ()
     """Sources to use only as a last resort."""
 
     slower_than_registry: tuple[int, ...] = ()
-    """Slow sources to which the requester prefers a lease."""
+    """Sources so slow that the requester would rather fetch the blob from the registry."""
 
     is_slow: bool = False
-    """Whether the requester is slow itself, and should be a leaf."""
+    """Whether the requester is slow itself, and so should not relay the blob to other nodes."""
 
     role: Role = Role.ANY
 
@@ -104,7 +114,7 @@ class FetchNeed:
 
 @dataclass(frozen=True, slots=True)
 class FetchRequest:
-    """Node to owner: asks for a source of a blob that containerd is ingesting."""
+    """A node's request to a blob's ring owner for a source to download the blob from."""
 
     id: int
     key: PackedKey
@@ -112,31 +122,34 @@ class FetchRequest:
     """Hash of the key's preference list as the requester sees it."""
     need: FetchNeed
     must_decide: bool = False
-    """The preceding owners timed out, or all owners are young."""
+    """Whether the recipient must decide even if its records may be incomplete.
+
+    It is set when the preceding ring owners timed out or responded YOUNG.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class FetchResponse:
-    """Owner to node: the decision."""
+    """A ring owner's response to a `FetchRequest`, which tells the node where to get the blob."""
 
     id: int
     verdict: int
     """A `Verdict`, or a number from a later release."""
     sources: tuple[int, ...] = ()
-    """Name hashes, best first."""
+    """The name hashes of the peers to read from, best first."""
     size: int = 0
     token: int = 0
     """Identifies the lease in progress reports."""
     stamp: int = 0
-    """The requester's position in the order of receivers."""
+    """The requester's sequence number among the nodes that receive the blob."""
     depth: int = 0
     """Hops from the registry to the requester; 0 if the source has a complete copy."""
     why: str = ""
-    """The reason, shown by `explain`. It is not encoded in this message."""
+    """The reason for the verdict, shown by the `explain` command. It is not encoded in this message."""
 
 
 class ProgressState(IntEnum):
-    """The state of a download. The numbers are on the wire: append only."""
+    """The state of a download. The numbers are part of the wire format and must not change."""
 
     ARRIVING = 0
     DONE = 1
@@ -162,11 +175,14 @@ class ProgressItem:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Node to owner: the progress of its downloads. Only 0.1.0 reads `sharing` and `is_growing`."""
+    """A node's report of its download progress to the blobs' ring owner.
+
+    Only version 0.1.0 reads `sharing` and `is_growing`.
+    """
 
     id: int
     sharing: int
-    """Downloads that are leased or have no bytes yet."""
+    """The number of the sender's downloads that have a fetch lease or no bytes yet."""
     is_growing: bool
     """Whether any download grew since the last report."""
     items: tuple[ProgressItem, ...]
@@ -174,39 +190,42 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class LinkReport:
-    """Source to reader: the link between them is saturated. Rates are in bytes per second."""
+    """A source's report to a reader that the link between them is saturated. Rates are in bytes/s."""
 
     id: int
     rate: int
-    """To this reader, over all blobs."""
+    """The source's upload rate to this reader, summed over all blobs."""
     upload_rate: int = 0
-    """To all readers."""
+    """The source's total upload rate to all readers."""
     peak_upload_rate: int = 0
     """The best recent `upload_rate`."""
     fair_rate: int = 0
-    """This reader's part of that peak, if all uploads got equal shares."""
+    """This reader's part of `peak_upload_rate`, if all uploads got equal shares."""
     saturated_readers: int = 1
-    """Different readers whose links were saturated recently, at a similar rate."""
+    """The number of readers whose links were saturated recently, at a similar rate."""
     download_rate: int = 0
     """The source's best recent download rate."""
     registry_rate: int = 0
-    """The rate at which the source is fetching under leases; 1 if not measured yet, 0 if it has none."""
+    """The source's download rate from the registry; 1 if not measured yet, 0 if it is not fetching."""
 
 
 @dataclass(frozen=True, slots=True)
 class SlowNotice:
-    """Names a bottleneck: from a reader to its slow source, or from a slow node to its readers."""
+    """A notice that a node is slow. A reader sends it to its slow source, and a slow node to its readers."""
 
     id: int
     node: int
     """The slow node's name hash."""
     upload_rate: int = 0
-    """Its upload rate in bytes per second; 0 if only its downloads are slow."""
+    """The slow node's upload rate in bytes per second; 0 if only its downloads are slow."""
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadReport:
-    """Sent to its readers by a node that downloads directly from the registry or from a complete copy."""
+    """A node's report of its download rate to the peers that read from it.
+
+    Only nodes that download directly from the registry or from a complete copy send it.
+    """
 
     id: int
     rate: int

@@ -1,6 +1,7 @@
-"""The swarm engine of one member, as a reader, a source and an owner.
+"""The state machine that coordinates one node's blob downloads with the rest of the cluster.
 
-Messages, events and the time go in. Messages come out, and each request gets a `NextAction`.
+It does no I/O. The caller passes in messages, events and the time, and sends the messages that result. Each
+blob request from containerd gets a `NextAction`.
 """
 
 from __future__ import annotations
@@ -40,11 +41,11 @@ from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, Slots
 from spegel_gossip.routing.swarm.steering import Steering
 
 PROGRESS_OWNERS: Final = 2
-"""Owners that get progress reports: the deciding one and its backup."""
+"""How many of a blob's ring owners get progress reports: the deciding owner and its backup."""
 
 
 class SwarmNode:
-    """One member's part in the swarm."""
+    """Finds sources for this node's downloads, and assigns sources for the blobs that it owns on the ring."""
 
     def __init__(
         self,
@@ -55,7 +56,7 @@ class SwarmNode:
         can_reach: Callable[[str], bool] = lambda _name: True,
         can_test_with: Callable[[str], bool] = lambda _name: False,
     ) -> None:
-        """Take the collaborators.
+        """Create the swarm state of one node.
 
         Args:
             directory: the members and their records
@@ -119,12 +120,15 @@ class SwarmNode:
         self.downloads.ended(digest, is_done=is_done)
 
     def watch_slot(self, request: SwarmRequest, now: float) -> None:
-        """Start to check whether a request without bytes must yield its slot."""
+        """Start checking whether a request without bytes must give up its containerd download slot."""
         request.is_lease_only = self.slots.is_lease_only(request.digest, now)
         request.check_at = now + HOLD_TIMEOUT
 
     def ask(self, request: SwarmRequest, now: float, unix_ms: int) -> None:
-        """Request the next source. The request appears in `decided` when its next action is known."""
+        """Request a source for a blob from the blob's ring owners.
+
+        `decided` returns the request once its next action is known.
+        """
         self._set_time(now, unix_ms)
         if request.has_bytes and request.registry and self.slots.must_end_midway(request.digest, now):
             # Slow or stalled responses could hold every slot, and keep the lease from starting.
@@ -149,11 +153,14 @@ class SwarmNode:
         self._advance(request, exchange)
 
     def cancel(self, request: SwarmRequest) -> None:
-        """Stop exchange on behalf of a request."""
+        """Stop querying the ring owners for a request's source."""
         self._exchanges.pop(request, None)
 
     def must_yield(self, request: SwarmRequest, now: float) -> bool:
-        """Return whether a request without bytes must yield its slot. Check again at its `check_at`."""
+        """Return whether a request without bytes must give up its containerd download slot.
+
+        If not, call this method again at `request.check_at`.
+        """
         if now < request.check_at:
             return False
         request.check_at = now + RESEND_INTERVAL
@@ -164,20 +171,21 @@ class SwarmNode:
         self.slots.began(request.digest)
 
     def must_end_midway(self, request: SwarmRequest, now: float, *, is_read: bool) -> bool:
-        """Return whether a response from a complete copy must end early for a queued lease.
+        """Return whether a response from a complete copy must end early to free its download slot.
 
-        It continues if `is_read`, that is, if a peer reads this node's copy.
+        The slot is needed when a download from the registry is queued in containerd. The response continues
+        if it was resumed, or if a peer is reading this node's copy (`is_read`).
         """
-        may_end = request.can_serve_partial and not (is_read or request.offset)  # a resumed one goes on
+        may_end = request.can_serve_partial and not (is_read or request.offset)
         return may_end and self.slots.must_end_midway(request.digest, now)
 
     def decided(self) -> list[SwarmRequest]:
-        """Drain the requests whose next action is known."""
+        """Return and clear the list of requests whose next action has been decided."""
         decided, self._decided = self._decided, []
         return decided
 
     def held(self) -> int:
-        """Return how many requests were told to wait."""
+        """Return how many of this node's requests are pending after a WAIT response."""
         return sum(exchange.is_held for exchange in self._exchanges.values())
 
     # -- messages and time --------------------------------------------------------------------
@@ -211,7 +219,7 @@ class SwarmNode:
         self._send_deferred()
 
     def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
-        """Return a blob's tree, and the response that a requester would get."""
+        """Return which nodes are downloading a blob, and the response that `requester` would get."""
         self._set_time(now, unix_ms)
         return self.owner.describe(key, requester, now, unix_ms)
 
@@ -248,7 +256,7 @@ class SwarmNode:
         self._send_deferred()
 
     def messages_to_send(self) -> list[tuple[str, FetchMessage]]:
-        """Drain the outgoing messages in order, with their recipients."""
+        """Return and clear the queued outgoing messages, as (recipient, message) pairs."""
         outbox, self._outbox = self._outbox, []
         return outbox
 
@@ -266,7 +274,8 @@ class SwarmNode:
             self._decide(request, exchange)
 
     def _handle_response(self, owner: str, response: FetchResponse) -> None:
-        # All requesters should use the same owner: the others learn of its leases only from reports.
+        # Prefer this owner again. All requesters should use the same owner, because the other owners learn of
+        # its leases only from progress reports.
         self._silent_until.pop(owner, None)
         for request, exchange in list(self._exchanges.items()):
             was_held = exchange.is_held
@@ -314,7 +323,10 @@ class SwarmNode:
         return NextAction.READ
 
     def _test_own_link(self, request: SwarmRequest) -> None:
-        """Hold a request back until this node's speed test passes, or other nodes have had their chance."""
+        """Start a speed test of this node's link, and delay the request until the test passes.
+
+        If the test fails, the request continues after other nodes have had time to take the fetch lease.
+        """
         pull = self.steering.pulls.of(request.digest)
         request.may_ask_at = self._checks.check_before_lease(request, pull, self._now, on_pass=self._resume)
         request.awaits_speed_test = True
@@ -334,7 +346,7 @@ class SwarmNode:
     # -- reports --------------------------------------------------------------------------------
 
     def _report(self) -> None:
-        """Report each download's progress to its owners, and to the one that assigned its source."""
+        """Send each download's progress to the blob's ring owners and the node that assigned its source."""
         report = self.downloads.report(self._now)
         if report is None:
             return
@@ -357,10 +369,10 @@ class SwarmNode:
                     self._outbox.append((owner, progress))
 
     def _is_told_by_record(self, item: ProgressItem, owner: str) -> bool:
-        """Return whether the blob's advertisement makes a DONE report unnecessary.
+        """Return whether a DONE report can be skipped because the blob was advertised to `owner`.
 
-        A lost advertisement is repeated within a second, and only delays freeing a place. The end of a lease
-        is always reported, because 0.1.0 would count the lease as lost.
+        A lost advertisement is repeated within a second, and only delays giving the source a new reader. The
+        end of a lease is always reported, because version 0.1.0 would count the lease as lost.
         """
         is_read = item.state == ProgressState.DONE and not item.token
         return is_read and self._directory.has_advertised(item.key, to=owner)
@@ -372,7 +384,10 @@ class SwarmNode:
         return self.owner.ask(requester, ask, failed, stalled, self._now, self._unix_ms)
 
     def _send_deferred(self) -> None:
-        """Send the responses to pending requests. Handling a local one can produce more."""
+        """Send the responses that this node, as a ring owner, has queued for waiting requests.
+
+        Responses to this node's own requests are handled directly, which can queue further responses.
+        """
         while answers := self.owner.drain_responses():
             for requester, response in answers:
                 if requester == self._directory.name:

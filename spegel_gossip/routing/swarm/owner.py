@@ -1,6 +1,7 @@
-"""The owner's decisions: which node fetches a blob from the registry, and which sources the others get.
+"""Decides, on a blob's ring owner, which node fetches it from the registry and where the others read it.
 
-Progress reports renew a lease. It expires when they stop, or its holder releases it (`downloads`).
+The right to fetch from the registry is a lease, which progress reports renew. A lease ends when the reports
+stop or its holder releases it (see `downloads`).
 """
 
 from __future__ import annotations
@@ -35,19 +36,20 @@ from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
 FAILED_PAUSE: Final = 1.0
-"""Seconds before the next lease after a pull failed without a byte; it doubles twice.
+"""Seconds before the next lease is granted after a registry fetch failed without receiving a byte.
 
-A registry that is down refuses at once, and each node that is sent there loses its pull.
+The delay doubles with each failure, up to four times this value. A registry that is down refuses at once, and
+the pull fails on each node that is sent there.
 """
 
 TEST_HEAD_START: Final = 0.05
-"""Seconds for which the first requester runs its speed test alone. On a fast link, no other node has to."""
+"""Seconds for which only the first requester runs a speed test. If it passes, no other node needs one."""
 
 TURN_COST: Final = 0.000_1
 """Seconds between passes over the pending requests, per receiver. It bounds the owner's CPU use."""
 
 MAX_UNBATCHED: Final = 64
-"""Receivers of a blob above which requests are decided in batches.
+"""Requests for a blob are decided in batches when more than this many nodes are downloading it.
 
 Each decision needs a snapshot of all receivers. One snapshot per request would take quadratic time.
 """
@@ -61,7 +63,7 @@ MAX_RECEIVERS: Final = 4_096
 
 @dataclass(frozen=True, slots=True)
 class LeaseView:
-    """One lease, for diagnostics."""
+    """A snapshot of one node's lease to fetch a blob from the registry, for diagnostics."""
 
     key: PackedKey
     holder: str
@@ -72,7 +74,7 @@ class LeaseView:
 
 
 class Owner:
-    """The rollouts that one member coordinates."""
+    """Grants fetch leases and assigns download sources for the blobs that this node owns on the ring."""
 
     def __init__(
         self,
@@ -81,7 +83,7 @@ class Owner:
         first_token: int,
         name_of: Callable[[int], str | None],
     ) -> None:
-        """Take the directory's views.
+        """Create an owner that tracks no blobs yet.
 
         Args:
             known: returns a key's record, as seen by a requester
@@ -97,7 +99,11 @@ class Owner:
         self._check_at = 0.0
         self._outbox: list[tuple[str, FetchResponse]] = []
         self.counts: Counter[str] = Counter()
-        """Event counts. `stood_in` (for a silent owner) and `bypassed` (slow peers) are part of `granted`."""
+        """Counts of lease and source assignment events, by name.
+
+        `granted` includes `stood_in` (leases granted in place of an unresponsive owner) and `bypassed`
+        (leases granted because the peers were slow).
+        """
 
     # -- requests -------------------------------------------------------------------------------
 
@@ -112,9 +118,10 @@ class Owner:
         *,
         may_batch: bool = True,
     ) -> FetchResponse:
-        """Respond to a request. After WAIT, the decision follows through `drain_responses`.
+        """Respond to a node's request for a blob's source.
 
-        `failed` and `stalled` are the request's lists, resolved to names.
+        After a WAIT response, `drain_responses` returns the final response later. `failed` and `stalled` are
+        the request's lists of sources, resolved to member names.
         """
         rollout, need = self._rollout(ask.key), ask.need
         known = self._record_of(rollout, requester)
@@ -273,7 +280,7 @@ class Owner:
         rollout.failures, rollout.paused_until = 0, 0.0
 
     def _idle(self, rollout: Rollout, name: str, token: int) -> None:
-        """Free the place of a node whose request ended, and the lease if it released one."""
+        """Detach a node whose download went idle from its source, and end its lease if it had one."""
         one = rollout.receivers.get(name)
         if one is None or one.token != token:
             return  # the node has sent a newer request
@@ -310,7 +317,7 @@ class Owner:
         return min(self._check_at, *(rollout.turn_at for rollout in self.rollouts.values()), math.inf)
 
     def handle_timer(self, now: float) -> None:
-        """Reconsider pending requests and expire silent nodes."""
+        """Reconsider pending requests, and forget nodes that have stopped reporting progress."""
         for rollout in self.rollouts.values():
             if rollout.turn_at <= now:
                 self._answer_waiting(rollout, now)
@@ -327,7 +334,7 @@ class Owner:
                 del self.rollouts[rollout.key]
 
     def drain_responses(self) -> list[tuple[str, FetchResponse]]:
-        """Drain the responses to pending requests, with their recipients."""
+        """Return and clear the queued responses to waiting requests, as (recipient, response) pairs."""
         outbox, self._outbox = self._outbox, []
         return outbox
 
@@ -343,7 +350,7 @@ class Owner:
         ]
 
     def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
-        """Return a blob's tree, and the response that a requester would get."""
+        """Return which nodes are downloading a blob, and the response that `requester` would get."""
         rollout = self.rollouts.get(key) or Rollout(key)
         receivers = [one for one in rollout.receivers.values() if not one.is_done]
         receivers.sort(key=lambda one: (not one.token, -one.offset, one.name))
@@ -362,7 +369,7 @@ class Owner:
         return SwarmState(arrivals, len(receivers), len(rollout.waiting), advice)
 
     def _preview(self, requester: str, rollout: Rollout, now: float, unix_ms: int) -> FetchResponse:
-        """Decide on a copy of the state, without side effects."""
+        """Return the response that `requester` would get, computed on a copy of the state."""
         receivers = {name: replace(one) for name, one in rollout.receivers.items()}
         trial = Owner(self._known, self._zones, 0, self._name_of)
         trial.rollouts[rollout.key] = replace(rollout, receivers=receivers, served=rollout.served.copy())
@@ -406,7 +413,7 @@ class Owner:
             rollout.turn_at = resume_at
 
     def _record_of(self, rollout: Rollout, requester: str = NOBODY) -> BlobRecord:
-        """Return the directory's record without holders that are downloading the blob again."""
+        """Return a blob's directory record, leaving out holders that are downloading the blob again."""
         known = self._known(rollout.key, requester)
         receivers = rollout.receivers
         holders = (name for name in known.holders if name not in receivers or receivers[name].is_done)
@@ -429,7 +436,10 @@ class Owner:
 def _will_have_source(
     placements: Placements, sources: Placement, me: ReceivingNode, *, had_lease: bool
 ) -> bool:
-    """Return whether a source is worth waiting for. A former lease holder needs one that is ahead."""
+    """Return whether another node has or is receiving the blob, so that the requester should wait for it.
+
+    If the requester had the fetch lease, only nodes that have more bytes count.
+    """
     rollout = placements.rollout
     return any(name != me.name and name not in me.failed for name in placements.record.holders) or any(
         one is not me

@@ -1,4 +1,4 @@
-"""Chooses a node's source, and so shapes a blob's tree."""
+"""Chooses the peer that each node reads a blob from. These choices form the blob's distribution tree."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ HOP_BYTES: Final = 6_250_000
 """The delay that each node adds to a chain (0.05 s), as bytes at 1 Gbit/s."""
 
 LEAF_DELAY: Final = 0.1
-"""Seconds for which a leaf or a remote reader waits, so that relays take the places near the root."""
+"""Seconds for which a leaf, or a reader in another zone, waits before it gets a source.
+
+The delay lets the nodes that forward the blob attach near the root of the distribution tree.
+"""
 
 
 class Offer(NamedTuple):
-    """A source with room for a reader. The best sorts first."""
+    """A source that can serve another reader. Offers sort from best to worst."""
 
     rounds: int
     """How many times the source has already served its share of readers."""
@@ -43,15 +46,15 @@ class Placement:
         avoided: Collection[str],
         displaced: Collection[str],
     ) -> None:
-        """Collect the sources.
+        """Collect the sources that can serve another reader.
 
         Args:
-            rollout: the blob's tree
-            record: its holders
+            rollout: the blob's distribution tree
+            record: the blob's directory record, which lists its holders
             zones: the zone of each live member
-            now: the time
-            avoided: nodes that are no sources, nor are their descendants
-            displaced: readers whose places count as free
+            now: the current time
+            avoided: nodes that must not be used as sources, together with their descendants
+            displaced: readers that do not count towards their source's limit of readers
         """
         self._rollout = rollout
         self._zones = zones
@@ -62,11 +65,11 @@ class Placement:
         receivers = rollout.receivers.values()
         self._parents = {one.parent for one in receivers if one.name not in displaced}
         self._loads = Counter(self._place_of(one) for one in receivers if one.name not in displaced)
-        # A displaced reader may stay, so each source gives away one such place at most.
+        # A displaced reader may keep reading, so at most one per source is left out of the load.
         staying = Counter(self._place_of(one) for one in receivers if one.name in displaced)
         self._loads.update({place: count - 1 for place, count in staying.items()})
         size = max((one.total for one in receivers), default=0) or record.size
-        # A chain uses every uplink once. It is fastest while its length costs less time than the bytes.
+        # A chain uses every uplink once. It is fastest while its hops add less delay than the transfer takes.
         self._is_chain = (len(zones) - 1) * HOP_BYTES < max(rollout.missing_bytes, size)
         self._is_striped = not self._is_chain and any(one.role is not Role.ANY for one in receivers)
         self._offers: dict[str, list[Offer]] = {}
@@ -74,7 +77,7 @@ class Placement:
             self._offer(name)
 
     def best_for(self, me: ReceivingNode) -> Offer | None:
-        """Return a node's source, or None if it has to wait or there is none."""
+        """Return the best source for a node, or None if the node has to wait or there is no source."""
         is_early = not me.offset and len(self._holders) < 2 and self._now < me.asked_at + LEAF_DELAY
         if is_early and self._is_striped and me.role is Role.LEAF:
             return None
@@ -87,7 +90,7 @@ class Placement:
         return min(filter(None, far), key=self._cost_of_crossing, default=None) or self._shared(me, None)
 
     def has_room_for(self, me: ReceivingNode) -> bool:
-        """Return whether some source can take a node, now or once it has caught up."""
+        """Return whether some source can serve a node, now or once that source has enough bytes."""
         zone = self._zones.get(me.name) if self.feeds_zone_of(me) else None
         names = chain(self._holders, (one.name for offers in self._offers.values() for one in offers))
         return any(
@@ -96,7 +99,7 @@ class Placement:
         )
 
     def feeds_zone_of(self, me: ReceivingNode) -> bool:
-        """Return whether the blob already reaches a node's zone, so that it need not cross again."""
+        """Return whether a usable source in a node's own zone has the blob or is receiving it."""
         zone = self._zones.get(me.name)
         return any(self._zones.get(name) == zone for name in self.usable_by(me))
 
@@ -121,10 +124,10 @@ class Placement:
             self._offer(me.name)
 
     def _place_of(self, reader: ReceivingNode) -> tuple[str | None, bool]:
-        """Return a reader's parent, and whether both are in one zone.
+        """Return a reader's source, and whether both are in the same zone.
 
-        Only such readers use up a place. Otherwise a remote reader could take a zone's last place, and the
-        next node of that zone would have to fetch the blob back across the link.
+        Only readers in the same zone count towards a source's limit of readers. Otherwise a remote reader
+        could fill a zone's last source, and the next node of that zone would have to read from another zone.
         """
         return reader.parent, self._zones.get(reader.parent or "") == self._zones.get(reader.name)
 
@@ -152,10 +155,10 @@ class Placement:
         return 0 if one.role is Role.LEAF else 2
 
     def _shared(self, me: ReceivingNode, zone: str | None) -> Offer | None:
-        """Return the least loaded complete copy: sharing one is better than waiting."""
+        """Return the least loaded node with a complete copy, for use when every source is at its limit."""
         near = self._offers.get(self._zones.get(me.name, ""), ())
         if me.is_slow and me.offset and any(one.name not in {me.name, *me.failed} for one in near):
-            return None  # it stepped aside, and the nodes that took its place will catch up
+            return None  # wait until the nodes that replaced this slow node have caught up
         usable = (
             Offer(self._loads[name, True] + self._loads[name, False], 0, self._rollout.served[name], 0, name)
             for name in self._holders
@@ -173,13 +176,16 @@ class Placement:
             return name != me.name
         if not me.total or one.offset < me.offset:
             return False  # reading a partial copy requires its final size
-        # A node without bytes and without readers can go behind anybody.
+        # A node without bytes and without readers can read from any node without forming a cycle.
         is_fresh = not me.offset and me.name not in self._parents
         return one.offset > me.offset or is_fresh or one.stamp < me.stamp
 
 
 class Placements:
-    """Snapshots for one round of decisions. Consecutive requesters that avoid the same nodes share one."""
+    """Caches `Placement` snapshots for one round of source assignments.
+
+    Consecutive requesters that avoid the same nodes share a snapshot.
+    """
 
     def __init__(self, rollout: Rollout, record: BlobRecord, zones: Mapping[str, str], now: float) -> None:
         self.rollout = rollout
@@ -188,11 +194,14 @@ class Placements:
         self._zones = zones
         slow = frozenset(one.name for one in rollout.receivers.values() if one.is_slow)
         self._slow = slow if 2 * len(slow) <= len(rollout.receivers) + 1 else frozenset()
-        """Empty if most nodes are slow: the few others could not serve them all."""
+        """The slow nodes to avoid as sources. Empty if most are slow, as the rest could not serve them."""
         self._cache: dict[tuple[frozenset[str], frozenset[str]], Placement] = {}
 
     def fast(self, me: ReceivingNode) -> Placement | None:
-        """Return the sources without the slow ones; None if only those remain that the registry beats."""
+        """Return the sources for a node, leaving out slow sources where possible.
+
+        Returns None if the only usable sources are slower than the registry.
+        """
         useful = partial(self._without, me.slower_than_registry, me)
         if me.slower_than_registry and not any(useful().usable_by(me)):
             return None
@@ -205,15 +214,15 @@ class Placements:
         return self.all(me)
 
     def all(self, me: ReceivingNode) -> Placement:
-        """Return all sources."""
+        """Return all sources for a node, including the slow ones."""
         return self._without(frozenset(), me)
 
     def changed(self, *, by: Placement | None = None) -> None:
-        """Drop the snapshots that a decision made stale."""
+        """Drop the cached snapshots after an assignment, except `by`, which already includes it."""
         self._cache = {key: one for key, one in self._cache.items() if one is by}
 
     def _without(self, avoided: frozenset[str], me: ReceivingNode) -> Placement:
-        # A node takes the place of a source that failed it, and a fast node that of a slow one.
+        # A node may replace a source that failed it in the tree, and a fast node may replace a slow node.
         displaced = frozenset(me.failed).union(() if me.is_slow else avoided)
         if (avoided, displaced) not in self._cache:
             self._cache[avoided, displaced] = Placement(

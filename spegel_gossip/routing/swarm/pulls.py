@@ -18,10 +18,13 @@ MAX_MISSING_BYTES: Final = 1 << 62
 """Caps the sum of sizes, which come from untrusted manifests."""
 
 MIN_STRIPED_BYTES: Final = 64 << 20
-"""Smaller layers finish before two trees repay the time that it takes to build them."""
+"""The minimum size of a layer for two-tree broadcast. Smaller layers finish too soon to benefit."""
 
 MAX_STRIPED_RATIO: Final = 4
-"""A layer this many times smaller than the largest overlaps it too briefly to balance it."""
+"""A layer is left out of two-tree broadcast if the largest layer is over this many times its size.
+
+The two downloads would overlap too briefly to balance the nodes' uploads.
+"""
 
 
 @dataclass(slots=True)
@@ -29,14 +32,14 @@ class Pull:
     """The blobs of one image that this node lacked when it served the manifest."""
 
     missing_bytes: int = 0
-    """At the start; 0 if the manifest was not seen."""
+    """The bytes that were missing when the pull started; 0 if the manifest was not seen."""
     received_bytes: int = 0
     started_at: float | None = None
     """When containerd requested the first blob."""
     roles: dict[Digest, Role] = field(default_factory=dict)
     upstream: Upstream = field(default_factory=Upstream)
     has_bypassed: bool = False
-    """Whether the registry replaced a slow peer."""
+    """Whether this pull fetched a blob from the registry because a peer was too slow."""
     slow_relays: dict[str, float] = field(default_factory=dict)
     """The download rates of peers that failed their speed tests. They stay valid for the whole pull."""
     fetched: set[Digest] = field(default_factory=set)
@@ -63,7 +66,7 @@ class Pulls:
             self._pulls[digest] = pull
 
     def of(self, digest: Digest) -> Pull:
-        """Return a blob's pull. A blob whose manifest was not seen is a pull of its own."""
+        """Return the pull that a blob belongs to, creating one if the blob's manifest was not seen."""
         pull = self._pulls[digest] = self._pulls.get(digest) or Pull()
         return pull
 
@@ -74,7 +77,11 @@ class Pulls:
 
 
 def _roles(parts: Mapping[Digest, int], position: int) -> dict[Digest, Role]:
-    """Relay every other large layer, while the neighbouring member relays the rest (two-tree broadcast)."""
+    """Return, for each large layer, whether this node forwards it to peers or only receives it.
+
+    The roles alternate between layers and between neighbouring members (two-tree broadcast). The result is
+    empty if the image has fewer than two large layers.
+    """
     least = max(MIN_STRIPED_BYTES, max(parts.values(), default=0) // MAX_STRIPED_RATIO)
     large = [digest for digest, size in parts.items() if size >= least]
     if len(large) < 2:

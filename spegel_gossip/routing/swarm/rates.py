@@ -12,7 +12,7 @@ RATE_WINDOW: Final = 0.6
 """Seconds over which a rate is averaged: three times TCP's shortest retransmission timeout."""
 
 RECENT: Final = 5.0
-"""Seconds for which a measurement counts as evidence of the present."""
+"""Seconds for which a measured rate is treated as current."""
 
 MEMORY: Final = 300.0
 """Seconds after which a measurement is forgotten."""
@@ -43,7 +43,7 @@ class Meter:
 
 
 class StepMeter:
-    """The rate of a download that grows in large steps, timed from one step to a later one."""
+    """Measures the rate of a download that is written in large chunks, by timing from write to write."""
 
     def __init__(self) -> None:
         self.rate = 0.0
@@ -62,7 +62,7 @@ class StepMeter:
 
 
 class Peak:
-    """The highest rate seen lately. A sample counts for between half of `lifetime` and all of it."""
+    """Tracks the highest recent rate. A sample expires after `lifetime / 2` to `lifetime` seconds."""
 
     def __init__(self, lifetime: float) -> None:
         self._lifetime = lifetime

@@ -18,20 +18,20 @@ if TYPE_CHECKING:
     from spegel_gossip.routing.swarm.lease_request import LeaseRequest
 
 NO_DRIP: Final = 4_000_000.0
-"""Bytes per second that never count as a stall, however fast a shared link was before."""
+"""A source that sends at least this many bytes per second is not stalled, however fast it was before."""
 
 
 def stall_patience(depth: int) -> float:
-    """Return the stall timeout for a partial copy at this depth.
+    """Return the stall timeout, in seconds, for a reader that is `depth` hops from the registry.
 
-    The node nearest to a fault acts first: the lease holder in its next report, then each descendant half a
-    report interval after its parent.
+    The timeout grows with the depth, so that the node nearest to a fault reacts first. The lease holder
+    reacts in its next report, and each descendant half a report interval after its parent.
     """
     return STALL_TIMEOUT + REPORT_INTERVAL * (1 + min(depth, 32) / 2)
 
 
 class NextAction(Enum):
-    """What a request does after an owner has decided, or all have timed out."""
+    """What the mirror does with a blob request once a ring owner has responded, or all have timed out."""
 
     READ = "read"
     """Read from `SwarmRequest.source`."""
@@ -40,27 +40,30 @@ class NextAction(Enum):
     """Respond 404: containerd fetches the blob from the registry under a lease."""
 
     FETCH_UNLEASED = "fetch unleased"
-    """Respond 404 without a lease."""
+    """Respond 404: containerd fetches the blob from the registry without a lease."""
 
     YIELD_SLOT = "yield slot"
-    """End the response early. containerd frees the slot and retries."""
+    """End the response early, so that containerd frees the download slot and retries."""
 
     SEARCH = "search"
-    """No owner responded: look for complete copies instead."""
+    """Look for peers with a complete copy, because no ring owner responded."""
 
 
 class Fault(Enum):
-    """Why a source was abandoned. The first three exclude it for this blob."""
+    """Why a request stopped reading from a source.
+
+    After UNREACHABLE, MISSING or USELESS, the source is not used again for this blob.
+    """
 
     UNREACHABLE = "unreachable"
     MISSING = "missing"
     USELESS = "useless"
 
     SILENT = "silent"
-    """It sent nothing, or almost nothing. It is excluded only if it had more to send."""
+    """The source sent little or nothing. It is excluded only if it had more bytes to send."""
 
     NONE = "none"
-    """It is busy, or the reader moved on its own. The owner may assign it again."""
+    """The source was busy, or the reader chose to leave. The source may be assigned again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,13 +74,13 @@ class Source:
     size: int
     """The blob's size; 0 if unknown."""
     stamp: int
-    """The reader's position in the order of receivers."""
+    """The reader's sequence number among the nodes that receive the blob."""
     patience: float | None
     """The stall timeout in seconds; None for a complete copy."""
 
 
 class SwarmRequest:
-    """One request, from its first message to its last byte. `FetchNeed` describes the shared fields."""
+    """The state of one blob request from containerd. See `FetchNeed` for the fields of the same name."""
 
     def __init__(
         self, digest: Digest, *, offset: int = 0, total: int = 0, can_serve_partial: bool = True
@@ -90,17 +93,17 @@ class SwarmRequest:
         self.is_lease_only = False
 
         self.next_action: NextAction | None = None
-        """None while an owner is being asked."""
+        """What the mirror does next; None while a ring owner's response is pending."""
 
         self.source: Source | None = None
         self.lease_request: LeaseRequest | None = None
-        """The current or most recent exchange with the owners."""
+        """The current or most recent request to the blob's ring owners."""
 
         self.may_ask_at = -math.inf
-        """Limits the request rate when sources fail immediately."""
+        """The earliest time to request another source. It limits the rate when sources fail at once."""
 
         self.check_at = math.inf
-        """When to check next whether a request without bytes must yield its slot."""
+        """When to check next whether a request without bytes must give up its download slot."""
 
         self.awaits_speed_test = False
         self.has_bytes = False
@@ -108,10 +111,10 @@ class SwarmRequest:
         """The registry that confirmed the pull, if it may replace slow sources."""
 
         self.interrupt: Callable[[], None] = lambda: None
-        """Set by the driver: stops reading from the current source and asks for another."""
+        """A callback, set by the I/O layer, that stops reading from the source and requests another."""
 
         self.retries = 0
-        """Attempts to leave a slow source that were made without new information."""
+        """How many times the request asked again to leave a source that it had already reported as slow."""
 
         self.attached_at = -math.inf
         self.is_blocked = False
@@ -131,7 +134,7 @@ class SwarmRequest:
             self.failed[name_hash(source)] = None
 
     def need(self, *, missing_bytes: int = 0) -> FetchNeed:
-        """Return the state to send to the owner. Each stall is reported once."""
+        """Return the download state to send to the ring owner, and clear the list of stalled sources."""
         stalled, self._stalled = tuple(self._stalled), {}
         return FetchNeed(
             self.offset,
@@ -145,10 +148,10 @@ class SwarmRequest:
 
 
 class Drip:
-    """Detects partial copies that deliver far below the request's earlier rate.
+    """Detects a source that still sends bytes, but far below the request's earlier rate.
 
-    A trickle never triggers the stall timeout. The owner knows whether another source is better, and may
-    assign the same one again.
+    Such a source never triggers the stall timeout. The blob's ring owner knows whether another source is
+    better, and may assign the same source again.
     """
 
     def __init__(self) -> None:
@@ -159,11 +162,11 @@ class Drip:
         """Seconds by which the source has fallen behind."""
 
     def begin(self) -> None:
-        """Reset the deficit for a new source."""
+        """Reset the measurement for a new source, keeping the best rate seen so far."""
         self._missing, self._waited, self._moved = 0.0, 0.0, 0
 
     def came(self, moved: int, *, waited: float, patience: float) -> bool:
-        """Count received bytes, and return whether to ask the owner again.
+        """Count received bytes, and return whether the source is so slow that it counts as stalled.
 
         Args:
             moved: bytes received since the previous call

@@ -1,4 +1,4 @@
-"""What an owner knows about one blob while nodes download it."""
+"""The state that a blob's ring owner keeps about the nodes that are downloading the blob."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.routing.swarm.messages import Role
 
 SILENCE_TIMEOUT: Final = 3.0
-"""Seconds without a report after which a node and its lease are forgotten; six reports were due."""
+"""Seconds without a progress report (six intervals) after which a node and its lease are forgotten."""
 
 NOBODY: Final = ""
-"""The parent of a node whose source is gone."""
+"""A placeholder for no node, used for example as the parent of a node whose source is gone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class BlobRecord:
     is_first: bool = True
     """Whether this node is the blob's first live owner."""
     is_former: bool = False
-    """Whether it was the first owner before a recent ring change."""
+    """Whether this node was the blob's first owner before a recent ring change."""
 
 
 @dataclass(slots=True)
@@ -40,7 +40,7 @@ class ReceivingNode:
 
     name: str
     stamp: int
-    """At equal offsets, the node with the lower stamp is ahead."""
+    """A sequence number. Of two nodes with the same offset, the one with the lower number is ahead."""
     rank: int
     """A tie-breaker that differs from blob to blob."""
     heard_at: float
@@ -59,17 +59,17 @@ class ReceivingNode:
     leased_with: int = 0
     """The offset when the lease was granted."""
     has_lost: bool = False
-    """It released its lease, so bytes that still trickle in do not make it a source."""
+    """Whether the node released its lease. If so, bytes that still arrive do not make it a source."""
     parent: str | None = None
     depth: int = 1
     """Hops from the registry or a complete copy."""
     failed: dict[str, None] = field(default_factory=dict)
-    """Sources that are never assigned to it again."""
+    """Sources that are never assigned to this node again."""
     slow: frozenset[str] = frozenset()
-    """Sources that are assigned to it only as a last resort."""
+    """Sources that are assigned to this node only as a last resort."""
     slower_than_registry: frozenset[str] = frozenset()
     pending_id: int | None = None
-    """The id of its unanswered request."""
+    """The id of the node's request that is waiting for a decision, if any."""
 
 
 @dataclass(slots=True)
@@ -81,7 +81,7 @@ class Rollout:
     served: Counter[str] = field(default_factory=Counter)
     """How many readers were assigned to each source so far."""
     missing_bytes: int = 0
-    """The most that any requester lacked of the image."""
+    """The largest number of bytes of the image that any requester was missing."""
     last_stamp: int = 0
     bypasser: str = NOBODY
     """The one node that got a lease because its sources were slow."""
@@ -89,12 +89,12 @@ class Rollout:
     """The first node that was told to run a speed test."""
     others_test_at: float = 0.0
     failures: int = 0
-    """Consecutive leases whose pull failed without a byte."""
+    """How many registry fetches in a row failed without receiving a byte."""
     paused_until: float = 0.0
     turn_at: float = math.inf
     """When pending requests are next reconsidered."""
     next_turn_at: float = 0.0
-    """The earliest time for that."""
+    """The earliest time at which the rate limit allows pending requests to be reconsidered."""
 
     @property
     def waiting(self) -> list[ReceivingNode]:
@@ -102,9 +102,10 @@ class Rollout:
         return [one for one in self.receivers.values() if one.pending_id is not None]
 
     def fed(self, holders: Collection[str], now: float, *, without: Collection[str] = ()) -> set[str]:
-        """Return the nodes that have a path to the registry or a complete copy, avoiding `without`.
+        """Return the nodes whose chain of sources leads to the registry or a complete copy.
 
-        A requester has no parent, so its descendants are not among them. This prevents cycles.
+        Chains through the nodes in `without` do not count. A node that is requesting a source has no parent,
+        so its descendants are not returned. This prevents cycles.
         """
         readers: dict[str, list[str]] = {}
         frontier = list(holders)

@@ -1,4 +1,4 @@
-"""Decides when a request yields containerd's download slot to a lease.
+"""Decides when a request must free its containerd download slot for a download from the registry.
 
 containerd's transfer service has three slots, and a request that got a 404 queues again before it goes to the
 registry. Nodes whose slots all wait for each other's leases would deadlock. So while a lease has no bytes,
@@ -15,13 +15,13 @@ from spegel_gossip.routing.swarm.downloads import Download, Downloads
 from spegel_gossip.util.bounded import BoundedTable
 
 HOLD_TIMEOUT: Final = 0.3
-"""Seconds a request is held while a lease of this node waits for its first byte."""
+"""Seconds that a request without bytes keeps its slot while a registry download is waiting to start."""
 
 SLOT_PATIENCE: Final = 1.0
-"""Seconds without a byte after which a lease is assumed to be queued behind running transfers."""
+"""Seconds without a byte after which a registry download is assumed to be waiting for a slot."""
 
 MAX_EMPTY_ANSWERS: Final = 2
-"""Consecutive empty responses per blob; containerd tolerates three."""
+"""The maximum number of consecutive empty responses per blob. containerd tolerates three."""
 
 EMPTY_ANSWERS_MEMORY: Final = 60.0
 """Seconds after which an empty response is forgotten, because that pull is over."""
@@ -34,7 +34,7 @@ class EmptyAnswers:
 
     def __init__(self) -> None:
         self._seen: BoundedTable[Digest, tuple[int, float]] = BoundedTable(MAX_REMEMBERED)
-        """The count and its expiry time."""
+        """For each blob: the number of empty responses, and when that count expires."""
 
     def count(self, digest: Digest, now: float) -> int:
         count, until = self._seen.get(digest, (0, 0.0))
@@ -48,7 +48,10 @@ class EmptyAnswers:
         self._seen.pop(digest, None)
 
     def are_enough(self, digest: Digest, now: float) -> bool:
-        """Return whether the limit is reached, so that the next request gets a 404. This resets the count."""
+        """Return whether a blob has reached its limit of empty responses, and if so reset its count.
+
+        The caller then responds with a 404.
+        """
         are_enough = self.count(digest, now) >= MAX_EMPTY_ANSWERS
         if are_enough:
             del self._seen[digest]
@@ -56,7 +59,7 @@ class EmptyAnswers:
 
 
 class Slots:
-    """Decides which requests yield their slots, within containerd's retry limit."""
+    """Decides which requests end early to free a download slot, within containerd's retry limit."""
 
     def __init__(self, downloads: Downloads, *, can_yield: bool = True) -> None:
         """`can_yield` says whether the client retries an empty response."""
@@ -64,27 +67,31 @@ class Slots:
         self.can_yield = can_yield
         self._yielded = EmptyAnswers()
         self._ended_at = -math.inf
-        """When a response last ended midway."""
+        """When a response that was already sending bytes was last ended early."""
         self.yields = 0
         """Responses that ended early, in total."""
 
     def is_lease_only(self, digest: Digest, now: float) -> bool:
-        """Return whether a new request must take a lease or yield at once.
+        """Return whether a new request must free its download slot at once unless it gets a fetch lease.
 
-        It asks the owner first, because a lease taken now queues behind fewer requests than a later one.
+        The request still queries the ring owner, because a registry download that is queued now waits behind
+        fewer requests than one that is queued later.
         """
         # A lease granted mid-response queues twice: for the mirror's 404, and then for the registry.
         turns = max((2 if one.begun_at else 1 for one in self._in_line(digest)), default=0)
         return self.can_yield and self._yielded.count(digest, now) < turns
 
     def must_yield(self, digest: Digest, now: float) -> bool:
-        """Return whether a request that had no byte for `HOLD_TIMEOUT` must yield, and count it."""
+        """Return whether a request without bytes must free its download slot, and if so record that.
+
+        Call this once the request has waited for `HOLD_TIMEOUT`.
+        """
         return bool(self._in_line(digest)) and self.may_yield(digest, now)
 
     def must_end_midway(self, digest: Digest, now: float) -> bool:
-        """Return whether a running response must end early, and count it.
+        """Return whether a running response must end to free its download slot, and if so record that.
 
-        containerd's request for the rest then queues behind the lease.
+        containerd's request for the rest of the blob then queues behind the waiting registry download.
         """
         waits_since = min((one.leased_at for one in self._in_line(digest)), default=math.inf)
         if now < max(waits_since, self._ended_at) + SLOT_PATIENCE or not self.may_yield(digest, now):
@@ -93,7 +100,7 @@ class Slots:
         return True
 
     def may_yield(self, digest: Digest, now: float) -> bool:
-        """Return whether containerd tolerates another early end, and count it if so."""
+        """Return whether containerd would retry if another response ended early, and if so count it."""
         if not self.can_yield or self._yielded.count(digest, now) >= MAX_EMPTY_ANSWERS:
             return False
         self._yielded.add(digest, now)
@@ -101,9 +108,9 @@ class Slots:
         return True
 
     def began(self, digest: Digest) -> None:
-        """Reset a blob's count after its first byte."""
+        """Reset a blob's count of empty responses after its first byte has arrived."""
         self._yielded.forget(digest)
 
     def _in_line(self, but: Digest) -> list[Download]:
-        """Return the other leases that have no bytes, and so may be queued for a slot."""
+        """Return the registry downloads, except `but`, that have no bytes and may be waiting for a slot."""
         return [one for one in self._downloads.leases() if one.is_byteless and one.digest != but]

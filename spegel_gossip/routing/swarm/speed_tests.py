@@ -1,4 +1,4 @@
-"""Short transfers between two nodes that measure what real transfers cannot.
+"""Speed tests: short transfers between two nodes that check whether their link reaches a given rate.
 
 The mirror cannot cancel a download from the registry, so a slow node must be found before it starts one. And
 a node that has only seen slow transfers cannot tell whether its source, the registry or every link is slow.
@@ -19,12 +19,15 @@ TEST_DURATION: Final = 0.125
 MAX_TEST_DURATION: Final = 0.5
 
 MIN_TEST_BYTES: Final = 1 << 20
-"""The smallest test, time permitting. Traffic shapers let a shorter burst through at full speed."""
+"""The minimum size of a test, unless it would take longer than `MAX_TEST_DURATION`.
+
+Traffic shapers let a shorter burst through at full speed.
+"""
 
 MAX_TEST_BYTES: Final = 4 << 20
 
 PEERS_PER_CHECK: Final = 2
-"""Peers against which a node tests its own link before it gives up, because one peer may be slow itself."""
+"""How many peers a node tests its own link with. One is not enough, because that peer may be slow."""
 
 LIVENESS_FRACTION: Final = 1 / 64
 """The part of a source's rate that a test asks for when it only checks that the source responds."""
@@ -79,7 +82,10 @@ def is_source_slow(source: str, rate: float, peers: Sequence[str]) -> Check:
 
 
 class SpeedTests:
-    """Runs one check at a time. The driver performs the transfers, and reports those that complete."""
+    """Runs one series of speed tests at a time.
+
+    The caller does the transfers and reports their completion.
+    """
 
     def __init__(self) -> None:
         self.deadline = math.inf
@@ -96,11 +102,14 @@ class SpeedTests:
         return bool(self._unstarted)
 
     def start(self, check: Check, now: float, *, if_true: Callable[[float], None]) -> None:
-        """Replace the current check. If the new one concludes True, `if_true` is called with the time."""
+        """Start a series of speed tests, replacing any that is running.
+
+        If the series returns True, `if_true` is called with the current time.
+        """
         self._begin(check, next(check), if_true, now)
 
     def drain(self) -> list[SpeedTest]:
-        """Return the tests that the driver has not started yet."""
+        """Return and clear the list of speed tests that the caller must start."""
         tests, self._unstarted = self._unstarted, []
         return tests
 

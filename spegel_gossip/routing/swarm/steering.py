@@ -1,4 +1,4 @@
-"""Acts on measured rates: moves requests off slow sources, and makes this node a leaf when it is slow."""
+"""Moves requests away from slow sources, and stops this node from relaying blobs when it is slow itself."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
 
 HEAD_START: Final = 0.3
-"""Seconds by which a slow node delays a request, so that others get the lease or its place."""
+"""Seconds by which a slow node delays a request, so that faster nodes get the lease or source first."""
 
 NOTICE_INTERVAL: Final = 0.25
 
 RETRY_INTERVAL: Final = 2.0
-"""Seconds between attempts to leave a slow source when the owner had no better one; it doubles."""
+"""The initial backoff, in seconds, between attempts to leave a slow source that was assigned again."""
 
 MAX_RETRY_INTERVAL: Final = 30.0
 
@@ -42,11 +42,11 @@ BYPASS_MEMORY: Final = 60.0
 """Seconds for which later pulls prefer a measured registry to a slow peer without trying that peer again."""
 
 REMOTE_WARMUP: Final = 1.5
-"""Seconds that TCP gets to reach its rate between zones, where round trips may be long."""
+"""Seconds before a link between zones is judged. TCP needs time to speed up when round trips are long."""
 
 
 class Steering:
-    """Connects this node's measurements to its requests."""
+    """Measures this node's transfer rates, and makes requests change their source when a link is slow."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Steering:
     # -- requests -----------------------------------------------------------------------------
 
     def prepare(self, request: SwarmRequest, now: float) -> FetchNeed:
-        """Return what to tell the owner about a request, and delay the request if this node is slow."""
+        """Return the download state to send to the ring owner, and delay the request if this node is slow."""
         self.detached(request)
         digest, pull = request.digest, self.pulls.of(request.digest)
         if pull.started_at is None:
@@ -112,7 +112,11 @@ class Steering:
         self._reading.pop(request, None)
 
     def leased(self, request: SwarmRequest, now: float) -> None:
-        """Record a lease. A response with bytes ends first, and containerd's next request gets the 404."""
+        """Record that a request got the lease to fetch its blob from the registry.
+
+        If the response has already sent bytes, it ends first. containerd's next request then gets the 404
+        that sends it to the registry.
+        """
         pull = self.pulls.of(request.digest)
         pull.has_bypassed |= bool(_last_need(request).slower_than_registry)
         if not request.has_bytes:
@@ -175,7 +179,10 @@ class Steering:
             self._report_download(now)
 
     def _report_download(self, now: float) -> None:
-        """Let the readers check this node's downlink, when it has no faster relay above it."""
+        """Send this node's download rate to its readers, so that they can test whether its link is slow.
+
+        Only a node that reads from the registry or from a complete copy sends the report.
+        """
         self._report_download_at = now + REPORT_INTERVAL
         reads_complete_copy = any(source.patience is None for source in self._reading.values())
         rate = max(self._download.rate, self.bottlenecks.recent_download.rate(now))
@@ -187,7 +194,7 @@ class Steering:
                 self._send(reader, DownloadReport(next(self._ids), round(rate)))
 
     def _step_aside(self, now: float) -> None:
-        """Send this node's readers elsewhere, then rejoin behind them."""
+        """Tell this node's readers that it is slow, then request new sources so that it becomes a leaf."""
         self._stepped_aside_at = now
         if now >= self._notify_at:
             self._notify_readers(now)
@@ -205,7 +212,7 @@ class Steering:
     # -- as a reader --------------------------------------------------------------------------
 
     def link_reported(self, source: str, link: LinkReport, now: float) -> None:
-        """Apply the rate rule to a saturated link."""
+        """Handle a source's report of a saturated link: find the slow end, and route around it."""
         requests = self._requests_from(source)
         if not requests:
             return
@@ -239,14 +246,14 @@ class Steering:
                 self._leave(request, source, now)
 
     def download_reported(self, source: str, rate: float, now: float) -> None:
-        """Check whether a relay's own link is what limits its download to the reported rate."""
+        """Handle a source's report of its download rate by testing whether its own link is the limit."""
         requests = [request for request in self._requests_from(source) if self._reading[request].patience]
         if requests and rate and not (reader := self._reader_state(requests, now)).is_blocked:
             transfer = Transfer(source, rate, reader.remaining_bytes)
             self._checks.check_source(transfer, now, if_slow=partial(self._replace, source, rate))
 
     def notice_received(self, sender: str, notice: SlowNotice, now: float) -> None:
-        """Handle a reader's complaint, or a source's announcement that it is slow."""
+        """Handle a reader's notice that this node is slow, or a source's notice that the source is slow."""
         if notice.node == name_hash(self._name):
             self.bottlenecks.blamed_by_reader(notice.upload_rate, now)
             self._step_aside(now)
@@ -261,7 +268,10 @@ class Steering:
         self._tested.add(rate, now)
 
     def _replace(self, name: str, rate: float, now: float) -> None:
-        """Leave a source that failed its speed tests, and have it send its other readers away."""
+        """Stop reading from a source that failed its speed tests, and notify the source that it is slow.
+
+        The source then tells its other readers to find new sources.
+        """
         self._passed_speed_test(REQUIRED_SPEEDUP * rate, now)
         self._send(name, SlowNotice(next(self._ids), name_hash(name), round(rate)))
         self.bottlenecks.source_stepped_aside(name, rate, now)
@@ -287,7 +297,10 @@ class Steering:
         )
 
     def _leave(self, request: SwarmRequest, source: str, now: float) -> None:
-        """Ask for another source, unless the owner has just answered the same request with this one."""
+        """Request a replacement for a slow source.
+
+        If the ring owner assigned the source although it was reported as slow, the attempts back off.
+        """
         need, hashed = _last_need(request), name_hash(source)
         is_beaten = source in self._slower_than_registry(request, now)
         has_news = hashed not in (need.slower_than_registry if is_beaten else need.slow)

@@ -1,7 +1,8 @@
 """Measures this node's uploads.
 
-Only the sender can tell a slow link from a source with nothing to send, because only it sees the backlog.
-A link is *saturated* while bytes wait for it. Its rate is then all that network, disks and CPUs can do.
+Only the sender can tell a slow link from a source with nothing to send, because only the sender sees the
+backlog. A link is *saturated* while bytes are waiting to be sent on it. Its rate is then the most that the
+network, disks and CPUs can deliver.
 """
 
 from __future__ import annotations
@@ -15,22 +16,31 @@ from typing import Final, NamedTuple
 from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW, RECENT, Meter, Peak
 
 SAMPLES: Final = 12
-"""Samples per window. They are counted, so a paused process does not mistake its pause for a slow link."""
+"""The number of samples in a measurement window.
+
+Samples are counted rather than timed, so that a pause of this process is not mistaken for a slow link.
+"""
 
 SAMPLE_INTERVAL: Final = RATE_WINDOW / SAMPLES
 
 MIN_BUSY_UPLINK: Final = 9
-"""Samples of a window that must find a backlog for some reader before anything is reported."""
+"""How many samples of a window must show a backlog, for any reader, before a link counts as saturated."""
 
 MIN_BUSY_LINK: Final = 3
-"""Samples that must find a backlog for one reader. Readers of different layers may take turns."""
+"""How many samples must show a backlog for one reader before that reader's link counts as saturated.
+
+The number is low because readers of different layers may take turns.
+"""
 
 MIN_BURST_BYTES: Final = 1 << 20
 
 SAMPLES_PER_REPORT: Final = 3
 
 MAX_TREND: Final = 2.5
-"""Ratio between the halves of a window above which it shows TCP's slow start or a stall, not a rate."""
+"""The largest ratio between the bytes sent in the two halves of a window that counts as a steady rate.
+
+A larger ratio indicates TCP's slow start or a stall.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -50,7 +60,7 @@ class _Sample(NamedTuple):
 
 
 class Uplink:
-    """The rate to each reader, summed over all blobs."""
+    """Measures this node's upload rate to each peer, and detects saturated links."""
 
     def __init__(self) -> None:
         self._uploads: dict[Upload, None] = {}
@@ -63,7 +73,7 @@ class Uplink:
         self._all: deque[_Sample] = deque(maxlen=SAMPLES)
         self.total = Meter()
         self.capacity = Peak(MEMORY)
-        """The best total rate while there was a backlog."""
+        """The highest total upload rate measured while bytes were waiting to be sent."""
         self.peak = Peak(RECENT)
 
     def opened(self, upload: Upload, now: float) -> None:
@@ -75,7 +85,7 @@ class Uplink:
         self._links.setdefault(upload.reader, deque(maxlen=SAMPLES))
 
     def closed(self, upload: Upload, *, delivered: int) -> None:
-        """Stop sampling an upload, which delivered this many bytes in total."""
+        """Stop sampling an upload. `delivered` is the total number of bytes that it sent."""
         del self._uploads[upload]
         self._unsampled[upload.reader] += max(0, delivered - upload.delivered)
 
@@ -88,7 +98,7 @@ class Uplink:
         return sum(upload.reader == reader for upload in self._uploads) / max(1, len(self._uploads))
 
     def saturated_readers(self, now: float, *, below: float = math.inf) -> int:
-        """Return how many different readers had a saturated link recently, below a rate."""
+        """Return how many readers recently had a saturated link with a rate less than `below`."""
         return sum(now < at + RECENT and rate < below for at, rate in self._saturated.values())
 
     def next_sample_at(self) -> float:

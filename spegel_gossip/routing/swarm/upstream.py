@@ -1,6 +1,6 @@
-"""The registry as a source: its measured rate, and when it may replace slow peers.
+"""Estimates a registry's download rate, to decide whether to use the registry instead of slow peers.
 
-The mirror cannot take back a download that it handed to the registry, so each condition is conservative.
+The estimates are conservative, because the mirror cannot cancel a download from the registry.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE, SLOW_RATIO
 from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW
 
 MIN_SAMPLE_BYTES: Final = 4 << 20
-"""Bytes before a rate counts; containerd writes in steps of 1 MiB."""
+"""Bytes that must arrive before a rate is computed, because containerd writes in chunks of 1 MiB."""
 
 
 @dataclass(slots=True)
 class Upstream:
-    """What this node has seen of one registry."""
+    """The measured download rate and the last failure of one registry."""
 
     _rate: float = 0.0
     _measured_at: float = -math.inf
@@ -30,11 +30,11 @@ class Upstream:
     _failed_at: float = -math.inf
 
     def start_sample(self, now: float) -> None:
-        """Start to measure: this node was not fetching from the registry until now."""
+        """Start a new measurement of the registry's download rate."""
         self._sample_since, self._sample_bytes = now, 0
 
     def received(self, count: int, now: float) -> None:
-        """Count bytes that arrived under a lease."""
+        """Count bytes received from the registry, and update its rate once enough have arrived."""
         self._sample_bytes += count
         seconds = now - self._sample_since
         if self._sample_bytes >= MIN_SAMPLE_BYTES and seconds > 0:
@@ -47,7 +47,7 @@ class Upstream:
         self._rate, self._measured_at = rate, now
 
     def failed(self, now: float) -> None:
-        """Record that a fetch failed, so that retries stay with the peers."""
+        """Record that a fetch from the registry failed, so that retries use peers even if they are slow."""
         self._failed_at = now
 
     def known_rate(self, now: float) -> float:
@@ -55,10 +55,11 @@ class Upstream:
         return self._rate if now < self._measured_at + MEMORY else 0.0
 
     def expected_rate(self, digest: Digest, now: float, *, link_rate: float = 0.0) -> float:
-        """Return the download rate to expect for a blob. An unmeasured registry gets one blob as a trial.
+        """Return the download rate to expect from the registry for a blob; 0 if it should not be used.
 
-        `link_rate` is this node's rate in a speed test. It raises the expectation for a trial, but never so
-        far that the registry would replace a peer that delivers `ASSUMED_RATE`.
+        If the registry has not been measured, a rate is assumed for one blob only, as a trial. `link_rate` is
+        this node's rate in a speed test. It raises the assumed rate, but never so far that the registry would
+        replace a peer that delivers `ASSUMED_RATE`.
         """
         if now < self._failed_at + MEMORY:
             return 0.0
@@ -67,10 +68,10 @@ class Upstream:
         return self.known_rate(now) or (assumed if may_try else 0.0)
 
     def reserve_trial(self, digest: Digest, now: float) -> None:
-        """Reserve the trial for a blob whose request offers to use the registry."""
+        """Make this blob the only one that may be fetched to measure a registry whose rate is unknown."""
         self._trial, self._trial_at = digest, now
 
     def release_trial(self, digest: Digest) -> None:
-        """Release the reservation: the blob is read from a peer after all."""
+        """Undo `reserve_trial` for a blob that is read from a peer, so another blob can try the registry."""
         if self._trial == digest:
             self._trial, self._trial_at = None, -math.inf
