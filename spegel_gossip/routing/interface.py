@@ -282,7 +282,7 @@ class SourceSession(Protocol):
     def failed(self, source: Assignment, fault: Fault) -> None:
         """Record why a source was abandoned."""
 
-    def pardon(self, peer: Peer) -> None:
+    def clear_failure(self, peer: Peer) -> None:
         """Clear a peer's recorded failure, so that it stays usable when there is no better source."""
 
     def transferred(self, peer: Peer, *, moved_bytes: int, seconds: float) -> None:

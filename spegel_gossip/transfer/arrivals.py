@@ -118,10 +118,10 @@ class Reports:
             return  # its manifests are tracked when they arrive
         manifests = {root: top}
         if top.kind is ManifestKind.INDEX:
-            for child in [one.digest for one in top.children if self._is_held(one.digest)]:
+            for child in [entry.digest for entry in top.children if self._is_held(entry.digest)]:
                 if (below := await self._read_manifest(child)) is not None:
                     manifests[child] = below
-        images = [one for one in manifests.values() if one.kind is not ManifestKind.INDEX]
+        images = [manifest for manifest in manifests.values() if manifest.kind is not ManifestKind.INDEX]
         parts = [*manifests, *(part.digest for image in images for part in image.children)]
         layers = frozenset(layer.digest for image in images for layer in image.layers)
         now = trio.current_time()
@@ -283,7 +283,9 @@ class Arrivals:
         known = {digest: self._arrivals[digest] for digest in digests if digest in self._arrivals}
         if not known:
             return None
-        ends = {digest: now if one.size is None else one.ended_at for digest, one in known.items()}
+        ends = {
+            digest: now if arrival.size is None else arrival.ended_at for digest, arrival in known.items()
+        }
         begun_at = math.inf
         found: list[Digest] = []
         for digest in sorted(known, key=ends.__getitem__, reverse=True):

@@ -92,7 +92,7 @@ class PeerBlobFetcher:
 
     def reject(self, digest: Digest) -> None:
         """Ban the senders of a blob that failed verification. Without other holders, the registry is used."""
-        for holder in self._history.wrong_bytes.condemn(digest):
+        for holder in self._history.bans.ban_senders(digest):
             metrics.BANS.inc()
             log.warning(
                 "peer banned for this blob: it sent part of a copy that failed verification; "
@@ -104,11 +104,11 @@ class PeerBlobFetcher:
 
     def senders(self, digest: Digest) -> Iterable[str]:
         """Return the nodes that sent part of a recently received blob."""
-        return self._history.wrong_bytes.senders(digest)
+        return self._history.bans.senders(digest)
 
     def findings(self) -> Iterator[Finding]:
         """Report the peers that recently sent corrupt data."""
-        banned = self._history.wrong_bytes.banned()
+        banned = self._history.bans.banned()
         if not banned:
             yield Finding(
                 check=Check.WRONG_BLOBS, level=Level.OK, summary="no corrupt blobs received recently"
@@ -155,7 +155,7 @@ class PeerBlobFetcher:
         query = BlobQuery(
             digest=digest,
             purpose=purpose,
-            is_banned=partial(self._history.wrong_bytes.is_banned, digest),
+            is_banned=partial(self._history.bans.is_banned, digest),
             max_holders=self._config.max_sources,
         )
         session = await self._router.open(query)

@@ -41,7 +41,7 @@ class TransferHistory:
 
     def __init__(self, zone: str, arrivals: Arrivals) -> None:
         self.rates = Rates()
-        self.wrong_bytes = WrongBytes(trio.current_time)
+        self.bans = SenderBans(trio.current_time)
         self.empty_answers = EmptyAnswers()
         self.active_at: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
         """When each peer last sent bytes."""
@@ -57,7 +57,7 @@ class TransferHistory:
         self.arrivals.received(digest, count, Origin.PARTIAL if holder.partial else Origin.COMPLETE)
 
 
-class WrongBytes:
+class SenderBans:
     """Tracks the senders of recent blobs, and bans them when a blob is corrupt.
 
     containerd verifies only the whole blob, so any sender may be at fault. All are banned for that digest.
@@ -68,7 +68,7 @@ class WrongBytes:
         self._sources: BoundedTable[Digest, dict[str, None]] = BoundedTable(MAX_REMEMBERED)
         self._bans: BoundedTable[Digest, dict[str, float]] = BoundedTable(MAX_REMEMBERED)
 
-    def gave(self, digest: Digest, holder: str) -> None:
+    def record_sender(self, digest: Digest, holder: str) -> None:
         """Record a holder as one of a blob's sources."""
         self._sources[digest] = {**self._sources.get(digest, {}), holder: None}
 
@@ -76,7 +76,7 @@ class WrongBytes:
         """Return the senders of a recent blob."""
         return self._sources.get(digest, {})
 
-    def condemn(self, digest: Digest) -> tuple[str, ...]:
+    def ban_senders(self, digest: Digest) -> tuple[str, ...]:
         """Ban all senders of a blob, and return their names."""
         holders = tuple(self._sources.pop(digest, ()))
         if holders:

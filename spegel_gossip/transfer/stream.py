@@ -109,7 +109,7 @@ class PeerBlobStream:
             if not self._is_handed_out:
                 self._is_handed_out = True
                 return segment
-            if segment.verdict is Judgement.ENOUGH:
+            if segment.verdict is Judgement.YIELD_SLOT:
                 raise SlotYieldedError(self.digest, self.size)
             if segment.verdict is Judgement.SLOW:
                 return await self._replace_slow(segment, offset)
@@ -177,7 +177,7 @@ class PeerBlobStream:
         self._sources.session.failed(slow.holder, Fault.USELESS)
         with suppress(AllHoldersFailedError), trio.move_on_after(self._config.stall_timeout):
             return await self._open(offset)
-        self._sources.session.pardon(slow.holder.peer)
+        self._sources.session.clear_failure(slow.holder.peer)
         slow.keep(offset)
         return slow
 
@@ -193,7 +193,7 @@ class PeerBlobStream:
         seconds = trio.current_time() - segment.begun_at
         self._history.received(self.digest, segment.holder, moved)
         if moved:
-            self._history.wrong_bytes.gave(self.digest, segment.source)
+            self._history.bans.record_sender(self.digest, segment.source)
             self._history.rates.add(moved_bytes=moved, seconds=seconds)
         self._sources.ended(segment.holder, failure, moved_bytes=moved, seconds=seconds)
 
@@ -215,7 +215,7 @@ class Judgement(Enum):
     Ask the blob's ring owner for a source again.
     """
 
-    ENOUGH = "enough"
+    YIELD_SLOT = "yield_slot"
     """End the response, so that containerd can use its download slot to fetch a blob from the registry."""
 
 
@@ -277,7 +277,7 @@ class PeerSegment:
             and self.verdict is Judgement.FINE
             and self.sources.session.must_end_midway()
         ):
-            self.verdict = Judgement.ENOUGH
+            self.verdict = Judgement.YIELD_SLOT
         return self.verdict is Judgement.FINE
 
     def interrupt(self) -> None:

@@ -81,8 +81,10 @@ class FactTable:
         digest = digest_of(answer.digest)
         shared = None if digest is None else Fact(answer.observed_at_ms, digest)
         # The owners may not have received this node's latest fact yet.
-        known = (one for one in (shared, self.own(key)) if one is not None and not self._is_purged(key, one))
-        return max(known, key=lambda one: one.version, default=None)
+        known = (
+            fact for fact in (shared, self.own(key)) if fact is not None and not self._is_purged(key, fact)
+        )
+        return max(known, key=lambda fact: fact.version, default=None)
 
     async def advertisers(self, key: PackedKey) -> frozenset[str]:
         """Return the live nodes that advertise a fact or a blob, including this one."""

@@ -83,7 +83,7 @@ class FetchDriver:
         self._set_note = set_note
         self._on_purged = on_purged
         self._pending = PendingRequests(self.wake_if_due)
-        self.asker = DirectoryClient(directory, transport, self._pending)
+        self.directory_client = DirectoryClient(directory, transport, self._pending)
         self.speed_tester: SpeedTester | None = None
         self.node = SwarmNode(
             directory,
@@ -234,7 +234,7 @@ class FetchDriver:
         now = trio.current_time()
         if reply is None or not self._is_understood(reply, message.to):
             self._directory.failed(message.to, message.id, now)
-            self.asker.failed(message.id)
+            self.directory_client.failed(message.id)
         self._flush()
         self.wake()
 
@@ -242,9 +242,9 @@ class FetchDriver:
         """Handle a message, and return the response if there is one."""
         now = trio.current_time()
         if is_fetch_message(body):  # the directory is not involved
-            told = self.node.receive(decode_fetch_untrusted(body), sender, now, unix_ms())
+            response = self.node.receive(decode_fetch_untrusted(body), sender, now, unix_ms())
             self._flush_swarm()
-            return None if told is None else encode_fetch(told)
+            return None if response is None else encode_fetch(response)
         reply = self._directory.receive(body, sender, now, unix_ms())
         self._flush()
         self._count_soon()
@@ -266,7 +266,7 @@ class FetchDriver:
         for message in self._directory.messages_to_send():
             self._transport.send(message, now)
         for answer in self._directory.answers_received():
-            self.asker.answered(answer)
+            self.directory_client.answered(answer)
         for name, note in self._directory.notes_to_set():
             self._set_note(name, note)
         for item in self._directory.purges.take_added():

@@ -24,10 +24,10 @@ from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.transport import Transport
 from spegel_gossip.util.bounded import BoundedTable
 
-MAX_OPEN_QUESTIONS: Final = 4_096
+MAX_PENDING_LOOKUPS: Final = 4_096
 """Maximum number of lookup requests that await a response. Further requests are not sent."""
 
-ANYBODY_TIMEOUT: Final = 0.25
+FALLBACK_TIMEOUT: Final = 0.25
 """Seconds to wait for other members after a key's ring owners failed. Live members need milliseconds."""
 
 _Receive = Callable[[str, KeyAnswer | None], None]
@@ -39,7 +39,7 @@ CACHE_INTERVAL: Final = 1.0
 MAX_CACHED: Final = 4_096
 """Maximum number of cached responses. The oldest is evicted first."""
 
-MAX_STRANGERS_ASKED: Final = 16
+MAX_FALLBACK_MEMBERS: Final = 16
 """Maximum number of members that are asked about their own content when no ring owner responds."""
 
 _LOOKUPS = {
@@ -57,12 +57,12 @@ class HolderFinder:
     def __init__(
         self,
         directory: Directory,
-        asker: DirectoryClient,
+        directory_client: DirectoryClient,
         *,
         rng: random.Random,
     ) -> None:
         self._directory = directory
-        self._asker = asker
+        self._directory_client = directory_client
         self._rng = rng
         self._cache = AnswerCache()
 
@@ -86,13 +86,13 @@ class HolderFinder:
             metrics.LOOKUPS.labels(kind, "cached").inc()
             return cached
         order = query_order(self._directory.live_owners(packed), self._directory.name)
-        answer, verdict = await self._asker.inquire(packed, order)
+        answer, verdict = await self._directory_client.query_owners(packed, order)
         if purpose is Purpose.READ and verdict is LookupOutcome.FOUND:
             self.know(packed, answer)
         if verdict is LookupOutcome.UNREACHABLE:
-            anybody = await self._asker.ask_any(packed, self._strangers(packed))
-            if anybody is not None:
-                answer, verdict = anybody, LookupOutcome.FOUND
+            fallback = await self._directory_client.ask_any(packed, self._fallback_members(packed))
+            if fallback is not None:
+                answer, verdict = fallback, LookupOutcome.FOUND
         _LOOKUPS[kind, verdict].inc()
         _LOOKUP_SECONDS[verdict].observe(trio.current_time() - started_at)
         match verdict:
@@ -106,9 +106,9 @@ class HolderFinder:
     async def query(self, key: PackedKey) -> KeyAnswer:
         """Look up a key without using the cache. The response is empty if no member knows the key."""
         order = query_order(self._directory.live_owners(key), self._directory.name)
-        answer, outcome = await self._asker.inquire(key, order)
+        answer, outcome = await self._directory_client.query_owners(key, order)
         if outcome is LookupOutcome.UNREACHABLE:
-            return await self._asker.ask_any(key, self._strangers(key)) or answer
+            return await self._directory_client.ask_any(key, self._fallback_members(key)) or answer
         return answer
 
     def know(self, key: PackedKey, answer: KeyAnswer) -> None:
@@ -119,7 +119,7 @@ class HolderFinder:
         """Invalidate a result that turned out wrong."""
         self._cache.drop(key)
 
-    def _strangers(self, key: PackedKey) -> list[str]:
+    def _fallback_members(self, key: PackedKey) -> list[str]:
         """Return random members other than the key's ring owners, to ask whether they have the content.
 
         If all three owners fail at once, the directory has no records for the key until the failures are
@@ -127,7 +127,7 @@ class HolderFinder:
         """
         known = {self._directory.name, *self._directory.owners(key)}
         others = sorted(name for name in self._directory.members if name not in known)
-        return self._rng.sample(others, min(MAX_STRANGERS_ASKED, len(others)))
+        return self._rng.sample(others, min(MAX_FALLBACK_MEMBERS, len(others)))
 
 
 class AnswerCache:
@@ -164,7 +164,7 @@ class DirectoryClient:
         self._pending = pending
         self._asked: dict[int, _Sent] = {}
 
-    async def inquire(
+    async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
     ) -> tuple[KeyAnswer, LookupOutcome]:
         """Query a key's ring owners in `order`, adding the next owner when one is slow or inconclusive.
@@ -200,7 +200,7 @@ class DirectoryClient:
         For a digest the first holder suffices. Otherwise the newest result before the timeout wins.
         """
         silent, found = set(members), list[KeyAnswer]()
-        deadline = trio.current_time() + ANYBODY_TIMEOUT
+        deadline = trio.current_time() + FALLBACK_TIMEOUT
 
         def receive(member: str, answer: KeyAnswer | None) -> None:
             silent.discard(member)
@@ -218,7 +218,7 @@ class DirectoryClient:
 
     async def ask_one(self, key: PackedKey, owner: str) -> KeyAnswer | None:
         """Query one owner about a key. Return its full response, or None on timeout."""
-        answer, verdict = await self.inquire(key, (owner,), LookupPurpose.EXPLAIN)
+        answer, verdict = await self.query_owners(key, (owner,), LookupPurpose.EXPLAIN)
         return None if verdict is LookupOutcome.UNREACHABLE else answer
 
     def answered(self, answer: ReceivedResponse) -> None:
@@ -242,7 +242,7 @@ class DirectoryClient:
         now = trio.current_time()
         if message.owner == self._directory.name:
             message.receive(message.owner, self._directory.lookup_locally(key, now, unix_ms(), purpose))
-        elif len(self._asked) < MAX_OPEN_QUESTIONS:
+        elif len(self._asked) < MAX_PENDING_LOOKUPS:
             id_, body = self._directory.lookup_request(key, purpose)
             self._asked[id_] = message
             sent.callback(self._asked.pop, id_)

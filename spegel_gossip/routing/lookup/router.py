@@ -150,8 +150,8 @@ class Lookup:
             first_id=rng.getrandbits(62),
             can_yield=config.can_yield,
         )
-        self._asker = self._driver.asker
-        self._finder = HolderFinder(self._directory, self._asker, rng=rng)
+        self._directory_client = self._driver.directory_client
+        self._finder = HolderFinder(self._directory, self._directory_client, rng=rng)
         self._tagging = Tagging(self._directory, config.state_dir, wake_driver=self._driver.wake)
         self.facts = FactTable(
             self._directory, config.state_dir, query=self._finder.query, wake_driver=self._driver.wake
@@ -304,7 +304,7 @@ class Lookup:
 
     async def survey(self, key: Key) -> KeyView:
         """Query all ring owners of a key, and merge the responses that arrive within one second."""
-        return await survey(key, self._directory, self._asker, zone_of=self._zone_of)
+        return await survey(key, self._directory, self._directory_client, zone_of=self._zone_of)
 
     async def purge(self, name: TagName) -> PurgeView:
         """Purge a tag on all members, and report how many acknowledge within 2 s."""

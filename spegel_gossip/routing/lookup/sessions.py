@@ -135,7 +135,7 @@ class HolderSession:
     def must_end_midway(self) -> bool:
         return False
 
-    def pardon(self, peer: Peer) -> None:
+    def clear_failure(self, peer: Peer) -> None:
         pass
 
     def on_interrupt(self, interrupt: Callable[[], None]) -> None:
@@ -203,7 +203,7 @@ class SwarmSession(HolderSession):
         self._request.left(source.peer.name, fault)
         super().failed(source, fault)
 
-    def pardon(self, peer: Peer) -> None:
+    def clear_failure(self, peer: Peer) -> None:
         self._request.failed.pop(name_hash(peer.name), None)
 
     async def begin(self, fetch_first_byte: Callable[[], Awaitable[None]]) -> None:

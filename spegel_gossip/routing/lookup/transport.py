@@ -59,7 +59,7 @@ class Transport:
         self._client = client
         self._peers: dict[str, Peer] = {}
         self._heard_at: dict[str, Address] = {}
-        self._deaf_until: dict[str, float] = {}
+        self._tcp_only_until: dict[str, float] = {}
         self.streams: deque[Outgoing] = deque(maxlen=MAX_WAITING)
 
     def moved(self, own: tuple[Address, ...]) -> None:
@@ -72,7 +72,7 @@ class Transport:
         self._peers[peer.name] = peer
 
     def remove(self, name: str) -> None:
-        for table in (self._peers, self._heard_at, self._deaf_until):
+        for table in (self._peers, self._heard_at, self._tcp_only_until):
             table.pop(name, None)
 
     def peer(self, name: str) -> Peer | None:
@@ -88,7 +88,7 @@ class Transport:
     def only_streams_reach(self, name: str, now: float) -> None:
         """Record that a member responded over TCP but not over UDP."""
         if name in self._peers:
-            self._deaf_until[name] = now + DATAGRAMS_LOST_INTERVAL
+            self._tcp_only_until[name] = now + DATAGRAMS_LOST_INTERVAL
 
     def send(self, message: Outgoing, now: float) -> None:
         """Send a datagram, or queue the message in `streams` for HTTP."""
@@ -96,7 +96,7 @@ class Transport:
         if peer is None:
             return
         is_long = len(message.body) > self._datagrams.max_body
-        if message.by_stream or is_long or self._is_deaf(message.to, now):
+        if message.by_stream or is_long or self._is_tcp_only(message.to, now):
             self.streams.append(message)
         else:
             self.reply(message.body, to=self._address(peer), target=message.to)
@@ -125,10 +125,10 @@ class Transport:
         metrics.BATCHES.labels("answered" if is_taken else "refused").inc()
         return answer.body if is_taken else None
 
-    def _is_deaf(self, name: str, now: float) -> bool:
+    def _is_tcp_only(self, name: str, now: float) -> bool:
         # This transport's own TCP-only mark expires, because nothing else would retry UDP. The membership
         # layer reports UDP as blocked until its own pings get through.
-        return self._deaf_until.get(name, 0.0) > now or self._is_udp_blocked(name)
+        return self._tcp_only_until.get(name, 0.0) > now or self._is_udp_blocked(name)
 
     def _address(self, peer: Peer) -> Address:
         heard_at = self._heard_at.get(peer.name)

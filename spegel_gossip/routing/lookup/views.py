@@ -94,7 +94,7 @@ class PurgeView:
 
 
 async def survey(
-    key: Key, directory: Directory, asker: DirectoryClient, *, zone_of: Callable[[str], str]
+    key: Key, directory: Directory, directory_client: DirectoryClient, *, zone_of: Callable[[str], str]
 ) -> KeyView:
     """Query all ring owners of a key concurrently, and merge the responses that arrive within one second."""
     packed = pack_key(key)
@@ -102,7 +102,7 @@ async def survey(
     answers: dict[str, KeyAnswer | None] = {}
 
     async def ask(owner: str) -> None:
-        answers[owner] = await asker.ask_one(packed, owner)
+        answers[owner] = await directory_client.ask_one(packed, owner)
 
     async with trio.open_nursery() as nursery:
         for owner in owners:
@@ -117,7 +117,7 @@ async def survey(
         complete[directory.name] = None
     swarm_states = [answer.swarm for answer in heard if answer.swarm is not None]
     arrivals = _arrivals(swarm_states, directory, complete)
-    partial = _names((one.holder for one in arrivals if one.offset), directory)
+    partial = _names((download.holder for download in arrivals if download.offset), directory)
     return KeyView(
         key=key,
         owners=views,
@@ -132,7 +132,7 @@ async def survey(
         purged_at=max((answer.purged_at_ms for answer in heard), default=0) / 1000,
         arrivals=arrivals,
         name_of=directory.name_of,
-        waiting=max((one.waiting for one in swarm_states), default=0),
+        waiting=max((state.waiting for state in swarm_states), default=0),
         advice=_advice(heard, directory),
     )
 
@@ -197,14 +197,21 @@ def _arrivals(
 ) -> tuple[DownloadProgress, ...]:
     """Merge the owners' lists of downloads in progress."""
     merged: dict[int, DownloadProgress] = {}
-    for arrival in (arrival for one in swarm_states for arrival in one.arrivals):
+    for arrival in (arrival for state in swarm_states for arrival in state.arrivals):
         name = directory.name_of(arrival.holder)
         if name is not None and name not in complete:
             known = merged.get(arrival.holder, arrival)
             # Two owners receive progress reports, but only the one that assigned the parent knows it.
-            best = max(known, arrival, key=lambda one: (one.lease_age_ms is not None, one.offset))
+            best = max(
+                known, arrival, key=lambda download: (download.lease_age_ms is not None, download.offset)
+            )
             merged[arrival.holder] = replace(best, parent=known.parent or arrival.parent)
-    return tuple(sorted(merged.values(), key=lambda one: (one.lease_age_ms is None, -one.offset, one.holder)))
+    return tuple(
+        sorted(
+            merged.values(),
+            key=lambda download: (download.lease_age_ms is None, -download.offset, download.holder),
+        )
+    )
 
 
 def digest_of(packed: PackedKey | None) -> Digest | None:

@@ -6,7 +6,7 @@ from spegel_gossip.transfer.history import (
     MAX_REMEMBERED,
     MAX_ZONES,
     OTHER_ZONES,
-    WrongBytes,
+    SenderBans,
     ZoneCounter,
 )
 
@@ -22,12 +22,12 @@ class Clock:
 
 
 def test_all_who_sent_bytes_of_a_wrong_blob_are_banned_for_that_blob_alone() -> None:
-    blame = WrongBytes(Clock())
+    blame = SenderBans(Clock())
     for holder in ("a", "b"):
-        blame.gave(ONE, holder)
-    blame.gave(OTHER_BLOB, "c")
+        blame.record_sender(ONE, holder)
+    blame.record_sender(OTHER_BLOB, "c")
 
-    assert blame.condemn(ONE) == ("a", "b")
+    assert blame.ban_senders(ONE) == ("a", "b")
 
     assert [blame.is_banned(ONE, name) for name in "abc"] == [True, True, False]
     assert not any(blame.is_banned(OTHER_BLOB, name) for name in "abc")
@@ -35,9 +35,9 @@ def test_all_who_sent_bytes_of_a_wrong_blob_are_banned_for_that_blob_alone() -> 
 
 def test_a_ban_ends() -> None:
     clock = Clock()
-    blame = WrongBytes(clock)
-    blame.gave(ONE, "a")
-    blame.condemn(ONE)
+    blame = SenderBans(clock)
+    blame.record_sender(ONE, "a")
+    blame.ban_senders(ONE)
 
     clock.now += BAN_TIMEOUT - 1
     assert blame.is_banned(ONE, "a")
@@ -46,29 +46,29 @@ def test_a_ban_ends() -> None:
 
 
 def test_a_blob_that_came_from_upstream_is_nobodys_fault() -> None:
-    blame = WrongBytes(Clock())
+    blame = SenderBans(Clock())
 
-    assert blame.condemn(ONE) == ()
+    assert blame.ban_senders(ONE) == ()
 
 
 def test_a_source_is_blamed_once() -> None:
-    blame = WrongBytes(Clock())
-    blame.gave(ONE, "a")
-    blame.condemn(ONE)
-    blame.gave(ONE, "b")
+    blame = SenderBans(Clock())
+    blame.record_sender(ONE, "a")
+    blame.ban_senders(ONE)
+    blame.record_sender(ONE, "b")
 
-    assert blame.condemn(ONE) == ("b",)
+    assert blame.ban_senders(ONE) == ("b",)
     assert blame.is_banned(ONE, "a")
 
 
 def test_the_sources_of_blobs_are_remembered_within_bounds() -> None:
-    blame = WrongBytes(Clock())
+    blame = SenderBans(Clock())
     digests = [Digest.of(str(number).encode()) for number in range(MAX_REMEMBERED + 1)]
     for digest in digests:
-        blame.gave(digest, "a")
+        blame.record_sender(digest, "a")
 
-    assert blame.condemn(digests[0]) == ()
-    assert blame.condemn(digests[1]) == ("a",)
+    assert blame.ban_senders(digests[0]) == ()
+    assert blame.ban_senders(digests[1]) == ("a",)
 
 
 def counted(source: str, zone: str) -> float:

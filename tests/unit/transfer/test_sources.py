@@ -220,7 +220,7 @@ async def test_an_owner_is_asked_for_another_source_than_one_that_is_avoided(
     sources.session.failed(Assignment(A), Fault.USELESS)
     assert await first(sources) == "b"
 
-    sources.session.pardon(A)
+    sources.session.clear_failure(A)
     assert await first(sources) == "a"
 
 

@@ -441,7 +441,7 @@ async def test_a_search_finds_what_any_owner_knows(nodes: Nodes) -> None:
 async def test_with_all_owners_dead_a_moment_ago_who_has_it_is_found_all_the_same(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spegel_gossip.routing.lookup.queries.ANYBODY_TIMEOUT", PATIENCE / 2)
+    monkeypatch.setattr("spegel_gossip.routing.lookup.queries.FALLBACK_TIMEOUT", PATIENCE / 2)
     everybody = [await nodes.make(f"node-{number}") for number in range(6)]
     for at, node in enumerate(everybody):
         node.meets(*everybody[at + 1 :])
