@@ -118,7 +118,7 @@ async def test_an_image_that_was_pulled_has_one_line(
     assert store.lines[0]["bytes"] == 3 * MEGABYTE + 500 + len(MANIFEST)
 
 
-async def test_of_an_index_the_image_that_is_here_counts(
+async def test_only_the_stored_platform_of_an_index_is_counted(
     store: Store, autojump_clock: trio.testing.MockClock
 ) -> None:
     await pull(store)
@@ -140,7 +140,7 @@ async def test_an_image_that_was_here_before_has_no_line(store: Store) -> None:
     assert store.lines == []
 
 
-async def test_the_line_waits_for_the_end_of_an_answer_under_way(
+async def test_the_log_line_waits_for_an_open_stream(
     store: Store, autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     nursery.start_soon(store.reports.run)
@@ -161,7 +161,7 @@ async def test_the_line_waits_for_the_end_of_an_answer_under_way(
     assert store.said() == ["image pulled: 1 layer, 1.0 MB: upstream 0.0, peers 1.0, 0.0 s"]
 
 
-async def test_an_image_pulled_by_its_digest_is_called_by_it(
+async def test_an_image_pulled_by_digest_is_logged_by_digest(
     store: Store, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with trio.open_nursery() as nursery:

@@ -65,7 +65,7 @@ def fetcher_of(
     return PeerBlobFetcher(swarm, client, TransferConfig(stall_timeout=LONG))
 
 
-async def test_it_ends_once_and_goes_on_where_it_ended(
+async def test_a_response_yields_once_and_resumes_at_the_same_offset(
     client: PeerClient, script_holder: ScriptHolder, consume: Consume, blob: Blob
 ) -> None:
     data = blob(SIZE)
@@ -85,7 +85,7 @@ async def test_it_ends_once_and_goes_on_where_it_ended(
     assert first + received == data
 
 
-async def test_it_ends_where_the_client_is_what_is_slow(
+async def test_a_response_yields_when_the_client_is_the_bottleneck(
     client: PeerClient, serve_store: ServeStore, blob: Blob, nursery: trio.Nursery
 ) -> None:
     data = blob(LARGE)
@@ -120,7 +120,7 @@ async def test_it_ends_where_the_client_is_what_is_slow(
         pytest.param(None, True, False, False, id="whose leases may have bytes unseen"),
     ],
 )
-async def test_what_else_comes_goes_on(
+async def test_other_transfers_continue(
     client: PeerClient,
     script_holder: ScriptHolder,
     consume: Consume,

@@ -32,7 +32,7 @@ def whole(
     return RawAnswer(200, headers, data if given is None else data[:given], then)
 
 
-async def test_the_fetcher_is_what_the_port_asks_for(fetcher: PeerBlobFetcher) -> None:
+async def test_the_fetcher_implements_its_interface(fetcher: PeerBlobFetcher) -> None:
     port: BlobFetcher = fetcher
 
     assert port is fetcher
@@ -94,7 +94,7 @@ async def test_a_range_of_a_blob_arrives_exactly(
     assert received == blob(SIZE)[start:expected_stop]
 
 
-async def test_a_range_behind_the_end_is_the_askers_mistake(
+async def test_a_range_past_the_end_is_a_client_error(
     fetcher: PeerBlobFetcher, router: TableRouter, serve_store: ServeStore, blob: Blob
 ) -> None:
     router.name_holders([await serve_store("a", holding(blob(100)))])
@@ -130,7 +130,9 @@ async def test_nobody_has_it(fetcher: PeerBlobFetcher, blob: Blob) -> None:
         await fetcher.open(Digest.of(blob(1)))
 
 
-async def test_nobody_could_be_asked(fetcher: PeerBlobFetcher, router: TableRouter, blob: Blob) -> None:
+async def test_a_fetch_fails_when_owners_are_unreachable(
+    fetcher: PeerBlobFetcher, router: TableRouter, blob: Blob
+) -> None:
     router.is_reachable = False
 
     with pytest.raises(OwnersUnreachableError):
@@ -237,7 +239,7 @@ WRONG_RANGES: Mapping[str, RawAnswer] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG_RANGES)
-async def test_a_second_holder_that_does_not_go_on_exactly_is_passed_over(
+async def test_a_second_holder_that_does_not_resume_exactly_is_skipped(
     wrong: str,
     fetcher: PeerBlobFetcher,
     router: TableRouter,

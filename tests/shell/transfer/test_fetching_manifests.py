@@ -59,7 +59,7 @@ async def test_a_large_manifest_arrives(
     ],
     ids=["other bytes", "short", "empty", "ends", "resets", "stalls", "too large", "miss", "silent"],
 )
-async def test_after_a_holder_that_sends_no_true_manifest_the_next_one_is_asked(
+async def test_an_invalid_manifest_fails_over_to_the_next_holder(
     wrong: RawAnswer | None,
     fetcher: PeerBlobFetcher,
     router: TableRouter,
@@ -102,9 +102,7 @@ async def test_a_manifest_is_fetched_once_however_many_ask(
     assert len(holder.requests) == 1
 
 
-async def test_whoever_waits_for_a_fetch_that_fails_fails_with_it(
-    fetcher: PeerBlobFetcher, router: TableRouter
-) -> None:
+async def test_a_failed_fetch_fails_all_of_its_waiters(fetcher: PeerBlobFetcher, router: TableRouter) -> None:
     failures: list[NoHolderError] = []
 
     async def ask() -> None:
@@ -120,7 +118,7 @@ async def test_whoever_waits_for_a_fetch_that_fails_fails_with_it(
     assert len(router.lookups) == 1
 
 
-async def test_when_the_first_to_ask_goes_away_the_next_in_line_fetches(
+async def test_the_next_waiter_fetches_when_the_first_is_cancelled(
     fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder, holder: Peer
 ) -> None:
     silent = script_holder("silent", lambda head: None)

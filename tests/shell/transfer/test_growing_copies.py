@@ -88,7 +88,7 @@ async def test_an_aborted_copy_ends_short_by_fin(
     await response.aclose(drained=False)
 
 
-async def test_a_child_that_is_not_behind_is_sent_away(
+async def test_a_child_that_is_not_behind_is_refused(
     client: PeerClient, parent: Peer, store: MemoryStore, blob: Blob
 ) -> None:
     data = blob(SIZE)
@@ -101,7 +101,7 @@ async def test_a_child_that_is_not_behind_is_sent_away(
         await response.aclose(drained=True)
 
 
-async def test_nobody_gets_a_growing_copy_unasked(
+async def test_a_partial_copy_is_served_only_on_request(
     client: PeerClient, parent: Peer, store: MemoryStore, blob: Blob
 ) -> None:
     data = blob(SIZE)
@@ -111,7 +111,7 @@ async def test_nobody_gets_a_growing_copy_unasked(
     await response.aclose(drained=True)
 
 
-async def test_a_copy_whose_length_nobody_knows_is_not_read_from(
+async def test_a_copy_of_unknown_length_is_not_served(
     client: PeerClient, parent: Peer, store: MemoryStore, blob: Blob
 ) -> None:
     data = blob(SIZE)

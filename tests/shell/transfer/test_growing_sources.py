@@ -109,7 +109,7 @@ async def test_several_ranges_of_a_blob_are_read_from_a_copy_that_grows_into_the
     assert got == {start: data[start:] for start in starts}
 
 
-async def test_a_copy_that_nobody_sends_its_holder_any_more_is_left_before_its_first_byte(
+async def test_a_copy_that_lost_its_source_is_abandoned_before_the_first_byte(
     client: PeerClient,
     serve_store: Callable[..., Awaitable[Peer]],
     consume: Consume,
@@ -261,7 +261,7 @@ async def test_a_busy_parent_is_asked_again_and_is_not_at_fault(
     assert received == data
 
 
-async def test_a_growing_source_from_which_bytes_only_drip_is_left_at_the_byte_where_it_stood(
+async def test_a_trickling_partial_source_is_replaced_at_the_current_offset(
     client: PeerClient,
     serve_store: Callable[..., Awaitable[Peer]],
     consume: Consume,

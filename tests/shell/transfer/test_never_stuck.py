@@ -69,7 +69,7 @@ async def test_a_holder_that_stalls_in_the_middle_of_a_blob_is_skipped_by_the_ne
     assert len(stalling.requests) == 1
 
 
-async def test_a_source_far_below_what_is_usual_is_left_for_another(
+async def test_a_source_far_below_the_typical_rate_is_replaced(
     fetcher: PeerBlobFetcher,
     router: TableRouter,
     serve_store: ServeStore,
@@ -114,7 +114,7 @@ async def test_a_slow_source_is_better_than_none(
     assert router.transfers[-1] == ("slow", SIZE)
 
 
-async def test_a_source_that_drips_is_given_up_even_where_it_is_the_only_one(
+async def test_a_trickling_source_is_abandoned_even_without_an_alternative(
     fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder, consume: Consume, blob: Blob
 ) -> None:
     dripping = script_holder("dripping", is_paced(1000, blob(SIZE)))
@@ -127,7 +127,7 @@ async def test_a_source_that_drips_is_given_up_even_where_it_is_the_only_one(
     assert router.transfers[0][0] == "dripping"
 
 
-async def test_a_source_that_drips_is_left_for_another_as_soon_as_a_silent_one(
+async def test_a_trickling_source_is_replaced_as_soon_as_a_stalled_one(
     router: TableRouter,
     client: PeerClient,
     serve_store: ServeStore,
@@ -148,7 +148,7 @@ async def test_a_source_that_drips_is_left_for_another_as_soon_as_a_silent_one(
     assert router.transfers[0][0] == "dripping"
 
 
-async def test_a_holder_that_answers_and_sends_no_byte_never_becomes_our_answer(
+async def test_a_holder_that_sends_only_headers_is_never_relayed(
     fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder, blob: Blob
 ) -> None:
     empty = script_holder("empty", lambda head: answer(blob(SIZE), head, given=0))
@@ -180,7 +180,7 @@ async def test_after_two_empty_answers_the_client_is_sent_upstream(
     await (await fetcher.open(digest, start=10)).aclose(delivered=0)
 
 
-async def test_the_sources_of_wrong_bytes_are_not_asked_for_them_again(
+async def test_the_senders_of_a_corrupt_blob_are_not_asked_for_it_again(
     fetcher: PeerBlobFetcher, router: TableRouter, serve_store: ServeStore, consume: Consume, blob: Blob
 ) -> None:
     digest = Digest.of(blob(SIZE))
@@ -201,7 +201,7 @@ async def test_the_sources_of_wrong_bytes_are_not_asked_for_them_again(
         await fetcher.size(digest)
 
 
-async def test_finding_a_source_takes_no_longer_than_it_may(
+async def test_the_search_for_a_source_times_out(
     router: TableRouter, script_holder: ScriptHolder, client: PeerClient, blob: Blob
 ) -> None:
     silent = [script_holder(f"silent-{number}", lambda head: None) for number in range(5)]

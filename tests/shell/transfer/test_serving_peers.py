@@ -121,7 +121,7 @@ async def test_a_range_behind_the_end_is_answered_416_with_the_size(
         (f"/blobs/sha256:{'0' * 64}", "DELETE", 405),
     ],
 )
-async def test_what_cannot_be_served_is_refused_and_the_connection_lives_on(
+async def test_a_refused_request_keeps_the_connection_open(
     path: str, method: str, status: int, client: PeerClient, serve_store: ServeStore, blob: Blob
 ) -> None:
     store = MemoryStore()
@@ -135,7 +135,7 @@ async def test_what_cannot_be_served_is_refused_and_the_connection_lives_on(
     assert body == blob(10)
 
 
-async def test_a_store_that_cannot_answer_is_no_miss(
+async def test_an_unavailable_store_is_not_reported_as_a_miss(
     client: PeerClient, serve_store: ServeStore, blob: Blob
 ) -> None:
     store = MemoryStore()
@@ -170,7 +170,7 @@ class TestWithOneUpload:
             return TransferConfig(max_uploads=1)
         return TransferConfig(upload_rate=100 << 20, min_upload_rate=80 << 20)
 
-    async def test_one_blob_too_many_is_sent_elsewhere_and_manifests_are_not(
+    async def test_the_upload_limit_applies_to_blobs_but_not_manifests(
         self, client: PeerClient, serve_store: ServeStore, blob: Blob
     ) -> None:
         large = blob(24 << 20)  # more than the buffers hold, so that it is still being sent

@@ -74,7 +74,7 @@ def fetcher_of(
     return PeerBlobFetcher(SwarmSessions(TableRouter(), owners, store), client, config, reports=reports)
 
 
-async def test_a_slot_is_given_back_where_a_lease_here_waits_for_its_first_byte(client: PeerClient) -> None:
+async def test_a_slot_is_yielded_when_a_local_lease_awaits_its_first_byte(client: PeerClient) -> None:
     digest = Digest.of(b"waiting")
     fetcher = fetcher_of(in_line(), client, digest, answer_timeout=HOLD_TIMEOUT * 5)
     for _ in range(MAX_EMPTY_ANSWERS):
@@ -87,7 +87,7 @@ async def test_a_slot_is_given_back_where_a_lease_here_waits_for_its_first_byte(
         await fetcher.open(digest)
 
 
-async def test_where_a_lease_waits_a_slot_is_given_back_at_once_and_once(client: PeerClient) -> None:
+async def test_a_waiting_lease_causes_one_immediate_yield(client: PeerClient) -> None:
     digest = Digest.of(b"waiting")
     owners = in_line()
     fetcher = fetcher_of(owners, client, digest, answer_timeout=HOLD_TIMEOUT * 5)
@@ -100,7 +100,7 @@ async def test_where_a_lease_waits_a_slot_is_given_back_at_once_and_once(client:
     assert [need.is_lease_only for need in owners.needs] == [True, False], "then it waits as long as it may"
 
 
-async def test_where_a_lease_waits_a_further_one_is_taken_all_the_same(client: PeerClient) -> None:
+async def test_a_waiting_lease_does_not_prevent_another_lease(client: PeerClient) -> None:
     digest = Digest.of(b"waiting")
     owners = in_line()
     owners.leases = True
@@ -110,7 +110,7 @@ async def test_where_a_lease_waits_a_further_one_is_taken_all_the_same(client: P
     assert [need.is_lease_only for need in owners.needs] == [True]
 
 
-async def test_who_bears_no_answer_without_a_byte_gets_none(client: PeerClient) -> None:
+async def test_a_client_that_does_not_retry_gets_no_empty_response(client: PeerClient) -> None:
     digest = Digest.of(b"waiting")
     owners = in_line()
     memory = MemoryStore()
@@ -164,7 +164,7 @@ async def test_of_three_requests_that_wait_together_two_give_their_slots_back(cl
     assert outcomes == [SlotYieldedError, SlotYieldedError, AllHoldersFailedError]
 
 
-async def test_what_has_begun_stays_begun_where_its_slot_is_wanted_in_the_same_moment() -> None:
+async def test_a_started_response_wins_a_tie_with_a_slot_yield() -> None:
     first_byte = trio.Event()
 
     async def wait() -> None:
@@ -238,7 +238,7 @@ async def test_a_request_is_held_where_no_lease_here_waits(client: PeerClient) -
     assert held.cancelled_caught
 
 
-async def test_without_any_word_from_the_owners_an_answer_ends_empty_twice_and_then_is_no(
+async def test_unresponsive_owners_cause_two_empty_responses_and_then_a_failure(
     client: PeerClient,
 ) -> None:
     digest = Digest.of(b"waiting")
@@ -251,7 +251,7 @@ async def test_without_any_word_from_the_owners_an_answer_ends_empty_twice_and_t
         await fetcher.open(digest)
 
 
-async def test_of_a_growing_source_that_falls_silent_its_owner_is_asked_for_another(
+async def test_the_owner_is_asked_to_replace_a_stalled_partial_source(
     client: PeerClient,
     script_holder: Callable[..., ScriptedHolder],
     serve_store: Callable[..., Awaitable[Peer]],

@@ -8,7 +8,7 @@ def origins(*, upstream: int = 0, complete: int = 0, partial: int = 0) -> dict[O
     return {Origin.UPSTREAM: upstream, Origin.COMPLETE: complete, Origin.PARTIAL: partial}
 
 
-def test_what_no_node_sent_came_from_the_registry() -> None:
+def test_bytes_not_sent_by_peers_are_attributed_to_the_registry() -> None:
     arrivals = Arrivals()
     arrivals.asked(LAYER, 1.0)
     arrivals.opened(LAYER)
@@ -40,7 +40,7 @@ def test_bytes_that_are_counted_after_the_blob_is_here_are_not_the_registrys() -
     assert arrivals.totals == origins(complete=100)
 
 
-def test_what_was_never_asked_for_does_not_count() -> None:
+def test_an_unrequested_blob_is_not_counted() -> None:
     arrivals = Arrivals()
 
     arrivals.added(LAYER, 100, 1.0)
@@ -50,7 +50,7 @@ def test_what_was_never_asked_for_does_not_count() -> None:
     assert not arrivals.has_unreported
 
 
-def test_what_was_sent_twice_saves_the_registry_no_more_than_the_blob() -> None:
+def test_bytes_sent_twice_are_counted_once() -> None:
     arrivals = Arrivals()
     arrivals.asked(LAYER, 1.0)
     arrivals.received(LAYER, 90, Origin.PARTIAL)
@@ -60,7 +60,7 @@ def test_what_was_sent_twice_saves_the_registry_no_more_than_the_blob() -> None:
     assert arrivals.totals == origins(complete=90, partial=10)
 
 
-def test_what_is_answered_from_memory_is_not_the_registrys() -> None:
+def test_content_served_from_memory_is_not_attributed_to_the_registry() -> None:
     arrivals = Arrivals()
     arrivals.asked(LAYER, 1.0)
     arrivals.given(LAYER, 100)
@@ -70,7 +70,7 @@ def test_what_is_answered_from_memory_is_not_the_registrys() -> None:
     assert arrivals.totals == origins(complete=100)
 
 
-def test_an_image_is_told_once_and_only_when_all_of_it_has_come() -> None:
+def test_an_image_is_reported_once_and_only_when_complete() -> None:
     arrivals = Arrivals()
     for digest in (LAYER, CONFIG):
         arrivals.asked(digest, 1.0)
@@ -97,7 +97,7 @@ def test_a_blob_that_was_collected_and_is_pulled_again_counts_again() -> None:
     assert arrivals.totals == origins(upstream=200)
 
 
-def test_what_has_come_so_far_is_known_while_it_comes() -> None:
+def test_progress_is_available_during_a_download() -> None:
     arrivals = Arrivals()
     arrivals.asked(LAYER, 1.0)
     arrivals.asked(CONFIG, 1.0)
@@ -123,7 +123,7 @@ def test_a_layer_that_came_with_another_image_is_no_part_of_the_last_pull() -> N
     assert arrivals.last_pull([Digest.of(b"unasked")], 900.0) is None
 
 
-def test_the_table_is_bounded_and_what_fell_out_is_no_news() -> None:
+def test_the_table_is_bounded_and_evicted_blobs_are_ignored() -> None:
     arrivals = Arrivals()
     digests = [Digest.of(b"%d" % number) for number in range(MAX_ARRIVALS + 10)]
     for digest in digests:

@@ -21,7 +21,7 @@ class Clock:
         return self.now
 
 
-def test_all_who_sent_bytes_of_a_wrong_blob_are_banned_for_that_blob_alone() -> None:
+def test_all_senders_of_a_corrupt_blob_are_banned_for_that_blob_only() -> None:
     blame = SenderBans(Clock())
     for holder in ("a", "b"):
         blame.record_sender(ONE, holder)
@@ -45,7 +45,7 @@ def test_a_ban_ends() -> None:
     assert not blame.is_banned(ONE, "a")
 
 
-def test_a_blob_that_came_from_upstream_is_nobodys_fault() -> None:
+def test_a_corrupt_blob_from_upstream_bans_no_peer() -> None:
     blame = SenderBans(Clock())
 
     assert blame.ban_senders(ONE) == ()
@@ -86,7 +86,7 @@ def test_bytes_are_counted_by_pair_of_zones() -> None:
     assert (counted("there", "here"), counted("", "here")) == (15, 1)
 
 
-def test_members_cannot_make_ever_more_series() -> None:
+def test_the_number_of_zone_series_is_bounded() -> None:
     counter = ZoneCounter("flooded")
     for number in range(MAX_ZONES + 10):
         counter.received(1, zone=f"zone-{number}")

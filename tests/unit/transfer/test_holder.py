@@ -10,7 +10,7 @@ def test_the_header_is_read_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize("value", [None, "", "1", "1 2 3", "-1 2", "1 x", "1\u0663 2", "9" * 30 + " 1"])
-def test_a_header_that_says_nothing_is_none(value: str | None) -> None:
+def test_an_invalid_header_parses_as_none(value: str | None) -> None:
     assert parse_tail_untrusted(value) is None
 
 

@@ -27,7 +27,7 @@ def test_the_usual_rate_is_the_median_once_there_are_enough() -> None:
     assert rates(10, 1e9, 200).usual == pytest.approx(200)
 
 
-def test_a_small_blob_says_nothing_of_rates() -> None:
+def test_a_small_blob_is_not_used_as_a_rate_sample() -> None:
     known = rates(10, 20, 30)
     known.add(moved_bytes=MIN_SAMPLE_BYTES - 1, seconds=1e-9)
     known.add(moved_bytes=MIN_SAMPLE_BYTES, seconds=0)
@@ -46,7 +46,7 @@ def test_a_small_blob_says_nothing_of_rates() -> None:
         (0, Judgement.DRIPPING),
     ],
 )
-def test_a_pace_is_judged_against_what_is_usual_and_what_is_nothing(rate: int, verdict: Judgement) -> None:
+def test_a_rate_is_compared_with_the_typical_and_minimum_rates(rate: int, verdict: Judgement) -> None:
     pace = Pace(replace(CONFIG, stall_timeout=20), rates=usual())
 
     assert [pace.judge(waited=2.5, moved=rate * 5 // 2) for _ in range(3)] == [Judgement.FINE] * 3
@@ -60,14 +60,14 @@ def test_a_source_that_got_better_is_judged_by_what_it_did_since() -> None:
     assert pace.judge(waited=10, moved=800_000) is Judgement.FINE
 
 
-def test_where_nothing_is_usual_only_a_drip_is_too_slow() -> None:
+def test_without_a_typical_rate_only_the_minimum_applies() -> None:
     pace = Pace(CONFIG)
 
     assert pace.judge(waited=10, moved=10_000) is Judgement.FINE
     assert pace.judge(waited=10, moved=9_999) is Judgement.DRIPPING
 
 
-def test_a_source_that_was_the_first_is_judged_by_what_became_known_of_others_since() -> None:
+def test_the_first_source_is_compared_with_rates_measured_later() -> None:
     known = rates()
     pace = Pace(CONFIG, rates=known)
     assert pace.judge(waited=10, moved=20_000) is Judgement.FINE
@@ -76,7 +76,7 @@ def test_a_source_that_was_the_first_is_judged_by_what_became_known_of_others_si
     assert pace.judge(waited=10, moved=20_000) is Judgement.SLOW
 
 
-def test_another_source_is_looked_for_as_soon_as_one_drips_for_as_long_as_one_may_be_silent() -> None:
+def test_a_source_that_trickles_for_the_stall_timeout_is_slow() -> None:
     pace = Pace(CONFIG, rates=usual())
 
     assert pace.judge(waited=1, moved=100_000) is Judgement.FINE
@@ -85,7 +85,7 @@ def test_another_source_is_looked_for_as_soon_as_one_drips_for_as_long_as_one_ma
     assert pace.judge(waited=1.5, moved=0) is Judgement.SLOW
 
 
-def test_what_drips_in_between_drips_no_longer() -> None:
+def test_a_source_can_recover_from_a_brief_trickle() -> None:
     pace = Pace(CONFIG, rates=usual())
 
     verdicts = [pace.judge(waited=1.5, moved=moved) for moved in (0, 100_000, 0, 100_000)]
@@ -103,13 +103,13 @@ def test_the_only_source_is_kept_until_it_has_dripped_for_long() -> None:
     assert verdicts == [Judgement.FINE] * 3 + [Judgement.DRIPPING]
 
 
-def test_without_a_lowest_rate_nothing_drips() -> None:
+def test_without_a_minimum_rate_a_trickle_is_accepted() -> None:
     pace = Pace(TransferConfig(min_rate=0, slow_timeout=10, stall_timeout=2))
 
     assert [pace.judge(waited=3, moved=0) for _ in range(4)] == [Judgement.FINE] * 4
 
 
-def test_a_growing_source_that_drips_where_bytes_came_before_is_asked_about_again() -> None:
+def test_a_partial_source_whose_rate_collapses_is_reconsidered() -> None:
     pace = Pace(CONFIG, drip=Drip(), patience=2.75)
 
     assert [pace.judge(waited=1, moved=25_000_000) for _ in range(2)] == [Judgement.FINE] * 2
@@ -118,7 +118,7 @@ def test_a_growing_source_that_drips_where_bytes_came_before_is_asked_about_agai
     assert verdicts == [Judgement.FINE] * 2 + [Judgement.FALLEN_BEHIND]
 
 
-def test_a_source_that_has_it_all_is_not_judged_by_what_growing_ones_did() -> None:
+def test_a_complete_source_is_not_compared_with_partial_sources() -> None:
     pace = Pace(CONFIG)
 
     assert pace.judge(waited=1, moved=25_000_000) is Judgement.FINE

@@ -5,7 +5,7 @@ from spegel_gossip.transfer.server import Readers
 DIGEST = "sha256:" + "ab" * 32
 
 
-def test_there_is_room_for_so_many_growing_copies_and_any_number_of_whole_ones() -> None:
+def test_the_partial_upload_limit_does_not_apply_to_complete_copies() -> None:
     readers, is_full = Readers(2), []
     with ExitStack() as stack:
         for number in range(5):

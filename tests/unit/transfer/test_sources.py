@@ -106,7 +106,7 @@ async def test_the_limit_counts_over_all_lookups() -> None:
     assert len(router.lookups) == 2
 
 
-async def test_no_owner_to_ask_at_first_is_no_holder_that_failed() -> None:
+async def test_unreachable_owners_on_the_first_lookup_are_not_a_holder_failure() -> None:
     router = TableRouter()
     router.is_reachable = False
     with pytest.raises(OwnersUnreachableError):
@@ -117,7 +117,7 @@ async def test_no_owner_to_ask_at_first_is_no_holder_that_failed() -> None:
         await first(make(router))
 
 
-async def test_no_owner_to_ask_later_leaves_the_holders_that_failed() -> None:
+async def test_unreachable_owners_on_a_later_lookup_report_the_failed_holders() -> None:
     router = TableRouter()
     router.name_holders([A])
 
@@ -132,7 +132,7 @@ async def test_no_owner_to_ask_later_leaves_the_holders_that_failed() -> None:
 
 
 @pytest.mark.parametrize("reason", list(Reason))
-async def test_the_router_hears_of_misses_and_of_silence(reason: Reason) -> None:
+async def test_misses_and_timeouts_are_reported_to_the_router(reason: Reason) -> None:
     router = TableRouter()
     router.name_holders([A])
 
@@ -189,7 +189,7 @@ async def test_an_owner_that_names_a_banned_holder_is_asked_for_another(
         (None, Reason.STALLED, (), ("a",)),
     ],
 )
-async def test_an_owner_hears_why_a_source_was_left(
+async def test_the_owner_learns_why_a_source_was_abandoned(
     depth: int | None,
     reason: Reason,
     failed: tuple[str, ...],
@@ -237,7 +237,7 @@ async def test_a_size_that_containerd_wrote_a_moment_after_the_ingest_is_known_t
     assert owner.needs[-1].total == 10
 
 
-async def test_where_all_that_one_owner_names_are_banned_every_owner_is_asked() -> None:
+async def test_every_owner_is_asked_when_all_listed_holders_are_banned() -> None:
     router = TableRouter()
     router.name_holders([A], [A, B])
     sources = make(router, banned=["a"])
@@ -246,7 +246,7 @@ async def test_where_all_that_one_owner_names_are_banned_every_owner_is_asked() 
     assert [purpose for _, purpose in router.lookups] == [Purpose.FETCH, Purpose.SEARCH, Purpose.SEARCH]
 
 
-async def test_banned_holders_take_nobodys_place() -> None:
+async def test_banned_holders_do_not_count_toward_the_limit() -> None:
     router = TableRouter()
     router.name_holders([A, B, C, D])
 

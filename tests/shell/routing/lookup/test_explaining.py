@@ -47,7 +47,7 @@ async def explained(node: Node, *, store: MemoryStore | None = None, swarm: bool
     return part["decision"]
 
 
-async def test_what_is_held_here_is_served_from_here(nodes: Nodes) -> None:
+async def test_local_content_is_served_locally(nodes: Nodes) -> None:
     [alone] = await cluster(nodes, "a")
     store = MemoryStore()
     store.add_blob(b"a blob that everybody wants")
@@ -55,7 +55,7 @@ async def test_what_is_held_here_is_served_from_here(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("name", ["b", "c", "d"])
-async def test_the_owner_says_what_a_pull_would_be_told(nodes: Nodes, name: str) -> None:
+async def test_the_owner_previews_the_source_of_a_pull(nodes: Nodes, name: str) -> None:
     made = {node.name: node for node in await cluster(nodes, "a", "b", "c", "d")}
     before = await explained(made[name])
     assert (before["source"], before["why"]) == ("upstream", "no node has it; this node gets the fetch lease")
@@ -76,7 +76,7 @@ async def test_the_owner_says_what_a_pull_would_be_told(nodes: Nodes, name: str)
     assert (await explained(made[name], swarm=False))["members"] == ["a"]
 
 
-async def test_a_holder_that_takes_no_connection_is_a_reason_to_open_ports(nodes: Nodes) -> None:
+async def test_an_unreachable_holder_prompts_advice_to_open_ports(nodes: Nodes) -> None:
     a, b = await cluster(nodes, "a", "b")
     await a.lookup.on_content(BlobAdded(BLOB, MIB))
     await until_true(lambda: all(one.lookup.counts().records["complete"] for one in (a, b)))

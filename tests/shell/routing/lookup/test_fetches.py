@@ -86,7 +86,7 @@ async def test_a_node_alone_is_sent_upstream_at_once(nodes: Nodes) -> None:
     assert lease.is_byteless
 
 
-async def test_an_ingest_that_grows_wakes_nobody_before_its_owners_are_to_be_told(nodes: Nodes) -> None:
+async def test_ingest_progress_does_not_wake_the_driver_before_a_report_is_due(nodes: Nodes) -> None:
     [alone] = await cluster(nodes, "a")
     assert await find(alone) is None
     turns = Turns(trio.lowlevel.current_task())
@@ -100,7 +100,7 @@ async def test_an_ingest_that_grows_wakes_nobody_before_its_owners_are_to_be_tol
     assert alone.lookup.fetches.node.downloads.place_of(BLOB) == (200, 0)
 
 
-async def test_who_waits_hears_of_the_first_whole_copy(nodes: Nodes) -> None:
+async def test_a_waiting_node_is_assigned_the_first_complete_copy(nodes: Nodes) -> None:
     first, second, third = await cluster(nodes, "a", "b", "c")
     assert await find(first) is None
     answers: list[Holders | None] = []
@@ -120,7 +120,7 @@ async def test_who_waits_hears_of_the_first_whole_copy(nodes: Nodes) -> None:
     assert third.lookup.fetches.node.downloads.next_report_at() is None
 
 
-async def test_the_owner_of_a_blob_hears_that_a_request_waits_no_more(
+async def test_the_owner_is_notified_when_a_request_stops_waiting(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rules, "SILENCE_TIMEOUT", LONG)
@@ -141,7 +141,7 @@ async def test_the_owner_of_a_blob_hears_that_a_request_waits_no_more(
     await until_true(lambda: waiting() == 0)
 
 
-async def test_who_cannot_reach_the_only_source_over_tcp_fetches_too(nodes: Nodes) -> None:
+async def test_a_node_that_cannot_reach_the_only_source_over_tcp_also_fetches(nodes: Nodes) -> None:
     first, second, _ = await cluster(nodes, "a", "b", "c")
     assert await find(first) is None
     second.lookup.report_unreachable("a")
@@ -156,7 +156,7 @@ async def test_an_owner_that_died_unnoticed_is_passed_over(nodes: Nodes) -> None
     assert await find(asker) is None
 
 
-async def test_a_turn_of_the_loop_that_took_long_here_makes_no_owner_silent(nodes: Nodes) -> None:
+async def test_local_event_loop_lag_does_not_time_out_an_owner(nodes: Nodes) -> None:
     made = await cluster(nodes, "a", "b", "c")
     owner = first_owner(made)
     asker = next(node for node in made if node is not owner)
@@ -187,7 +187,7 @@ async def test_the_second_owner_knows_who_fetches_when_the_first_is_gone(nodes: 
     assert found.holders[0].name == fetching.name
 
 
-async def test_who_gives_way_takes_a_lease_and_else_leaves_no_trace(nodes: Nodes) -> None:
+async def test_a_yielding_request_takes_a_lease_or_leaves_no_state(nodes: Nodes) -> None:
     made = await cluster(nodes, "a", "b", "c", "d")
     owner = first_owner(made)
     first, second = [node for node in made if node is not owner][:2]
@@ -225,7 +225,7 @@ async def test_an_owner_that_was_silent_is_asked_first_again_as_soon_as_it_is_he
     assert granted["granted"] > 2
 
 
-async def test_an_owner_that_pulls_nothing_itself_looks_after_leases_all_the_same(nodes: Nodes) -> None:
+async def test_an_owner_manages_leases_without_pulling_itself(nodes: Nodes) -> None:
     made = await cluster(nodes, "a", "b", "c", "d")
     owner = first_owner(made)
     fetching, asker = [node for node in made if node is not owner][:2]
@@ -237,7 +237,7 @@ async def test_an_owner_that_pulls_nothing_itself_looks_after_leases_all_the_sam
 
 
 @pytest.mark.parametrize("news", [PartialRemoved(BLOB), PartialLeft(BLOB)])
-async def test_a_copy_that_is_given_up_is_nobodys_source(
+async def test_an_abandoned_copy_is_not_assigned_as_a_source(
     nodes: Nodes, news: PartialRemoved | PartialLeft
 ) -> None:
     first, second = await cluster(nodes, "a", "b")

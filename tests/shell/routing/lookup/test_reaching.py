@@ -56,7 +56,7 @@ def reader(*contents: bytes, allows: Callable[..., bool] = lambda *_: True) -> R
     return Reacher(Reach(), read, allows=allows)
 
 
-async def test_an_image_reaches_all_that_is_here_of_it(nursery: trio.Nursery) -> None:
+async def test_an_image_references_all_of_its_local_blobs(nursery: trio.Nursery) -> None:
     image = manifest(LAYER)
     whole, reacher = index(image, b"of another platform"), reader(index(image, b"of another platform"), image)
     nursery.start_soon(reacher.run)

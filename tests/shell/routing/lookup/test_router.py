@@ -108,7 +108,7 @@ async def tag(node: Node, digest: Digest) -> None:
 
 
 @pytest.mark.parametrize("purpose", PURPOSES)
-async def test_alone_nobody_is_known_at_once_and_without_a_packet(nodes: Nodes, purpose: Purpose) -> None:
+async def test_a_single_node_reports_a_miss_without_sending_a_packet(nodes: Nodes, purpose: Purpose) -> None:
     alone = await nodes.make("alone")
     router: Router = alone.lookup
     await add(alone, BLOBS[1])
@@ -120,7 +120,7 @@ async def test_alone_nobody_is_known_at_once_and_without_a_packet(nodes: Nodes, 
 
 
 @pytest.mark.parametrize("purpose", PURPOSES)
-async def test_what_one_node_has_the_others_find(nodes: Nodes, purpose: Purpose) -> None:
+async def test_peers_find_an_advertised_blob(nodes: Nodes, purpose: Purpose) -> None:
     a, b, c = await nodes.three()
     await add(a, BLOB, size=1234)
     for asker in (b, c):
@@ -129,7 +129,7 @@ async def test_what_one_node_has_the_others_find(nodes: Nodes, purpose: Purpose)
         assert found.holders[0].addresses == a.record.addresses
 
 
-async def test_what_was_there_before_the_others_came_is_found(nodes: Nodes) -> None:
+async def test_content_stored_before_peers_joined_is_found(nodes: Nodes) -> None:
     first = await nodes.make("first")
     await add(first, *BLOBS)
     second = await nodes.make("second")
@@ -138,7 +138,7 @@ async def test_what_was_there_before_the_others_came_is_found(nodes: Nodes) -> N
         assert names(await until(finding(second, digest))) == ["first"]
 
 
-async def test_what_is_removed_is_found_no_more(nodes: Nodes) -> None:
+async def test_removed_content_is_no_longer_found(nodes: Nodes) -> None:
     a, b, _ = await nodes.three()
     await add(a, BLOB)
     await until(finding(b, BLOB))
@@ -146,7 +146,7 @@ async def test_what_is_removed_is_found_no_more(nodes: Nodes) -> None:
     await until_nobody(finding(b, BLOB))
 
 
-async def test_a_dead_holder_is_named_no_more_from_that_moment(nodes: Nodes) -> None:
+async def test_a_dead_holder_is_dropped_immediately(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await add(a, BLOB)
     for node in (b, c):
@@ -158,7 +158,7 @@ async def test_a_dead_holder_is_named_no_more_from_that_moment(nodes: Nodes) -> 
             await node.lookup.lookup(BLOB, Purpose.FETCH)
 
 
-async def test_a_holder_that_comes_back_under_a_new_boot_has_nothing_until_it_says_so(nodes: Nodes) -> None:
+async def test_a_restarted_holder_is_not_listed_until_it_advertises_again(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await add(a, BLOB)
     await until(finding(b, BLOB))
@@ -171,7 +171,7 @@ async def test_a_holder_that_comes_back_under_a_new_boot_has_nothing_until_it_sa
     assert found.holders[0].addresses == again.record.addresses
 
 
-async def test_much_at_once_goes_as_a_few_requests(nodes: Nodes) -> None:
+async def test_many_advertisements_are_batched_into_few_requests(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await until_told(a, b, c)
     sent = a.datagrams.sent
@@ -183,7 +183,7 @@ async def test_much_at_once_goes_as_a_few_requests(nodes: Nodes) -> None:
         await until(finding(b, digest))
 
 
-async def test_requests_beyond_those_under_way_wait_without_a_task_each(nodes: Nodes) -> None:
+async def test_queued_requests_do_not_each_start_a_task(nodes: Nodes) -> None:
     a = await nodes.make("a")
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     mute = MemberRecord("mute", 1, (Address("127.0.0.1", listeners[0].socket.getsockname()[1]),))
@@ -223,7 +223,7 @@ async def test_with_udp_blocked_everything_still_works_over_tcp(nodes: Nodes) ->
         assert names(await until(finding(asker, BLOB))) == ["a"]
 
 
-async def test_whom_membership_reaches_over_tcp_only_is_told_and_asked_over_tcp_at_once(nodes: Nodes) -> None:
+async def test_a_tcp_only_member_is_contacted_over_tcp_immediately(nodes: Nodes) -> None:
     everybody = await nodes.three()
     await until_told(*everybody)
     a, b, c = everybody
@@ -236,7 +236,7 @@ async def test_whom_membership_reaches_over_tcp_only_is_told_and_asked_over_tcp_
     assert sent == {node.name: node.datagrams.sent for node in everybody}
 
 
-async def test_with_no_owner_to_be_reached_nobody_is_not_what_is_said(nodes: Nodes) -> None:
+async def test_unreachable_owners_are_not_reported_as_a_miss(nodes: Nodes) -> None:
     everybody = [await nodes.make(f"node-{number}") for number in range(5)]
     for at, node in enumerate(everybody):
         node.meets(*everybody[at + 1 :])
@@ -323,7 +323,7 @@ async def test_holders_of_the_same_zone_come_first(nodes: Nodes) -> None:
     assert [peer.name for peer in found.holders] == ["near", "far"]
 
 
-async def test_a_tag_is_what_upstream_said_last(nodes: Nodes) -> None:
+async def test_a_tag_resolves_to_its_most_recently_confirmed_digest(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await tag(a, BLOBS[1])  # imported: nobody knows when upstream said so
     b.lookup.tag_answered(TAG, None)
@@ -335,7 +335,7 @@ async def test_a_tag_is_what_upstream_said_last(nodes: Nodes) -> None:
 
 
 @pytest.mark.usefixtures("answers_are_kept")
-async def test_who_has_a_tag_is_asked_for_its_manifest_without_another_question(nodes: Nodes) -> None:
+async def test_a_tag_lookup_caches_the_holders_of_its_manifest(nodes: Nodes) -> None:
     everybody = [await nodes.make(f"node-{number}") for number in range(6)]
     for at, node in enumerate(everybody):
         node.meets(*everybody[at + 1 :])
@@ -352,7 +352,7 @@ async def test_who_has_a_tag_is_asked_for_its_manifest_without_another_question(
     assert asker.datagrams.sent == sent
 
 
-async def test_a_pull_that_the_mirror_answered_is_as_old_as_its_answer(nodes: Nodes) -> None:
+async def test_a_pull_resolved_by_the_mirror_inherits_the_observation_time(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     a.lookup.tag_answered(TAG, None)
     await tag(a, BLOB)
@@ -375,7 +375,7 @@ async def test_the_only_holder_of_a_tag_learns_that_it_is_the_newest(nodes: Node
     assert (found.digest, found.holders) == (BLOB, ())
 
 
-async def test_a_filtered_tag_is_known_to_nobody(nodes: Nodes) -> None:
+async def test_a_filtered_tag_is_not_advertised(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     a.hidden_tags[TAG] = None
     await tag(a, BLOB)
@@ -384,7 +384,7 @@ async def test_a_filtered_tag_is_known_to_nobody(nodes: Nodes) -> None:
         await b.lookup.lookup_tag(TAG)
 
 
-async def test_a_removed_tag_is_named_no_more(nodes: Nodes) -> None:
+async def test_a_removed_tag_is_withdrawn(nodes: Nodes) -> None:
     a, b, _ = await nodes.three()
     await tag(a, BLOB)
     await until(finding_tag(b))
@@ -438,7 +438,7 @@ async def test_a_search_finds_what_any_owner_knows(nodes: Nodes) -> None:
         await c.lookup.lookup(Digest.of(b"nobody's"), Purpose.SEARCH)
 
 
-async def test_with_all_owners_dead_a_moment_ago_who_has_it_is_found_all_the_same(
+async def test_a_holder_is_found_just_after_all_owners_died(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("spegel_gossip.routing.lookup.queries.FALLBACK_TIMEOUT", PATIENCE / 2)

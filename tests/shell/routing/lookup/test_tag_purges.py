@@ -44,7 +44,7 @@ async def until_named(node: Node, digest: Digest | None, tag: TagName = TAG) -> 
             await trio.sleep(0.02)
 
 
-async def test_a_purged_tag_is_named_by_nobody_until_somebody_pulls_it_anew(nodes: Nodes) -> None:
+async def test_a_purged_tag_does_not_resolve_until_it_is_pulled_again(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await pulled(a, OLD)
     await until_named(c, OLD)
@@ -75,7 +75,7 @@ async def test_after_a_purge_the_old_image_is_not_answered_when_the_first_pull_o
     assert a.lookup.tag_observed_at(TAG, OLD) is None
 
 
-async def test_a_member_that_does_not_answer_is_counted_as_not_told(nodes: Nodes) -> None:
+async def test_an_unresponsive_member_is_counted_as_unacknowledged(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await pulled(a, OLD)
     await until_named(b, OLD)
@@ -142,11 +142,11 @@ async def test_observations_and_purges_survive_a_restart(nodes: Nodes, tmp_path:
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"{", b'{"observed": [["x"]], "purged": []}', b"\xff" * 100])
-async def test_a_damaged_memory_is_as_none(nodes: Nodes, tmp_path: Path, content: bytes) -> None:
+async def test_a_corrupt_state_file_is_ignored(nodes: Nodes, tmp_path: Path, content: bytes) -> None:
     (tmp_path / "tags.json").write_bytes(content)
     node = await nodes.make("a", state_dir=tmp_path)
     assert node.lookup.tag_observed_at(TAG, OLD) == 0.0
 
 
-def test_without_a_word_new_owners_are_told_over_two_seconds() -> None:
+def test_advertisements_to_new_owners_are_spread_over_two_seconds_by_default() -> None:
     assert LookupConfig().spread_interval == 2.0
