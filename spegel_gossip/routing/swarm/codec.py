@@ -66,8 +66,8 @@ def encode_fetch(message: FetchMessage) -> bytes:
             return pack(FetchKind.RESPONSE, message.id, [message.verdict, list(message.sources), *numbers])
         case Progress():
             items = [
-                [one.key, one.token, one.offset, one.total, int(one.state), one.parent]
-                for one in message.items
+                [item.key, item.token, item.offset, item.total, int(item.state), item.parent]
+                for item in message.items
             ]
             return pack(FetchKind.PROGRESS, message.id, [message.sharing, int(message.is_growing), items])
         case LinkReport():
@@ -140,8 +140,8 @@ def _decode_response(id_: int, fields: Sequence[object]) -> FetchMessage:
 def _decode_progress(id_: int, fields: Sequence[object]) -> FetchMessage:
     sharing, is_growing, items, *_ = array(fields, at_least=3, at_most=_MAX_FIELDS)
     decoded = []
-    for one in array(items, at_most=MAX_PROGRESS_ITEMS):
-        key, token, offset, total, state, *parent = array(one, at_least=5, at_most=_MAX_FIELDS)
+    for item in array(items, at_most=MAX_PROGRESS_ITEMS):
+        key, token, offset, total, state, *parent = array(item, at_least=5, at_most=_MAX_FIELDS)
         decoded.append(
             ProgressItem(
                 packed_key(key),
@@ -162,7 +162,7 @@ def _decode_progress(id_: int, fields: Sequence[object]) -> FetchMessage:
 
 def _decode_link_report(id_: int, fields: Sequence[object]) -> FetchMessage:
     numbers = array(fields, at_least=7, at_most=_MAX_FIELDS)[:7]
-    return LinkReport(id_, *(integer(one, U64) for one in numbers))
+    return LinkReport(id_, *(integer(number, U64) for number in numbers))
 
 
 def _decode_slow_notice(id_: int, fields: Sequence[object]) -> FetchMessage:
@@ -186,4 +186,4 @@ _DECODERS: Final[dict[int, Callable[[int, Sequence[object]], FetchMessage]]] = {
 
 
 def _numbers(value: object, at_most: int) -> tuple[int, ...]:
-    return tuple(integer(one, U64) for one in array(value, at_most=at_most))
+    return tuple(integer(number, U64) for number in array(value, at_most=at_most))

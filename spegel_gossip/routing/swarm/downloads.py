@@ -122,14 +122,14 @@ class RegistryLink:
     Downloads take turns on the link, so each sample spans three writes of the same download.
     """
 
-    def stepped(self, one: Download, now: float) -> None:
+    def stepped(self, download: Download, now: float) -> None:
         """Record that containerd wrote another chunk of a blob that it fetches from the registry."""
         self.count += 1
         self.pause = max(self.pause, now - max(self.latest, default=now))
         self.latest.append(now)
-        one.steps.append((now, self.count))
-        since, count = one.steps[0]
-        if len(one.steps) == one.steps.maxlen:
+        download.steps.append((now, self.count))
+        since, count = download.steps[0]
+        if len(download.steps) == download.steps.maxlen:
             self.fastest = min(self.fastest, 3 * (now - since) / (self.count - count))
 
     @property
@@ -165,81 +165,91 @@ class Downloads:
 
     def asked(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
         """Start tracking a blob's download when this node requests a source for it."""
-        one = self._downloads.get(digest)
-        if one is None or not one.is_open:
-            one = Download(digest, offset, total, now, begun_at=offset)
-        self._downloads[digest] = one
-        one.arrives()
-        one.touched_at, one.parent, one.token = now, "", 0
-        one.offset, one.total = max(offset, one.offset), total or one.total
+        download = self._downloads.get(digest)
+        if download is None or not download.is_open:
+            download = Download(digest, offset, total, now, begun_at=offset)
+        self._downloads[digest] = download
+        download.arrives()
+        download.touched_at, download.parent, download.token = now, "", 0
+        download.offset, download.total = max(offset, download.offset), total or download.total
 
     def leased(self, digest: Digest, token: int, decider: str = "", *, now: float) -> None:
         """Record that the ring owner `decider` granted this node the lease to fetch a blob."""
-        one = self._coming(digest)
-        if one is not None:
+        download = self._uncommitted(digest)
+        if download is not None:
             if not self.leases():
                 self._link = RegistryLink()  # the next registry may be a slower one
-            one.arrives()
-            one.token, one.decider, one.begun_at, one.parent = token, decider, one.offset, ""
-            one.leased_at, one.is_urgent = now, True
-            one.steps.clear()
+            download.arrives()
+            download.token, download.decider, download.begun_at, download.parent = (
+                token,
+                decider,
+                download.offset,
+                "",
+            )
+            download.leased_at, download.is_urgent = now, True
+            download.steps.clear()
 
     def attached(self, digest: Digest, stamp: int, decider: str = "", parent: str = "") -> None:
         """Record that the ring owner `decider` assigned the peer `parent` as a blob's source."""
-        one = self._coming(digest)
-        if one is not None:
-            one.arrives()
-            one.token, one.stamp, one.decider, one.parent = 0, stamp, decider, parent
-            one.is_urgent |= one.offset > 0  # the backup owner must learn the new parent
+        download = self._uncommitted(digest)
+        if download is not None:
+            download.arrives()
+            download.token, download.stamp, download.decider, download.parent = 0, stamp, decider, parent
+            download.is_urgent |= download.offset > 0  # the backup owner must learn the new parent
 
     def left(self, digest: Digest) -> None:
         """Mark a download as idle because containerd's request to the mirror ended early.
 
         A download with a lease is not changed, because containerd continues it from the registry.
         """
-        one = self._downloads.get(digest)
-        if one is not None and one.is_open and not one.token:
-            self._finish(one, ProgressState.IDLE)
+        download = self._downloads.get(digest)
+        if download is not None and download.is_open and not download.token:
+            self._finish(download, ProgressState.IDLE)
 
     def changed(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
         """Record a download's progress."""
-        one = self._coming(digest)
-        if one is None:
+        download = self._uncommitted(digest)
+        if download is None:
             return
-        if offset > one.offset:
-            if one.token and one.is_byteless and not self._growing():
+        if offset > download.offset:
+            if download.token and download.is_byteless and not self._growing():
                 self._link.latest.clear()  # the link was idle, not stalled
             # A released lease becomes valid again only when the link's rate has recovered.
-            if not (one.has_lost and self._link.has_stalled(now)):
-                is_resumed = one.state is not ProgressState.ARRIVING
-                one.is_urgent |= one.offset == 0 or offset >= total > 0 or is_resumed
-                one.arrives()
-            if one.token:
-                self._link.stepped(one, now)
-            one.touched_at = now
+            if not (download.has_lost and self._link.has_stalled(now)):
+                is_resumed = download.state is not ProgressState.ARRIVING
+                download.is_urgent |= download.offset == 0 or offset >= total > 0 or is_resumed
+                download.arrives()
+            if download.token:
+                self._link.stepped(download, now)
+            download.touched_at = now
             self._has_grown, self._grown_at = True, now
-        one.offset, one.total = offset, total or one.total
+        download.offset, download.total = offset, total or download.total
 
     def ended(self, digest: Digest, *, is_done: bool) -> None:
         """Record that an ingest was committed or abandoned."""
-        one = self._downloads.get(digest)
-        if one is None or not one.is_open:
+        download = self._downloads.get(digest)
+        if download is None or not download.is_open:
             return
         if is_done:
-            one.offset = one.total = max(one.offset, one.total)
-        self._finish(one, ProgressState.DONE if is_done else ProgressState.ENDED)
+            download.offset = download.total = max(download.offset, download.total)
+        self._finish(download, ProgressState.DONE if is_done else ProgressState.ENDED)
 
-    def _finish(self, one: Download, state: ProgressState) -> None:
-        one.state, one.parent, one.is_urgent, one.final_reports = state, "", True, FINAL_REPORTS
+    def _finish(self, download: Download, state: ProgressState) -> None:
+        download.state, download.parent, download.is_urgent, download.final_reports = (
+            state,
+            "",
+            True,
+            FINAL_REPORTS,
+        )
 
-    def _coming(self, digest: Digest) -> Download | None:
+    def _uncommitted(self, digest: Digest) -> Download | None:
         """Return a blob's download, or None if it is untracked or already committed.
 
         Abandoned downloads are returned too, because the event that closes an ingest can arrive after the
         next pull has resumed it.
         """
-        one = self._downloads.get(digest)
-        return None if one is None or one.state is ProgressState.DONE else one
+        download = self._downloads.get(digest)
+        return None if download is None or download.state is ProgressState.DONE else download
 
     # -- queries --------------------------------------------------------------------------------
 
@@ -249,38 +259,38 @@ class Downloads:
 
     def place_of(self, digest: Digest) -> tuple[int, int]:
         """Return a download's byte offset and its sequence number among the nodes receiving the blob."""
-        one = self._downloads.get(digest)
-        return (0, 0) if one is None else (one.offset, one.stamp)
+        download = self._downloads.get(digest)
+        return (0, 0) if download is None else (download.offset, download.stamp)
 
     def is_given_up(self, digest: Digest, offset: int) -> bool:
         """Return whether a download was abandoned, so peers should not wait for bytes beyond `offset`."""
-        one = self._downloads.get(digest)
-        if one is None:
+        download = self._downloads.get(digest)
+        if download is None:
             return False
         return (
-            one.has_lost
-            or one.state is ProgressState.ENDED
-            or (one.state is ProgressState.IDLE and not offset)
+            download.has_lost
+            or download.state is ProgressState.ENDED
+            or (download.state is ProgressState.IDLE and not offset)
         )
 
     # -- reports --------------------------------------------------------------------------------
 
     def leases(self) -> list[Download]:
         """Return the downloads with an active lease."""
-        return [one for one in self._downloads.values() if one.is_fetched]
+        return [download for download in self._downloads.values() if download.is_fetched]
 
     def _growing(self) -> list[Download]:
-        return [one for one in self.leases() if not (one.is_byteless or one.is_whole)]
+        return [download for download in self.leases() if not (download.is_byteless or download.is_whole)]
 
     def arriving(self) -> list[Download]:
         """Return the unfinished downloads."""
-        return [one for one in self._downloads.values() if one.is_open]
+        return [download for download in self._downloads.values() if download.is_open]
 
     def next_report_at(self) -> float | None:
         """Return when the next report is due, possibly in the past; None if there is nothing to report."""
-        if not any(one.final_reports for one in self._downloads.values()):
+        if not any(download.final_reports for download in self._downloads.values()):
             return None
-        return 0.0 if any(one.is_urgent for one in self._downloads.values()) else self._round_at
+        return 0.0 if any(download.is_urgent for download in self._downloads.values()) else self._round_at
 
     def report(self, now: float) -> Report | None:
         """Return the progress report that is due, or None.
@@ -288,25 +298,27 @@ class Downloads:
         A periodic report covers all downloads. Between periodic reports, only urgent changes are reported.
         """
         is_round = now >= self._round_at
-        everything = tuple(self._downloads.values())
+        tracked = tuple(self._downloads.values())
         # Blobs that other nodes fetch for us share the registry's link too.
-        sharing = sum(one.is_byteless or one.is_fetched for one in everything)
+        sharing = sum(download.is_byteless or download.is_fetched for download in tracked)
         if is_round:
             self._release_stalled(sharing, now)
-        due = tuple(one for one in everything if one.is_urgent or (is_round and one.final_reports))
+        due = tuple(
+            download for download in tracked if download.is_urgent or (is_round and download.final_reports)
+        )
         if not due:
             return None
         report = Report(sharing, self._has_grown, due)
         if is_round:
             self._round_at, self._has_grown = now + REPORT_INTERVAL, False
-        for one in due:
-            one.is_urgent = False
-            one.final_reports -= one.state is not ProgressState.ARRIVING
-        for one in everything if is_round else due:
+        for download in due:
+            download.is_urgent = False
+            download.final_reports -= download.state is not ProgressState.ARRIVING
+        for download in tracked if is_round else due:
             # An abandoned download is kept, so that its readers learn that no more will come.
-            is_over = one.state is ProgressState.DONE and not one.final_reports
-            if is_over or one.touched_at + IDLE_TIMEOUT <= now:
-                del self._downloads[one.digest]
+            is_over = download.state is ProgressState.DONE and not download.final_reports
+            if is_over or download.touched_at + IDLE_TIMEOUT <= now:
+                del self._downloads[download.digest]
         return report
 
     def _release_stalled(self, sharing: int, now: float) -> None:
@@ -317,10 +329,10 @@ class Downloads:
         """
         growing = self._growing()
         has_stalled = bool(growing) and self._link.has_stalled(now)
-        for one in self.leases():
-            if one.is_byteless or self._link.fastest == math.inf:
-                quiet_since, patience = max(one.leased_at, self._grown_at), FIRST_STEP_TIMEOUT * sharing
+        for download in self.leases():
+            if download.is_byteless or self._link.fastest == math.inf:
+                quiet_since, timeout = max(download.leased_at, self._grown_at), FIRST_STEP_TIMEOUT * sharing
             else:
-                quiet_since, patience = one.touched_at, self._link.patience * len(growing)
-            if not one.is_whole and (has_stalled or now - quiet_since >= patience):
-                self._finish(one, ProgressState.IDLE)
+                quiet_since, timeout = download.touched_at, self._link.patience * len(growing)
+            if not download.is_whole and (has_stalled or now - quiet_since >= timeout):
+                self._finish(download, ProgressState.IDLE)

@@ -76,10 +76,12 @@ class LeaseRequest:
         self._is_ring_new = former is not None
         self._silent_until = silent_until
         self._ids = ids
-        self._young: list[str] = []
-        self._is_last = False
-        self._left = sorted(owners, key=lambda name: silent_until.get(name, 0.0) > now)
-        self._ask_next(must_decide=not self._is_ring_new and self._left[:1] != list(owners[:1]))
+        self._young_owners: list[str] = []
+        self._is_last_attempt = False
+        self._untried_owners = sorted(owners, key=lambda name: silent_until.get(name, 0.0) > now)
+        self._try_next_owner(
+            must_decide=not self._is_ring_new and self._untried_owners[:1] != list(owners[:1])
+        )
 
     @property
     def is_over(self) -> bool:
@@ -93,7 +95,7 @@ class LeaseRequest:
         """
         if self.is_over or now < self.next_timer_at:
             return False
-        if self._unheard >= MAX_UNHEARD:
+        if self._unanswered_sends >= MAX_UNHEARD:
             self._silent_until[self.owner] = now + SILENT_PAUSE
             # A source that stalled may have recovered meanwhile.
             self.need = replace(self.need, stalled=())
@@ -101,11 +103,11 @@ class LeaseRequest:
                 self._former = None
             # After a ring change the next owner may not know all holders yet, so it decides only as a last
             # resort.
-            self._ask_next(must_decide=not (self._is_ring_new or self._young))
+            self._try_next_owner(must_decide=not (self._is_ring_new or self._young_owners))
             if not self.owner:
                 return False
-        self._unheard += 1
-        self.next_timer_at = now + (REPORT_INTERVAL if self._is_heard else RESEND_INTERVAL)
+        self._unanswered_sends += 1
+        self.next_timer_at = now + (REPORT_INTERVAL if self._has_responded else RESEND_INTERVAL)
         return True
 
     def message(self, view: int) -> FetchRequest:
@@ -120,12 +122,12 @@ class LeaseRequest:
         """Handle a response, and return whether it belongs to this request."""
         if self.is_over or (owner, response.id) != (self.owner, self.id):
             return False
-        self._unheard, self._is_heard = 0, True
+        self._unanswered_sends, self._has_responded = 0, True
         if response.verdict == Verdict.WAIT and not self.need.is_lease_only:
             self.is_held = True
-        elif response.verdict == Verdict.YOUNG and not self._is_last:
-            self._young.append(owner)
-            self._ask_next(must_decide=self._turn_to_former())
+        elif response.verdict == Verdict.YOUNG and not self._is_last_attempt:
+            self._young_owners.append(owner)
+            self._try_next_owner(must_decide=self._queue_former_owner())
         else:
             self.answer = response
         return True
@@ -133,28 +135,28 @@ class LeaseRequest:
     def gone(self, owner: str) -> None:
         """Move on to the next ring owner if the one being queried has failed or left the cluster."""
         if owner == self.owner and not self.is_over:
-            self._ask_next(must_decide=not self._young)
+            self._try_next_owner(must_decide=not self._young_owners)
 
-    def _turn_to_former(self) -> bool:
+    def _queue_former_owner(self) -> bool:
         """Put the blob's owner from before the ring change next in line, and return True.
 
         Returns False if there is no such owner, or it was already queried. All requesters agree on the former
         owner, even if they disagree on the new owners.
         """
         former, self._former = self._former, None
-        if former is None or former in self._young:
+        if former is None or former in self._young_owners:
             return False
-        self._left = [former, *(name for name in self._left if name != former)]
+        self._untried_owners = [former, *(name for name in self._untried_owners if name != former)]
         return True
 
-    def _ask_next(self, *, must_decide: bool) -> None:
+    def _try_next_owner(self, *, must_decide: bool) -> None:
         """Direct the request to the next ring owner.
 
         If none is left, the first owner that responded YOUNG (its records may be incomplete) is queried again
         and must decide.
         """
-        if not self._left and self._young and not self._is_last:
-            self._is_last, self._left, must_decide = True, self._young[:1], True
-        self.owner = self._left.pop(0) if self._left else ""
+        if not self._untried_owners and self._young_owners and not self._is_last_attempt:
+            self._is_last_attempt, self._untried_owners, must_decide = True, self._young_owners[:1], True
+        self.owner = self._untried_owners.pop(0) if self._untried_owners else ""
         self.id, self._must_decide = next(self._ids), must_decide
-        self._unheard, self._is_heard, self.next_timer_at = 0, False, -math.inf
+        self._unanswered_sends, self._has_responded, self.next_timer_at = 0, False, -math.inf

@@ -88,7 +88,7 @@ class SwarmNode:
             ids=self._ids,
             send=self._send,
         )
-        self.owner = Owner(self._known, directory.members, first_id, directory.name_of)
+        self.owner = Owner(self._blob_record, directory.members, first_id, directory.name_of)
         self.verdicts: Counter[str] = Counter()
         """Responses received, by verdict. `wait` counts once per request, besides its final verdict."""
 
@@ -136,7 +136,7 @@ class SwarmNode:
             self._decided.append(request)
             return
         if not request.is_lease_only:
-            self._follow(request)
+            self._track_download(request)
         key, need = request.key, self.steering.prepare(request, now)
         exchange = self._exchanges[request] = request.lease_request = LeaseRequest(
             key,
@@ -198,7 +198,7 @@ class SwarmNode:
             case FetchResponse():
                 self._handle_response(sender, message)
             case FetchRequest() if sender in self._directory.members:
-                reply = self._answer(sender, message)
+                reply = self._handle_request(sender, message)
             case Progress() if sender in self._directory.members:
                 self.owner.progress(sender, message, now, unix_ms)
             case LinkReport():
@@ -265,11 +265,11 @@ class SwarmNode:
     def _advance(self, request: SwarmRequest, exchange: LeaseRequest) -> None:
         """Send a lease request if it is due, or act on its result."""
         if exchange.must_send(self._now):
-            ask = exchange.message(view_of(self._directory.owners(exchange.key)))
+            message = exchange.message(view_of(self._directory.owners(exchange.key)))
             if exchange.owner == self._directory.name:
-                self._handle_response(exchange.owner, self._answer(exchange.owner, ask))
+                self._handle_response(exchange.owner, self._handle_request(exchange.owner, message))
             else:
-                self._outbox.append((exchange.owner, ask))
+                self._outbox.append((exchange.owner, message))
         elif exchange.is_over and self._exchanges.pop(request, None) is not None:
             self._decide(request, exchange)
 
@@ -300,24 +300,26 @@ class SwarmNode:
         if response.verdict == Verdict.TEST and not request.awaits_speed_test:
             self._test_own_link(request)
             return None
-        gave_way, request.is_lease_only = request.is_lease_only, False
+        was_lease_only, request.is_lease_only = request.is_lease_only, False
         if response.verdict == Verdict.WAIT:
             return NextAction.YIELD_SLOT if self.slots.may_yield(request.digest, self._now) else None
-        if gave_way:
-            self._follow(request)
+        if was_lease_only:
+            self._track_download(request)
         if response.verdict == Verdict.LEASE:
             self.downloads.leased(request.digest, response.token, owner, now=self._now)
             self.steering.leased(request, self._now)
             return NextAction.FETCH
         if response.verdict not in {Verdict.READ, Verdict.ATTACH}:
             return NextAction.FETCH_UNLEASED
-        named = [one for one in response.sources if one not in request.failed]
-        name = next((name for name in self._names(named) if self._can_reach(name)), None)
+        candidates = [hashed for hashed in response.sources if hashed not in request.failed]
+        name = next((name for name in self._names(candidates) if self._can_reach(name)), None)
         if name is None:  # the owner named only sources that failed
-            request.failed |= dict.fromkeys(named)
-            return None if named and len(request.failed) < MAX_FAILED_SOURCES else NextAction.FETCH_UNLEASED
-        patience = stall_patience(response.depth) if response.verdict == Verdict.ATTACH else None
-        request.source = Source(name, response.size, response.stamp, patience)
+            request.failed |= dict.fromkeys(candidates)
+            return (
+                None if candidates and len(request.failed) < MAX_FAILED_SOURCES else NextAction.FETCH_UNLEASED
+            )
+        stall_timeout = stall_patience(response.depth) if response.verdict == Verdict.ATTACH else None
+        request.source = Source(name, response.size, response.stamp, stall_timeout)
         request.drip.begin()
         self.downloads.attached(request.digest, response.stamp, owner, name)
         return NextAction.READ
@@ -337,10 +339,10 @@ class SwarmNode:
                 exchange.next_timer_at = request.may_ask_at = self._now
 
     def _count(self, response: FetchResponse | None) -> None:
-        names = {int(one): one.name.lower() for one in Verdict}
+        names = {int(verdict): verdict.name.lower() for verdict in Verdict}
         self.verdicts["silent" if response is None else names.get(response.verdict, "unknown")] += 1
 
-    def _follow(self, request: SwarmRequest) -> None:
+    def _track_download(self, request: SwarmRequest) -> None:
         self.downloads.asked(request.digest, offset=request.offset, total=request.total, now=self._now)
 
     # -- reports --------------------------------------------------------------------------------
@@ -351,24 +353,24 @@ class SwarmNode:
         if report is None:
             return
         by_owner: dict[str, list[ProgressItem]] = {}
-        for one in report.downloads:
-            item = one.item
+        for download in report.downloads:
+            item = download.item
             owners = dict.fromkeys(self._directory.live_owners(item.key)[:PROGRESS_OWNERS])
-            if one.decider in self._directory.members:
-                owners[one.decider] = None
+            if download.decider in self._directory.members:
+                owners[download.decider] = None
             for owner in owners:
-                if not self._is_told_by_record(item, owner):
+                if not self._is_implied_by_advertisement(item, owner):
                     by_owner.setdefault(owner, []).append(item)
         for owner, items in by_owner.items():
             for start in range(0, len(items), MAX_PROGRESS_ITEMS):
-                some = tuple(items[start : start + MAX_PROGRESS_ITEMS])
-                progress = Progress(next(self._ids), report.sharing, report.is_growing, some)
+                batch = tuple(items[start : start + MAX_PROGRESS_ITEMS])
+                progress = Progress(next(self._ids), report.sharing, report.is_growing, batch)
                 if owner == self._directory.name:
                     self.owner.progress(owner, progress, self._now, self._unix_ms)
                 else:
                     self._outbox.append((owner, progress))
 
-    def _is_told_by_record(self, item: ProgressItem, owner: str) -> bool:
+    def _is_implied_by_advertisement(self, item: ProgressItem, owner: str) -> bool:
         """Return whether a DONE report can be skipped because the blob was advertised to `owner`.
 
         A lost advertisement is repeated within a second, and only delays giving the source a new reader. The
@@ -379,39 +381,39 @@ class SwarmNode:
 
     # -- as an owner --------------------------------------------------------------------------
 
-    def _answer(self, requester: str, ask: FetchRequest) -> FetchResponse:
-        failed, stalled = self._names(ask.need.failed), self._names(ask.need.stalled)
-        return self.owner.ask(requester, ask, failed, stalled, self._now, self._unix_ms)
+    def _handle_request(self, requester: str, request: FetchRequest) -> FetchResponse:
+        failed, stalled = self._names(request.need.failed), self._names(request.need.stalled)
+        return self.owner.ask(requester, request, failed, stalled, self._now, self._unix_ms)
 
     def _send_deferred(self) -> None:
         """Send the responses that this node, as a ring owner, has queued for waiting requests.
 
         Responses to this node's own requests are handled directly, which can queue further responses.
         """
-        while answers := self.owner.drain_responses():
-            for requester, response in answers:
+        while responses := self.owner.drain_responses():
+            for requester, response in responses:
                 if requester == self._directory.name:
                     self._handle_response(requester, response)
                 else:
                     self._outbox.append((requester, response))
 
-    def _known(self, key: PackedKey, requester: str) -> BlobRecord:
+    def _blob_record(self, key: PackedKey, requester: str) -> BlobRecord:
         directory = self._directory
-        answer = directory.lookup_locally(key, self._now, self._unix_ms)
-        holders = self._names(answer.holders)
+        record = directory.lookup_locally(key, self._now, self._unix_ms)
+        holders = self._names(record.holders)
         if directory.has_advertised(key):
             holders = (directory.name, *holders)
         is_first = directory.live_owners(key)[:1] == (directory.name,)
         return BlobRecord(
             holders=tuple(name for name in holders if name != requester),
-            size=answer.size,
-            is_young=answer.is_young,
+            size=record.size,
+            is_young=record.is_young,
             is_first=is_first,
             is_former=not is_first and directory.former_owner(key, self._now) == directory.name,
         )
 
     def _names(self, hashes: Sequence[int]) -> tuple[str, ...]:
-        names = (self._directory.name_of(one) for one in hashes)
+        names = (self._directory.name_of(hashed) for hashed in hashes)
         return tuple(name for name in names if name is not None)
 
     def _send(self, to: str, message: FetchMessage) -> None:

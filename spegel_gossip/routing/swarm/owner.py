@@ -91,7 +91,7 @@ class Owner:
             first_token: lease tokens count up from here; it must differ between boots
             name_of: resolves a name hash to a live member
         """
-        self._known = known
+        self._lookup_record = known
         self._zones = zones
         self._token = first_token
         self._name_of = name_of
@@ -110,7 +110,7 @@ class Owner:
     def ask(
         self,
         requester: str,
-        ask: FetchRequest,
+        request: FetchRequest,
         failed: Sequence[str],
         stalled: Sequence[str],
         now: float,
@@ -123,42 +123,49 @@ class Owner:
         After a WAIT response, `drain_responses` returns the final response later. `failed` and `stalled` are
         the request's lists of sources, resolved to member names.
         """
-        rollout, need = self._rollout(ask.key), ask.need
-        known = self._record_of(rollout, requester)
+        rollout, need = self._rollout(request.key), request.need
+        record = self._record_of(rollout, requester)
         if requester not in rollout.receivers and len(rollout.receivers) >= MAX_RECEIVERS:
             self.counts["refused"] += 1
-            return FetchResponse(ask.id, Verdict.REFUSED, why="the owner tracks too many nodes")
-        me = self._receiver(rollout, requester, now, unix_ms)
-        me.heard_at = now
-        if me.pending_id == ask.id:
-            return FetchResponse(ask.id, Verdict.WAIT)  # a resend of the pending request
-        me.offset, me.total = need.offset, need.total or me.total or known.size
-        me.can_serve_partial, me.is_done, me.has_lost = need.can_serve_partial, False, False
-        me.parent, me.grew_at, me.pending_id = None, -math.inf, None
+            return FetchResponse(request.id, Verdict.REFUSED, why="the owner tracks too many nodes")
+        receiver = self._receiver(rollout, requester, now, unix_ms)
+        receiver.heard_at = now
+        if receiver.pending_id == request.id:
+            return FetchResponse(request.id, Verdict.WAIT)  # a resend of the pending request
+        receiver.offset, receiver.total = need.offset, need.total or receiver.total or record.size
+        receiver.can_serve_partial, receiver.is_done, receiver.has_lost = need.can_serve_partial, False, False
+        receiver.parent, receiver.grew_at, receiver.pending_id = None, -math.inf, None
         # An interrupted fetch keeps its lease, unless another node is ahead by now.
-        token, me.token = me.token, 0
+        token, receiver.token = receiver.token, 0
         rollout.missing_bytes = max(rollout.missing_bytes, need.missing_bytes)
-        me.failed.update(dict.fromkeys(failed))
-        me.failed.update(dict.fromkeys(one for one in stalled if _had_more(rollout, one, me, known.holders)))
-        me.is_slow, me.role, me.asked_at = need.is_slow, need.role, now
-        me.is_untested = need.is_untested and not token
-        me.slow, me.slower_than_registry = self._names(need.slow), self._names(need.slower_than_registry)
+        receiver.failed.update(dict.fromkeys(failed))
+        receiver.failed.update(
+            dict.fromkeys(
+                name for name in stalled if _had_more_bytes(rollout, name, receiver, record.holders)
+            )
+        )
+        receiver.is_slow, receiver.role, receiver.asked_at = need.is_slow, need.role, now
+        receiver.is_untested = need.is_untested and not token
+        receiver.slow, receiver.slower_than_registry = (
+            self._names(need.slow),
+            self._names(need.slower_than_registry),
+        )
         # A member that joined after a ring change cannot know the former owner, and tries each in turn.
-        may_grant = ask.must_decide or known.is_former or (known.is_first and not known.is_young)
+        may_grant = request.must_decide or record.is_former or (record.is_first and not record.is_young)
         is_crowded = may_batch and len(rollout.receivers) > MAX_UNBATCHED
         if is_crowded and may_grant and not (token or need.is_lease_only):
-            me.pending_id = ask.id
+            receiver.pending_id = request.id
             rollout.turn_at = min(rollout.turn_at, max(now, rollout.next_turn_at))
-            return FetchResponse(ask.id, Verdict.WAIT)
-        placements = Placements(rollout, known, self._zones, now)
+            return FetchResponse(request.id, Verdict.WAIT)
+        placements = Placements(rollout, record, self._zones, now)
         response = self._decide(
-            placements, me, ask.id, token, may_grant=may_grant, is_lease_only=need.is_lease_only
+            placements, receiver, request.id, token, may_grant=may_grant, is_lease_only=need.is_lease_only
         )
-        if token and not me.token:
+        if token and not receiver.token:
             self.counts["lost_ended"] += 1
         if response.verdict == Verdict.WAIT:
-            me.pending_id = None if need.is_lease_only else ask.id
-            self._answer_soon(rollout, now)
+            receiver.pending_id = None if need.is_lease_only else request.id
+            self._schedule_pending(rollout, now)
         return response
 
     def _names(self, hashes: Sequence[int]) -> frozenset[str]:
@@ -167,7 +174,7 @@ class Owner:
     def _decide(
         self,
         placements: Placements,
-        me: ReceivingNode,
+        receiver: ReceivingNode,
         id_: int,
         token: int = 0,
         *,
@@ -175,59 +182,63 @@ class Owner:
         is_lease_only: bool = False,
     ) -> FetchResponse:
         rollout, now = placements.rollout, placements.now
-        sources = placements.fast(me)
+        sources = placements.fast(receiver)
         if sources is None:
-            sources = placements.all(me)
-            if sources.fed and may_grant and rollout.bypasser in {NOBODY, me.name}:
+            sources = placements.all(receiver)
+            if sources.fed and may_grant and rollout.bypasser in {NOBODY, receiver.name}:
                 self.counts["bypassed"] += not rollout.bypasser
-                rollout.bypasser = me.name
-                return self._grant(placements, me, id_, token, why="all peers are slower than the registry")
-        source = sources.best_for(me)
+                rollout.bypasser = receiver.name
+                return self._grant(
+                    placements, receiver, id_, token, why="all peers are slower than the registry"
+                )
+        source = sources.best_for(receiver)
         if source is not None and not is_lease_only:
-            return self._attach(placements, sources, me, id_, source)
+            return self._attach(placements, sources, receiver, id_, source)
         if source is None and not may_grant:
             return FetchResponse(id_, Verdict.YOUNG)
         if now < rollout.paused_until:
             return FetchResponse(id_, Verdict.WAIT, why="the last fetch failed; retrying in a few seconds")
-        if source is not None or _will_have_source(placements, sources, me, had_lease=bool(token)):
+        if source is not None or _will_have_source(placements, sources, receiver, had_lease=bool(token)):
             return FetchResponse(id_, Verdict.WAIT, why="other nodes are downloading it; waiting for one")
-        if me.is_untested:
+        if receiver.is_untested:
             if not rollout.first_tester:
-                rollout.first_tester, rollout.others_test_at = me.name, now + TEST_HEAD_START
-            is_early = now < rollout.others_test_at and me.name != rollout.first_tester
+                rollout.first_tester, rollout.others_test_at = receiver.name, now + TEST_HEAD_START
+            is_early = now < rollout.others_test_at and receiver.name != rollout.first_tester
             return FetchResponse(id_, Verdict.WAIT if is_early else Verdict.TEST)
-        return self._grant(placements, me, id_, token, why="no node has it; this node gets the fetch lease")
+        return self._grant(
+            placements, receiver, id_, token, why="no node has it; this node gets the fetch lease"
+        )
 
     def _grant(
-        self, placements: Placements, me: ReceivingNode, id_: int, token: int, *, why: str
+        self, placements: Placements, receiver: ReceivingNode, id_: int, token: int, *, why: str
     ) -> FetchResponse:
         if not token:
             self._token = token = self._token + 1
             self.counts["granted"] += 1
             self.counts["stood_in"] += not (placements.record.is_first or placements.record.is_former)
-        me.token, me.depth = token, 1
-        me.leased_at, me.leased_with = placements.now, me.offset
+        receiver.token, receiver.depth = token, 1
+        receiver.leased_at, receiver.leased_with = placements.now, receiver.offset
         placements.changed()
         return FetchResponse(id_, Verdict.LEASE, token=token, why=why)
 
     def _attach(
-        self, placements: Placements, sources: Placement, me: ReceivingNode, id_: int, source: Offer
+        self, placements: Placements, sources: Placement, receiver: ReceivingNode, id_: int, source: Offer
     ) -> FetchResponse:
-        rollout, known = placements.rollout, placements.record
-        me.stamp = rollout.last_stamp = rollout.last_stamp + 1  # a child sorts after its parent
-        sources.attach(me, source)
+        rollout, record = placements.rollout, placements.record
+        receiver.stamp = rollout.last_stamp = rollout.last_stamp + 1  # a child sorts after its parent
+        sources.attach(receiver, source)
         placements.changed(by=sources)
         self.counts["attached"] += 1
-        is_whole = source.name in known.holders
+        is_complete = source.name in record.holders
         return FetchResponse(
             id_,
-            Verdict.READ if is_whole else Verdict.ATTACH,
+            Verdict.READ if is_complete else Verdict.ATTACH,
             (name_hash(source.name),),
-            size=max(known.size, me.total),
-            stamp=me.stamp,
-            depth=0 if is_whole else me.depth,
+            size=max(record.size, receiver.total),
+            stamp=receiver.stamp,
+            depth=0 if is_complete else receiver.depth,
             why="a peer has a complete copy"
-            if is_whole
+            if is_complete
             else "streaming from a peer that is still downloading",
         )
 
@@ -240,66 +251,66 @@ class Owner:
                 continue
             rollout = self._rollout(item.key)
             if item.state == ProgressState.ENDED:
-                self._ended(rollout, sender, now, has_failed=True)
+                self._remove_receiver(rollout, sender, now, has_failed=True)
             elif item.state == ProgressState.IDLE:
-                self._idle(rollout, sender, item.token)
+                self._mark_idle(rollout, sender, item.token)
             elif sender in rollout.receivers or len(rollout.receivers) < MAX_RECEIVERS:
-                self._arrives(rollout, self._receiver(rollout, sender, now, unix_ms), item, now)
-            self._answer_soon(rollout, now)
+                self._record_progress(rollout, self._receiver(rollout, sender, now, unix_ms), item, now)
+            self._schedule_pending(rollout, now)
 
-    def _arrives(self, rollout: Rollout, one: ReceivingNode, item: ProgressItem, now: float) -> None:
-        one.heard_at = now
-        if item.offset > one.offset:
-            one.grew_at = now
-        one.offset, one.total = item.offset, item.total or one.total
+    def _record_progress(self, rollout: Rollout, node: ReceivingNode, item: ProgressItem, now: float) -> None:
+        node.heard_at = now
+        if item.offset > node.offset:
+            node.grew_at = now
+        node.offset, node.total = item.offset, item.total or node.total
         if item.state == ProgressState.DONE:
-            self._done(rollout, one)
+            self._mark_done(rollout, node)
         elif item.token:
-            if not one.token:
+            if not node.token:
                 # Another owner granted the lease, and may be gone when this owner has to decide.
-                one.leased_at, one.leased_with, one.parent, one.depth = now, one.offset, None, 1
-            one.token, one.has_lost = item.token, False
-            if one.offset > one.leased_with:
+                node.leased_at, node.leased_with, node.parent, node.depth = now, node.offset, None, 1
+            node.token, node.has_lost = item.token, False
+            if node.offset > node.leased_with:
                 rollout.failures = 0
-        elif item.parent and not (one.token or one.is_done or one.pending_id):
-            one.parent = self._name_of(item.parent) or NOBODY  # another owner may have assigned it
+        elif item.parent and not (node.token or node.is_done or node.pending_id):
+            node.parent = self._name_of(item.parent) or NOBODY  # another owner may have assigned it
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
         """Handle a member's advertisement of a complete copy."""
         rollout = self.rollouts.get(key)
         if rollout is None:
             return
-        if (one := rollout.receivers.get(name)) is not None:
-            one.heard_at = now
-            self._done(rollout, one)
-        self._answer_soon(rollout, now)
+        if (node := rollout.receivers.get(name)) is not None:
+            node.heard_at = now
+            self._mark_done(rollout, node)
+        self._schedule_pending(rollout, now)
 
-    def _done(self, rollout: Rollout, one: ReceivingNode) -> None:
-        one.offset = max(one.offset, one.total)
-        one.token, one.is_done, one.parent, one.depth, one.pending_id = 0, True, None, 1, None
+    def _mark_done(self, rollout: Rollout, node: ReceivingNode) -> None:
+        node.offset = max(node.offset, node.total)
+        node.token, node.is_done, node.parent, node.depth, node.pending_id = 0, True, None, 1, None
         rollout.failures, rollout.paused_until = 0, 0.0
 
-    def _idle(self, rollout: Rollout, name: str, token: int) -> None:
+    def _mark_idle(self, rollout: Rollout, name: str, token: int) -> None:
         """Detach a node whose download went idle from its source, and end its lease if it had one."""
-        one = rollout.receivers.get(name)
-        if one is None or one.token != token:
+        node = rollout.receivers.get(name)
+        if node is None or node.token != token:
             return  # the node has sent a newer request
         if token:
             self.counts["lost_stalled"] += 1
-            one.token, one.has_lost = 0, True
-        one.parent, one.pending_id = None, None
-        one.grew_at = -math.inf
+            node.token, node.has_lost = 0, True
+        node.parent, node.pending_id = None, None
+        node.grew_at = -math.inf
 
-    def _ended(self, rollout: Rollout, name: str, now: float, *, has_failed: bool) -> None:
+    def _remove_receiver(self, rollout: Rollout, name: str, now: float, *, has_failed: bool) -> None:
         """Forget a node whose pull has ended, and detach its readers."""
-        one = rollout.receivers.pop(name, None)
-        if one is not None and one.token:
+        node = rollout.receivers.pop(name, None)
+        if node is not None and node.token:
             self.counts["lost_ended"] += 1
-            if has_failed and one.offset <= one.leased_with:
+            if has_failed and node.offset <= node.leased_with:
                 pause = backoff(rollout.failures, first=FAILED_PAUSE, longest=4 * FAILED_PAUSE)
                 rollout.failures, rollout.paused_until = rollout.failures + 1, now + pause
         for child in rollout.receivers.values():
-            if child.parent == name and (one is not None or not has_failed):
+            if child.parent == name and (node is not None or not has_failed):
                 child.parent = NOBODY
 
     # -- time ---------------------------------------------------------------------------------
@@ -307,8 +318,8 @@ class Owner:
     def member_gone(self, name: str, now: float) -> None:
         """Handle a member's failure or departure."""
         for rollout in self.rollouts.values():
-            self._ended(rollout, name, now, has_failed=False)
-            self._answer_soon(rollout, now)
+            self._remove_receiver(rollout, name, now, has_failed=False)
+            self._schedule_pending(rollout, now)
 
     def next_timer_at(self) -> float | None:
         """Return when `handle_timer` is due."""
@@ -320,16 +331,16 @@ class Owner:
         """Reconsider pending requests, and forget nodes that have stopped reporting progress."""
         for rollout in self.rollouts.values():
             if rollout.turn_at <= now:
-                self._answer_waiting(rollout, now)
+                self._decide_pending(rollout, now)
         if now < self._check_at:
             return
         self._check_at = now + REPORT_INTERVAL / 2
         for rollout in list(self.rollouts.values()):
-            for one in list(rollout.receivers.values()):
-                if one.heard_at + SILENCE_TIMEOUT <= now:
-                    self.counts["lost_silent"] += bool(one.token)
-                    del rollout.receivers[one.name]
-            self._answer_waiting(rollout, now)
+            for node in list(rollout.receivers.values()):
+                if node.heard_at + SILENCE_TIMEOUT <= now:
+                    self.counts["lost_silent"] += bool(node.token)
+                    del rollout.receivers[node.name]
+            self._decide_pending(rollout, now)
             if not rollout.receivers:
                 del self.rollouts[rollout.key]
 
@@ -342,40 +353,40 @@ class Owner:
         """Return the leases that are held now."""
         return [
             LeaseView(
-                rollout.key, one.name, one.offset, one.total, now - one.leased_at, len(rollout.receivers)
+                rollout.key, node.name, node.offset, node.total, now - node.leased_at, len(rollout.receivers)
             )
             for rollout in self.rollouts.values()
-            for one in rollout.receivers.values()
-            if one.token
+            for node in rollout.receivers.values()
+            if node.token
         ]
 
     def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
         """Return which nodes are downloading a blob, and the response that `requester` would get."""
         rollout = self.rollouts.get(key) or Rollout(key)
-        receivers = [one for one in rollout.receivers.values() if not one.is_done]
-        receivers.sort(key=lambda one: (not one.token, -one.offset, one.name))
-        arrivals = tuple(
+        receivers = [node for node in rollout.receivers.values() if not node.is_done]
+        receivers.sort(key=lambda node: (not node.token, -node.offset, node.name))
+        downloads = tuple(
             DownloadProgress(
-                name_hash(one.name),
-                one.offset,
-                one.total,
-                max(0, round((now - one.leased_at) * 1000)) if one.token else None,
-                name_hash(one.parent) if one.parent else 0,
+                name_hash(node.name),
+                node.offset,
+                node.total,
+                max(0, round((now - node.leased_at) * 1000)) if node.token else None,
+                name_hash(node.parent) if node.parent else 0,
             )
-            for one in receivers[:MAX_DOWNLOADS_LISTED]
+            for node in receivers[:MAX_DOWNLOADS_LISTED]
         )
         response = self._preview(requester, rollout, now, unix_ms)
         advice = Advice(response.sources, response.verdict == Verdict.WAIT, response.why)
-        return SwarmState(arrivals, len(receivers), len(rollout.waiting), advice)
+        return SwarmState(downloads, len(receivers), len(rollout.waiting), advice)
 
     def _preview(self, requester: str, rollout: Rollout, now: float, unix_ms: int) -> FetchResponse:
         """Return the response that `requester` would get, computed on a copy of the state."""
-        receivers = {name: replace(one) for name, one in rollout.receivers.items()}
-        trial = Owner(self._known, self._zones, 0, self._name_of)
-        trial.rollouts[rollout.key] = replace(rollout, receivers=receivers, served=rollout.served.copy())
+        receivers = {name: replace(node) for name, node in rollout.receivers.items()}
+        scratch = Owner(self._lookup_record, self._zones, 0, self._name_of)
+        scratch.rollouts[rollout.key] = replace(rollout, receivers=receivers, served=rollout.served.copy())
         offset = receivers[requester].offset if requester in receivers else 0
-        need = FetchNeed(offset, max((one.total for one in receivers.values()), default=0))
-        return trial.ask(
+        need = FetchNeed(offset, max((node.total for node in receivers.values()), default=0))
+        return scratch.ask(
             requester,
             FetchRequest(0, rollout.key, 0, need, must_decide=True),
             (),
@@ -389,14 +400,14 @@ class Owner:
         """Return the number of pending requests."""
         return sum(len(rollout.waiting) for rollout in self.rollouts.values())
 
-    def _answer_soon(self, rollout: Rollout, now: float) -> None:
+    def _schedule_pending(self, rollout: Rollout, now: float) -> None:
         """Reconsider the pending requests now, or as soon as the rate limit allows."""
         if rollout.next_turn_at <= now:
-            self._answer_waiting(rollout, now)
+            self._decide_pending(rollout, now)
         else:
             rollout.turn_at = min(rollout.turn_at, rollout.next_turn_at)
 
-    def _answer_waiting(self, rollout: Rollout, now: float) -> None:
+    def _decide_pending(self, rollout: Rollout, now: float) -> None:
         rollout.turn_at = math.inf
         waiting = rollout.waiting
         if waiting or len(rollout.receivers) > MAX_UNBATCHED:
@@ -404,53 +415,55 @@ class Owner:
         if not waiting:
             return
         placements = Placements(rollout, self._record_of(rollout), self._zones, now)
-        for one in waiting:
-            response = self._decide(placements, one, one.pending_id or 0)
+        for node in waiting:
+            response = self._decide(placements, node, node.pending_id or 0)
             if response.verdict != Verdict.WAIT:
-                one.pending_id = None
-                self._outbox.append((one.name, response))
+                node.pending_id = None
+                self._outbox.append((node.name, response))
         if (resume_at := max(rollout.paused_until, rollout.others_test_at)) > now and rollout.waiting:
             rollout.turn_at = resume_at
 
     def _record_of(self, rollout: Rollout, requester: str = NOBODY) -> BlobRecord:
         """Return a blob's directory record, leaving out holders that are downloading the blob again."""
-        known = self._known(rollout.key, requester)
+        record = self._lookup_record(rollout.key, requester)
         receivers = rollout.receivers
-        holders = (name for name in known.holders if name not in receivers or receivers[name].is_done)
-        return replace(known, holders=tuple(holders))
+        holders = (name for name in record.holders if name not in receivers or receivers[name].is_done)
+        return replace(record, holders=tuple(holders))
 
     def _rollout(self, key: PackedKey) -> Rollout:
         rollout = self.rollouts[key] = self.rollouts.get(key) or Rollout(key)
         return rollout
 
     def _receiver(self, rollout: Rollout, name: str, now: float, unix_ms: int) -> ReceivingNode:
-        one = rollout.receivers.get(name)
-        if one is None:
+        node = rollout.receivers.get(name)
+        if node is None:
             # Wall-clock stamps are comparable between owners. They increase even if the clock does not.
             rollout.last_stamp = max(rollout.last_stamp + 1, unix_ms)
             rank = name_hash(name) ^ token_of(rollout.key)
-            one = rollout.receivers[name] = ReceivingNode(name, rollout.last_stamp, rank, now)
-        return one
+            node = rollout.receivers[name] = ReceivingNode(name, rollout.last_stamp, rank, now)
+        return node
 
 
 def _will_have_source(
-    placements: Placements, sources: Placement, me: ReceivingNode, *, had_lease: bool
+    placements: Placements, sources: Placement, receiver: ReceivingNode, *, had_lease: bool
 ) -> bool:
     """Return whether another node has or is receiving the blob, so that the requester should wait for it.
 
     If the requester had the fetch lease, only nodes that have more bytes count.
     """
     rollout = placements.rollout
-    return any(name != me.name and name not in me.failed for name in placements.record.holders) or any(
-        one is not me
-        and one.name not in me.failed
-        and (not had_lease or one.offset > me.offset)
-        and (one.name in sources.fed or rollout.is_fed_unheard(one, placements.now))
-        for one in rollout.receivers.values()
+    return any(
+        name != receiver.name and name not in receiver.failed for name in placements.record.holders
+    ) or any(
+        node is not receiver
+        and node.name not in receiver.failed
+        and (not had_lease or node.offset > receiver.offset)
+        and (node.name in sources.fed or rollout.is_fed_unheard(node, placements.now))
+        for node in rollout.receivers.values()
     )
 
 
-def _had_more(rollout: Rollout, name: str, me: ReceivingNode, holders: Collection[str]) -> bool:
+def _had_more_bytes(rollout: Rollout, name: str, receiver: ReceivingNode, holders: Collection[str]) -> bool:
     """Return whether a stalled source had more bytes to send."""
-    one = rollout.receivers.get(name)
-    return one is None or name in holders or one.is_done or one.offset > me.offset + STEP_BYTES
+    node = rollout.receivers.get(name)
+    return node is None or name in holders or node.is_done or node.offset > receiver.offset + STEP_BYTES

@@ -63,54 +63,58 @@ class Placement:
         self._holders = {name: None for name in record.holders if name not in avoided}
         self.fed = rollout.fed(record.holders, now, without=avoided)
         receivers = rollout.receivers.values()
-        self._parents = {one.parent for one in receivers if one.name not in displaced}
-        self._loads = Counter(self._place_of(one) for one in receivers if one.name not in displaced)
+        self._parents = {node.parent for node in receivers if node.name not in displaced}
+        self._loads = Counter(self._place_of(node) for node in receivers if node.name not in displaced)
         # A displaced reader may keep reading, so at most one per source is left out of the load.
-        staying = Counter(self._place_of(one) for one in receivers if one.name in displaced)
+        staying = Counter(self._place_of(node) for node in receivers if node.name in displaced)
         self._loads.update({place: count - 1 for place, count in staying.items()})
-        size = max((one.total for one in receivers), default=0) or record.size
+        size = max((node.total for node in receivers), default=0) or record.size
         # A chain uses every uplink once. It is fastest while its hops add less delay than the transfer takes.
         self._is_chain = (len(zones) - 1) * HOP_BYTES < max(rollout.missing_bytes, size)
-        self._is_striped = not self._is_chain and any(one.role is not Role.ANY for one in receivers)
+        self._is_striped = not self._is_chain and any(node.role is not Role.ANY for node in receivers)
         self._offers: dict[str, list[Offer]] = {}
         for name in self.fed:
             self._offer(name)
 
-    def best_for(self, me: ReceivingNode) -> Offer | None:
+    def best_for(self, reader: ReceivingNode) -> Offer | None:
         """Return the best source for a node, or None if the node has to wait or there is no source."""
-        is_early = not me.offset and len(self._holders) < 2 and self._now < me.asked_at + LEAF_DELAY
-        if is_early and self._is_striped and me.role is Role.LEAF:
+        is_early = not reader.offset and len(self._holders) < 2 and self._now < reader.asked_at + LEAF_DELAY
+        if is_early and self._is_striped and reader.role is Role.LEAF:
             return None
-        if self.feeds_zone_of(me):
-            zone = self._zones.get(me.name, "")
-            return self._first(self._offers.get(zone, ()), me) or self._shared(me, zone)
-        if is_early and me.total > HOP_BYTES and len(self._rollout.receivers) > 1:
+        if self.feeds_zone_of(reader):
+            zone = self._zones.get(reader.name, "")
+            return self._first_usable(self._offers.get(zone, ()), reader) or self._least_loaded_holder(
+                reader, zone
+            )
+        if is_early and reader.total > HOP_BYTES and len(self._rollout.receivers) > 1:
             return None
-        far = (self._first(offers, me) for offers in self._offers.values())
-        return min(filter(None, far), key=self._cost_of_crossing, default=None) or self._shared(me, None)
+        far = (self._first_usable(offers, reader) for offers in self._offers.values())
+        return min(filter(None, far), key=self._cost_of_crossing, default=None) or self._least_loaded_holder(
+            reader, None
+        )
 
-    def has_room_for(self, me: ReceivingNode) -> bool:
+    def has_room_for(self, reader: ReceivingNode) -> bool:
         """Return whether some source can serve a node, now or once that source has enough bytes."""
-        zone = self._zones.get(me.name) if self.feeds_zone_of(me) else None
-        names = chain(self._holders, (one.name for offers in self._offers.values() for one in offers))
+        zone = self._zones.get(reader.name) if self.feeds_zone_of(reader) else None
+        names = chain(self._holders, (offer.name for offers in self._offers.values() for offer in offers))
         return any(
-            name != me.name and name not in me.failed and zone in {None, self._zones.get(name)}
+            name != reader.name and name not in reader.failed and zone in {None, self._zones.get(name)}
             for name in names
         )
 
-    def feeds_zone_of(self, me: ReceivingNode) -> bool:
+    def feeds_zone_of(self, reader: ReceivingNode) -> bool:
         """Return whether a usable source in a node's own zone has the blob or is receiving it."""
-        zone = self._zones.get(me.name)
-        return any(self._zones.get(name) == zone for name in self.usable_by(me))
+        zone = self._zones.get(reader.name)
+        return any(self._zones.get(name) == zone for name in self.usable_by(reader))
 
-    def usable_by(self, me: ReceivingNode) -> Iterator[str]:
+    def usable_by(self, reader: ReceivingNode) -> Iterator[str]:
         """Yield the nodes that are, or will become, possible sources for a node."""
-        return (name for name in self.fed if name != me.name and name not in me.failed)
+        return (name for name in self.fed if name != reader.name and name not in reader.failed)
 
-    def attach(self, me: ReceivingNode, source: Offer) -> None:
+    def attach(self, reader: ReceivingNode, source: Offer) -> None:
         """Make a node the reader of a source, and a source for later requesters."""
-        me.parent, me.depth = source.name, source.depth + 1
-        place = self._place_of(me)
+        reader.parent, reader.depth = source.name, source.depth + 1
+        place = self._place_of(reader)
         self._loads[place] += 1
         self._rollout.served[source.name] += place[1]
         self._parents.add(source.name)
@@ -119,9 +123,9 @@ class Placement:
         if offers[index : index + 1] == [source]:
             del offers[index]
             self._offer(source.name)
-        if me.name not in self._avoided and me.name not in self.fed:
-            self.fed.add(me.name)
-            self._offer(me.name)
+        if reader.name not in self._avoided and reader.name not in self.fed:
+            self.fed.add(reader.name)
+            self._offer(reader.name)
 
     def _place_of(self, reader: ReceivingNode) -> tuple[str | None, bool]:
         """Return a reader's source, and whether both are in the same zone.
@@ -135,50 +139,58 @@ class Placement:
         return self._loads[offer.name, False], offer
 
     def _offer(self, name: str) -> None:
-        one = self._rollout.receivers.get(name)
+        node = self._rollout.receivers.get(name)
         is_holder = name in self._holders
-        if not (one is None or one.is_done or one.can_serve_partial):
+        if not (node is None or node.is_done or node.can_serve_partial):
             return
-        share, served = self._share_of(one), self._rollout.served[name]
+        share, served = self._reader_limit(node), self._rollout.served[name]
         if self._loads[name, True] < max(share, 1):
             rounds = served // share if self._is_chain else int(not share)
-            depth, rank = (0, 0) if one is None else (0 if is_holder else one.depth, one.rank)
+            depth, rank = (0, 0) if node is None else (0 if is_holder else node.depth, node.rank)
             offers = self._offers.setdefault(self._zones.get(name, ""), [])
             insort(offers, Offer(rounds, depth, served, rank, name))
 
-    def _share_of(self, one: ReceivingNode | None) -> int:
+    def _reader_limit(self, node: ReceivingNode | None) -> int:
         """Return how many readers a source should serve. A leaf takes one if no other source has room."""
         if not self._is_striped:
             return 1 if self._is_chain else 2
-        if one is None or one.token:
+        if node is None or node.token:
             return 1  # a root feeds both trees
-        return 0 if one.role is Role.LEAF else 2
+        return 0 if node.role is Role.LEAF else 2
 
-    def _shared(self, me: ReceivingNode, zone: str | None) -> Offer | None:
+    def _least_loaded_holder(self, reader: ReceivingNode, zone: str | None) -> Offer | None:
         """Return the least loaded node with a complete copy, for use when every source is at its limit."""
-        near = self._offers.get(self._zones.get(me.name, ""), ())
-        if me.is_slow and me.offset and any(one.name not in {me.name, *me.failed} for one in near):
+        near = self._offers.get(self._zones.get(reader.name, ""), ())
+        if (
+            reader.is_slow
+            and reader.offset
+            and any(offer.name not in {reader.name, *reader.failed} for offer in near)
+        ):
             return None  # wait until the nodes that replaced this slow node have caught up
         usable = (
             Offer(self._loads[name, True] + self._loads[name, False], 0, self._rollout.served[name], 0, name)
             for name in self._holders
-            if name != me.name and name not in me.failed and zone in {None, self._zones.get(name, "")}
+            if name != reader.name and name not in reader.failed and zone in {None, self._zones.get(name, "")}
         )
         return min(usable, default=None)
 
-    def _first(self, offers: Iterable[Offer], me: ReceivingNode) -> Offer | None:
-        usable = (one for one in offers if one.name not in me.failed and self._is_ahead(one.name, me))
+    def _first_usable(self, offers: Iterable[Offer], reader: ReceivingNode) -> Offer | None:
+        usable = (
+            offer
+            for offer in offers
+            if offer.name not in reader.failed and self._is_ahead(offer.name, reader)
+        )
         return next(usable, None)
 
-    def _is_ahead(self, name: str, me: ReceivingNode) -> bool:
-        one = self._rollout.receivers.get(name)
-        if name == me.name or one is None or one.is_done or name in self._holders:
-            return name != me.name
-        if not me.total or one.offset < me.offset:
+    def _is_ahead(self, name: str, reader: ReceivingNode) -> bool:
+        node = self._rollout.receivers.get(name)
+        if name == reader.name or node is None or node.is_done or name in self._holders:
+            return name != reader.name
+        if not reader.total or node.offset < reader.offset:
             return False  # reading a partial copy requires its final size
         # A node without bytes and without readers can read from any node without forming a cycle.
-        is_fresh = not me.offset and me.name not in self._parents
-        return one.offset > me.offset or is_fresh or one.stamp < me.stamp
+        is_fresh = not reader.offset and reader.name not in self._parents
+        return node.offset > reader.offset or is_fresh or node.stamp < reader.stamp
 
 
 class Placements:
@@ -192,38 +204,40 @@ class Placements:
         self.record = record
         self.now = now
         self._zones = zones
-        slow = frozenset(one.name for one in rollout.receivers.values() if one.is_slow)
+        slow = frozenset(node.name for node in rollout.receivers.values() if node.is_slow)
         self._slow = slow if 2 * len(slow) <= len(rollout.receivers) + 1 else frozenset()
         """The slow nodes to avoid as sources. Empty if most are slow, as the rest could not serve them."""
         self._cache: dict[tuple[frozenset[str], frozenset[str]], Placement] = {}
 
-    def fast(self, me: ReceivingNode) -> Placement | None:
+    def fast(self, reader: ReceivingNode) -> Placement | None:
         """Return the sources for a node, leaving out slow sources where possible.
 
         Returns None if the only usable sources are slower than the registry.
         """
-        useful = partial(self._without, me.slower_than_registry, me)
-        if me.slower_than_registry and not any(useful().usable_by(me)):
+        useful = partial(self._without, reader.slower_than_registry, reader)
+        if reader.slower_than_registry and not any(useful().usable_by(reader)):
             return None
-        for avoided in filter(None, (self._slow | me.slow, me.slow, me.slower_than_registry)):
-            placement = self._without(avoided, me)
+        for avoided in filter(None, (self._slow | reader.slow, reader.slow, reader.slower_than_registry)):
+            placement = self._without(avoided, reader)
             # A slow node gains nothing from a faster source in another zone.
-            crosses = me.is_slow and useful().feeds_zone_of(me) and not placement.feeds_zone_of(me)
-            if placement.has_room_for(me) and not crosses:
+            crosses = (
+                reader.is_slow and useful().feeds_zone_of(reader) and not placement.feeds_zone_of(reader)
+            )
+            if placement.has_room_for(reader) and not crosses:
                 return placement
-        return self.all(me)
+        return self.all(reader)
 
-    def all(self, me: ReceivingNode) -> Placement:
+    def all(self, reader: ReceivingNode) -> Placement:
         """Return all sources for a node, including the slow ones."""
-        return self._without(frozenset(), me)
+        return self._without(frozenset(), reader)
 
     def changed(self, *, by: Placement | None = None) -> None:
         """Drop the cached snapshots after an assignment, except `by`, which already includes it."""
-        self._cache = {key: one for key, one in self._cache.items() if one is by}
+        self._cache = {key: placement for key, placement in self._cache.items() if placement is by}
 
-    def _without(self, avoided: frozenset[str], me: ReceivingNode) -> Placement:
+    def _without(self, avoided: frozenset[str], reader: ReceivingNode) -> Placement:
         # A node may replace a source that failed it in the tree, and a fast node may replace a slow node.
-        displaced = frozenset(me.failed).union(() if me.is_slow else avoided)
+        displaced = frozenset(reader.failed).union(() if reader.is_slow else avoided)
         if (avoided, displaced) not in self._cache:
             self._cache[avoided, displaced] = Placement(
                 self.rollout, self.record, self._zones, self.now, avoided=avoided, displaced=displaced

@@ -155,15 +155,15 @@ class Drip:
     """
 
     def __init__(self) -> None:
-        self._best = 0.0
+        self._best_rate = 0.0
         self._waited = 0.0
-        self._moved = 0
-        self._missing = 0.0
+        self._received = 0
+        self._lag = 0.0
         """Seconds by which the source has fallen behind."""
 
     def begin(self) -> None:
         """Reset the measurement for a new source, keeping the best rate seen so far."""
-        self._missing, self._waited, self._moved = 0.0, 0.0, 0
+        self._lag, self._waited, self._received = 0.0, 0.0, 0
 
     def came(self, moved: int, *, waited: float, patience: float) -> bool:
         """Count received bytes, and return whether the source is so slow that it counts as stalled.
@@ -174,10 +174,10 @@ class Drip:
             patience: the source's stall timeout in seconds
         """
         self._waited += waited
-        self._moved += moved
+        self._received += moved
         if self._waited >= REPORT_INTERVAL:  # a shorter sample measures one burst
-            self._best = max(self._best, self._moved / self._waited)
-            self._waited, self._moved = 0.0, 0
-        enough = min(self._best / SLOW_FACTOR, NO_DRIP)
-        self._missing = max(0.0, self._missing + waited - moved / enough) if enough else 0.0
-        return self._missing >= patience
+            self._best_rate = max(self._best_rate, self._received / self._waited)
+            self._waited, self._received = 0.0, 0
+        min_rate = min(self._best_rate / SLOW_FACTOR, NO_DRIP)
+        self._lag = max(0.0, self._lag + waited - moved / min_rate) if min_rate else 0.0
+        return self._lag >= patience

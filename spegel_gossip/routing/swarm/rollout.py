@@ -99,7 +99,7 @@ class Rollout:
     @property
     def waiting(self) -> list[ReceivingNode]:
         """The nodes with a pending request, in order of arrival."""
-        return [one for one in self.receivers.values() if one.pending_id is not None]
+        return [node for node in self.receivers.values() if node.pending_id is not None]
 
     def fed(self, holders: Collection[str], now: float, *, without: Collection[str] = ()) -> set[str]:
         """Return the nodes whose chain of sources leads to the registry or a complete copy.
@@ -109,12 +109,12 @@ class Rollout:
         """
         readers: dict[str, list[str]] = {}
         frontier = list(holders)
-        for one in self.receivers.values():
-            is_growing = one.parent is None and not one.has_lost and one.grew_at + SILENCE_TIMEOUT > now
-            if one.is_done or one.token or (is_growing and not (without and one.pending_id)):
-                frontier.append(one.name)
-            elif one.parent:
-                readers.setdefault(one.parent, []).append(one.name)
+        for node in self.receivers.values():
+            is_growing = node.parent is None and not node.has_lost and node.grew_at + SILENCE_TIMEOUT > now
+            if node.is_done or node.token or (is_growing and not (without and node.pending_id)):
+                frontier.append(node.name)
+            elif node.parent:
+                readers.setdefault(node.parent, []).append(node.name)
         fed: set[str] = set()
         while frontier:
             name = frontier.pop()
@@ -123,8 +123,8 @@ class Rollout:
                 frontier += readers.get(name, ())
         return fed
 
-    def is_fed_unheard(self, one: ReceivingNode, now: float) -> bool:
+    def is_fed_unheard(self, node: ReceivingNode, now: float) -> bool:
         """Return whether a node receives bytes from a parent that does not report to this owner."""
-        parent = self.receivers.get(one.parent or NOBODY)
+        parent = self.receivers.get(node.parent or NOBODY)
         is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now
-        return bool(one.parent) and is_unheard and one.grew_at + SILENCE_TIMEOUT > now
+        return bool(node.parent) and is_unheard and node.grew_at + SILENCE_TIMEOUT > now

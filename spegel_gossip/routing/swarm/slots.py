@@ -78,7 +78,7 @@ class Slots:
         fewer requests than one that is queued later.
         """
         # A lease granted mid-response queues twice: for the mirror's 404, and then for the registry.
-        turns = max((2 if one.begun_at else 1 for one in self._in_line(digest)), default=0)
+        turns = max((2 if download.begun_at else 1 for download in self._queued_leases(digest)), default=0)
         return self.can_yield and self._yielded.count(digest, now) < turns
 
     def must_yield(self, digest: Digest, now: float) -> bool:
@@ -86,14 +86,14 @@ class Slots:
 
         Call this once the request has waited for `HOLD_TIMEOUT`.
         """
-        return bool(self._in_line(digest)) and self.may_yield(digest, now)
+        return bool(self._queued_leases(digest)) and self.may_yield(digest, now)
 
     def must_end_midway(self, digest: Digest, now: float) -> bool:
         """Return whether a running response must end to free its download slot, and if so record that.
 
         containerd's request for the rest of the blob then queues behind the waiting registry download.
         """
-        waits_since = min((one.leased_at for one in self._in_line(digest)), default=math.inf)
+        waits_since = min((download.leased_at for download in self._queued_leases(digest)), default=math.inf)
         if now < max(waits_since, self._ended_at) + SLOT_PATIENCE or not self.may_yield(digest, now):
             return False
         self._ended_at = now
@@ -111,6 +111,10 @@ class Slots:
         """Reset a blob's count of empty responses after its first byte has arrived."""
         self._yielded.forget(digest)
 
-    def _in_line(self, but: Digest) -> list[Download]:
+    def _queued_leases(self, but: Digest) -> list[Download]:
         """Return the registry downloads, except `but`, that have no bytes and may be waiting for a slot."""
-        return [one for one in self._downloads.leases() if one.is_byteless and one.digest != but]
+        return [
+            download
+            for download in self._downloads.leases()
+            if download.is_byteless and download.digest != but
+        ]

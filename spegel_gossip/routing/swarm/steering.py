@@ -65,7 +65,7 @@ class Steering:
         self._ids = ids
         self._send = send
         self._reading: dict[SwarmRequest, Source] = {}
-        self._stepped_aside_at = -math.inf
+        self._became_leaf_at = -math.inf
         self._notify_at = -math.inf
         self._download = StepMeter()
         self._report_download_at = -math.inf
@@ -90,13 +90,13 @@ class Steering:
         is_slow = self.bottlenecks.is_slow(now)
         if is_slow and pull.missing_bytes:
             request.may_ask_at = max(request.may_ask_at, pull.started_at + HEAD_START)
-        beaten = self._slower_than_registry(request, now)
-        if beaten:
+        slower_than_registry = self._slower_than_registry(request, now)
+        if slower_than_registry:
             pull.upstream.reserve_trial(digest, now)
         return replace(
             request.need(missing_bytes=pull.missing_bytes),
             slow=tuple(map(name_hash, self.bottlenecks.slow_sources(now))),
-            slower_than_registry=tuple(map(name_hash, beaten)),
+            slower_than_registry=tuple(map(name_hash, slower_than_registry)),
             is_slow=is_slow,
             role=pull.roles.get(digest, Role.ANY),
             is_untested=self._checks.must_test_first(request, pull, now),
@@ -121,7 +121,7 @@ class Steering:
         pull.has_bypassed |= bool(_last_need(request).slower_than_registry)
         if not request.has_bytes:
             pull.fetched.add(request.digest)
-        if all(one.is_byteless for one in self._downloads.leases()):
+        if all(download.is_byteless for download in self._downloads.leases()):
             pull.upstream.start_sample(now)
 
     def received(self, digest: Digest, count: int, now: float, *, is_leased: bool) -> None:
@@ -159,10 +159,10 @@ class Steering:
         saturated = self.uplink.sample(now)
         upload_rate = self.uplink.total.rate(now)
         self.bottlenecks.sent(upload_rate)
-        if self._notify_at <= now < self._stepped_aside_at + RECENT and self.bottlenecks.is_slow(now):
+        if self._notify_at <= now < self._became_leaf_at + RECENT and self.bottlenecks.is_slow(now):
             self._notify_readers(now)  # again, for new readers and lost datagrams
         for reader, rate in saturated.items():
-            fetching = (one.digest for one in self._downloads.leases() if not one.is_byteless)
+            fetching = (download.digest for download in self._downloads.leases() if not download.is_byteless)
             rates = (self.pulls.of(digest).upstream.known_rate(now) or 1.0 for digest in fetching)
             report = LinkReport(
                 next(self._ids),
@@ -193,9 +193,9 @@ class Steering:
             for reader in self.uplink.readers():
                 self._send(reader, DownloadReport(next(self._ids), round(rate)))
 
-    def _step_aside(self, now: float) -> None:
+    def _become_leaf(self, now: float) -> None:
         """Tell this node's readers that it is slow, then request new sources so that it becomes a leaf."""
-        self._stepped_aside_at = now
+        self._became_leaf_at = now
         if now >= self._notify_at:
             self._notify_readers(now)
         for request in list(self._reading):
@@ -217,7 +217,7 @@ class Steering:
         if not requests:
             return
         is_remote = self._zones.get(source) != self._zones.get(self._name)
-        if is_remote and all(now < one.attached_at + REMOTE_WARMUP for one in requests):
+        if is_remote and all(now < request.attached_at + REMOTE_WARMUP for request in requests):
             return
         reader = replace(
             self._reader_state(requests, now),
@@ -229,7 +229,7 @@ class Steering:
             transfer = Transfer(source, max(link.upload_rate, link.rate, 1), reader.remaining_bytes)
             self._checks.check_reader(transfer, now, if_fast=self._passed_speed_test)
         elif found is Bottleneck.READER:
-            self._step_aside(now)
+            self._become_leaf(now)
         elif found is not None:
             if found is Bottleneck.SOURCE:
                 self._send(
@@ -256,7 +256,7 @@ class Steering:
         """Handle a reader's notice that this node is slow, or a source's notice that the source is slow."""
         if notice.node == name_hash(self._name):
             self.bottlenecks.blamed_by_reader(notice.upload_rate, now)
-            self._step_aside(now)
+            self._become_leaf(now)
         elif self.bottlenecks.can_do_better(notice.upload_rate, self.uplink.capacity.rate(now), now):
             self.bottlenecks.source_stepped_aside(sender, notice.upload_rate, now)
             for request in self._requests_from(sender):
@@ -283,13 +283,13 @@ class Steering:
         return [request for request, source in self._reading.items() if source.name == name]
 
     def _reader_state(self, requests: list[SwarmRequest], now: float) -> ReaderState:
-        pulls = (self.pulls.of(one.digest) for one in requests)
+        pulls = (self.pulls.of(request.digest) for request in requests)
         in_pull = max(pull.missing_bytes - pull.received_bytes for pull in pulls)
-        on_link = sum(one.total - self._downloads.place_of(one.digest)[0] for one in requests)
+        on_link = sum(request.total - self._downloads.place_of(request.digest)[0] for request in requests)
         return ReaderState(
             share=len(requests) / (len(self._reading) + len(self._downloads.leases())),
             remaining_bytes=max(in_pull, on_link),
-            is_from_holder=any(self._reading[one].patience is None for one in requests),
+            is_from_holder=any(self._reading[request].patience is None for request in requests),
             is_blocked=all(request.is_blocked for request in requests),
             write_rate=self._download.rate,
             is_relaying=bool(self.uplink.readers()),
@@ -302,11 +302,11 @@ class Steering:
         If the ring owner assigned the source although it was reported as slow, the attempts back off.
         """
         need, hashed = _last_need(request), name_hash(source)
-        is_beaten = source in self._slower_than_registry(request, now)
-        has_news = hashed not in (need.slower_than_registry if is_beaten else need.slow)
+        is_registry_faster = source in self._slower_than_registry(request, now)
+        is_unreported = hashed not in (need.slower_than_registry if is_registry_faster else need.slow)
         interval = backoff(request.retries, first=RETRY_INTERVAL, longest=MAX_RETRY_INTERVAL)
-        if has_news or now >= request.attached_at + interval:
-            request.retries += not has_news
+        if is_unreported or now >= request.attached_at + interval:
+            request.retries += not is_unreported
             self._move(request)
 
     def _move(self, request: SwarmRequest) -> None:

@@ -118,7 +118,7 @@ class Uplink:
         readers = self.readers()
         self._links = {name: link for name, link in self._links.items() if rates[name] or name in readers}
         is_busy = _is_busy(self._all, MIN_BUSY_UPLINK) and _is_steady(self._all)
-        if is_busy or sum(one.delivered for one in self._all) >= MIN_BURST_BYTES:
+        if is_busy or sum(sample.delivered for sample in self._all) >= MIN_BURST_BYTES:
             self.capacity.add(_busy_rate(self._all), now)
         saturated = {
             name: _busy_rate(link)
@@ -147,19 +147,19 @@ class Uplink:
 
 
 def _rate(link: deque[_Sample]) -> float:
-    return sum(one.delivered for one in link) / max(RATE_WINDOW, sum(one.seconds for one in link))
+    return sum(sample.delivered for sample in link) / max(RATE_WINDOW, sum(sample.seconds for sample in link))
 
 
 def _busy_rate(link: deque[_Sample]) -> float:
-    seconds = sum(one.seconds for one in link if one.has_backlog)
-    return sum(one.delivered for one in link) / max(SAMPLE_INTERVAL, seconds)
+    seconds = sum(sample.seconds for sample in link if sample.has_backlog)
+    return sum(sample.delivered for sample in link) / max(SAMPLE_INTERVAL, seconds)
 
 
 def _is_busy(link: deque[_Sample], samples: int) -> bool:
-    return len(link) == SAMPLES and sum(one.has_backlog for one in link) >= samples
+    return len(link) == SAMPLES and sum(sample.has_backlog for sample in link) >= samples
 
 
 def _is_steady(link: deque[_Sample]) -> bool:
-    counts = [one.delivered for one in link]
+    counts = [sample.delivered for sample in link]
     low, high = sorted((sum(counts[: SAMPLES // 2]), sum(counts[SAMPLES // 2 :])))
     return high < MAX_TREND * low
