@@ -1,4 +1,4 @@
-"""containerd in a `virtual_swarm`: slots and their queue, requests, ingests that grow a step at a time."""
+"""Simulates containerd for a `virtual_swarm`: download slots, blob requests and ingests."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ if TYPE_CHECKING:
     from fakes.virtual_swarm import VirtualSwarm
 
 PULL_AGAIN_AFTER: Final = 10.0
-"""Seconds until a pull that failed begins again: a kubelet's first back-off."""
+"""Seconds before a failed pull is retried, as in the kubelet's first backoff."""
 
 YIELD_TIME: Final = 0.005
-"""Seconds for an answer without a byte, both ends together."""
+"""Seconds that the mirror and containerd together spend on an empty response."""
 
 CONFIG: Final = TransferConfig()
 
 
 class VirtualContainerd:
-    """What the containerds of all nodes do, and what their mirrors do with their requests."""
+    """Simulates every node's containerd, and how the node's mirror handles its requests."""
 
     def __init__(self, swarm: VirtualSwarm) -> None:
         self._swarm = swarm
 
     def begin(self, node: VirtualNode) -> None:
-        """Pull: the manifest, where there is one, and then all the rest at once."""
+        """Start a pull: first the manifest, if there is one, then all other blobs at once."""
         if node.is_alive:
             swarm = self._swarm
             held = {number for number, one in node.fetches.items() if one.is_done}
@@ -47,9 +47,9 @@ class VirtualContainerd:
             self._with_slot(node, fetch, self.request)
 
     def cancel(self, node: VirtualNode) -> None:
-        """Give a pull up: the ingests stay, nothing is requested any more, and the node wants nothing."""
+        """Cancel a node's pull, keeping its ingests."""
         for fetch in node.fetches.values():
-            # What has all its bytes is committed all the same.
+            # A fully received blob is still committed.
             if fetch.offset < self._swarm.sizes[fetch.blob]:
                 fetch.turn += 1
                 fetch.requests += 1
@@ -62,7 +62,7 @@ class VirtualContainerd:
         self._swarm.want_no_more(node)
 
     def restart(self, node: VirtualNode) -> None:
-        """Begin all that is not done again, at the byte where it stands: containerd was restarted."""
+        """Simulate a containerd restart: resume each unfinished download at its current offset."""
         node.queue.clear()
         for fetch in node.fetches.values():
             if not fetch.is_done:
@@ -74,9 +74,10 @@ class VirtualContainerd:
                 self._with_slot(node, fetch, self.request)
 
     def upstream_broke(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Begin at the top of the hosts again, where the blob stands; if no byte came, give the pull up.
+        """Retry a broken registry download from the first host, or fail the pull if no byte arrived.
 
-        Of what is there, containerd 1.6 keeps all and 2.2 nothing. A kubelet pulls again later.
+        After a failed pull, containerd 1.6 keeps the partial data and 2.2 discards it. The kubelet retries
+        later.
         """
         if fetch.has_upstream_given:
             fetch.has_upstream_given = False
@@ -91,7 +92,7 @@ class VirtualContainerd:
                 one.is_open = False
                 if not swarm.keeps_ingests:
                     one.offset = 0
-                # Either way its file is closed, and whoever reads it hears so.
+                # In both cases the ingest's file is closed, and its readers are notified.
                 node.swarm.ingest_ended(swarm.digests[one.blob], is_done=False, now=swarm.now)
                 swarm.flush(node)
                 swarm.mirror.copy_ended(node, one)
@@ -104,7 +105,7 @@ class VirtualContainerd:
             self.restart(node)
 
     def request(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Ask the mirror."""
+        """Send a blob request to the node's mirror."""
         swarm = self._swarm
         fetch.asked_at, fetch.requests, fetch.is_open = swarm.now, fetch.requests + 1, True
         fetch.asked_with = fetch.offset
@@ -118,13 +119,13 @@ class VirtualContainerd:
             can_serve_partial=node.can_serve_partial,
         )
         request.registry = REGISTRY if swarm.is_confirmed else None
-        # What goes on in the middle may be one range of several.
+        # A request that starts mid-blob may be one of several ranges.
         node.swarm.watch_slot(request, swarm.now)
         swarm.mirror.ask(node, fetch)
         swarm.after(request.check_at - swarm.now, partial(self._look, node, fetch, fetch.requests))
 
     def give_way(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Give a slot back that leases wait for."""
+        """Free a download slot that a leased download is waiting for."""
         self._swarm.after(YIELD_TIME, partial(self._yield_slot, node, fetch, fetch.requests))
 
     def reopen(self, node: VirtualNode, fetch: Fetch) -> None:
@@ -132,7 +133,7 @@ class VirtualContainerd:
         self._yield_slot(node, fetch, fetch.requests, is_byteless=False)
 
     def _look(self, node: VirtualNode, fetch: Fetch, request: int) -> None:
-        """Give a slot back that a lease waits for, of a whole copy in its middle; end what is stuck."""
+        """End a response if it is stuck, or if a leased download needs its slot."""
         if request != fetch.requests or not fetch.is_open or not node.is_alive:
             return
         swarm = self._swarm
@@ -161,7 +162,7 @@ class VirtualContainerd:
         return node.swarm.must_end_midway(fetch.request, now, is_read=is_read)
 
     def _yield_slot(self, node: VirtualNode, fetch: Fetch, request: int, *, is_byteless: bool = True) -> None:
-        """End an answer early: containerd asks again, at the end of the line for slots."""
+        """End a response early, so that containerd queues for a slot again and retries."""
         swarm = self._swarm
         if request != fetch.requests or not fetch.is_open or not node.is_alive:
             return
@@ -180,7 +181,7 @@ class VirtualContainerd:
             self.request(node, fetch)
 
     def go_upstream(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Take a 404: fetch from the registry, at the end of the queue where slots are shared."""
+        """Handle a 404 by fetching from the registry, after queueing again if slots are shared."""
         fetch.turn += 1
         self._swarm.mirror.gave_back(node, fetch)
         fetch.is_open = False
@@ -198,7 +199,7 @@ class VirtualContainerd:
         swarm.after(swarm.registry_latency, partial(swarm.step, node, fetch, fetch.turn, None))
 
     def complete(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Commit what has all its bytes."""
+        """Commit a fully received blob."""
         self._free_slot(node, fetch)
         fetch.turn += 1
         fetch.is_open = False

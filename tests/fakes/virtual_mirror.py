@@ -1,4 +1,4 @@
-"""The mirrors of a `virtual_swarm`: connections, and what each request does once it is told."""
+"""Simulates the mirrors of a `virtual_swarm`: their peer connections and request handling."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CONFIG: Final = TransferConfig()
 
 
 class VirtualMirror:
-    """What the mirrors of all nodes do for their containerds."""
+    """Serves the blob requests of every node's simulated containerd."""
 
     def __init__(self, swarm: VirtualSwarm) -> None:
         self._swarm = swarm
@@ -30,7 +30,7 @@ class VirtualMirror:
     # -- asking -------------------------------------------------------------------------------
 
     def ask(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Ask the owners whom to read from."""
+        """Request a source from the blob's ring owners."""
         self.leave(node, fetch)
         fetch.turn += 1
         fetch.request.offset = fetch.offset
@@ -38,7 +38,7 @@ class VirtualMirror:
         self._swarm.flush(node)
 
     def go_on(self, node: VirtualNode, request: SwarmRequest) -> None:
-        """Do what an owner said."""
+        """Carry out a request's next action."""
         swarm = self._swarm
         fetch = node.fetches[swarm.number_of[request.digest]]
         if fetch.request is not request or not fetch.is_open:
@@ -62,7 +62,7 @@ class VirtualMirror:
         swarm.containerd.go_upstream(node, fetch)
 
     def gave_back(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Leave a request's source, and the line of those who wait for one."""
+        """Disconnect a request from its source, and stop waiting for a new source."""
         self.leave(node, fetch)
         node.swarm.cancel(fetch.request)
         node.downloads.left(fetch.request.digest)
@@ -72,7 +72,7 @@ class VirtualMirror:
     # -- reading ------------------------------------------------------------------------------
 
     def leave(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Read from nobody."""
+        """Disconnect a download from its source."""
         parent = self._swarm.nodes.get(fetch.source)
         if parent is not None:
             parent.readers.get(fetch.blob, {}).pop(node.name, None)
@@ -102,7 +102,7 @@ class VirtualMirror:
             self.ask(node, fetch)
 
     def _open(self, node: VirtualNode, fetch: Fetch, turn: int) -> None:
-        """Reach the source, which may refuse: it looks itself whether it is ahead, and has room."""
+        """Connect to the source, which refuses if it is not ahead of the reader or is at its limit."""
         swarm = self._swarm
         parent = swarm.nodes.get(fetch.source)
         if fetch.turn != turn or parent is None or not node.is_alive or swarm.is_cut(node.name, parent.name):
@@ -128,12 +128,12 @@ class VirtualMirror:
         self.tail(node, fetch, turn)
 
     def _left(self, node: VirtualNode, fetch: Fetch, reason: Reason) -> None:
-        """Give a source up for a reason, and ask for another."""
+        """Abandon a source for the given reason, and request another."""
         fetch.request.left(fetch.source, fault_of(reason, is_growing=True))
         self.ask(node, fetch)
 
     def tail(self, node: VirtualNode, fetch: Fetch, turn: int) -> None:
-        """Read on from the source, or wait until it has more."""
+        """Read the next bytes from the source, or wait until it has more."""
         swarm = self._swarm
         parent = swarm.nodes.get(fetch.source)
         if fetch.turn != turn or parent is None or not node.is_alive:
@@ -147,7 +147,7 @@ class VirtualMirror:
             parent.tails.setdefault(fetch.blob, []).append(partial(self.tail, node, fetch, turn))
 
     def end_given_up(self, parent: VirtualNode) -> None:
-        """End the connections of those who wait for more of a copy to which nothing comes any more."""
+        """Disconnect the readers that wait for more bytes of a node's abandoned downloads."""
         for blob, readers in list(parent.readers.items()):
             gone = parent.fetches[blob]
             if (
@@ -158,14 +158,14 @@ class VirtualMirror:
                 self.copy_ended(parent, gone)
 
     def copy_ended(self, parent: VirtualNode, gone: Fetch) -> None:
-        """End the connections of those who read a growing copy that is there no more, or comes no more."""
+        """Disconnect the readers of a partial copy that was removed or abandoned."""
         for node in self._swarm.nodes.values():
             fetch = node.fetches.get(gone.blob)
             if fetch is not None and fetch.source == parent.name and fetch.is_open:
                 self._left(node, fetch, Reason.EMPTY if fetch.is_byteless else Reason.ENDED)
 
     def leave_stalled(self, node: VirtualNode) -> None:
-        """Leave sources that sent nothing for too long, or far less than came before."""
+        """Abandon sources that sent nothing for too long, or fell far below the earlier rate."""
         swarm = self._swarm
         for fetch in list(node.fetches.values()):
             waited, moved = swarm.now - fetch.looked_at, fetch.delivered - fetch.had

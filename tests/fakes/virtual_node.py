@@ -13,25 +13,25 @@ from spegel_gossip.routing.swarm.request import SwarmRequest
 from spegel_gossip.routing.swarm.uplink import Upload
 
 SLOTS: Final = 3
-"""Requests at once, as containerd has it."""
+"""containerd's limit on concurrent downloads."""
 
 COMMIT_DELAY: Final = 0.02
 """Seconds that a commit takes."""
 
 REGISTRY: Final = "registry"
-"""What a fetch from upstream has for a source."""
+"""The source name of a download from the registry."""
 
 
 @dataclass(slots=True)
 class Link:
-    """Sends one thing after the other, at a rate in bytes a second."""
+    """A link that sends chunks sequentially, at a rate in bytes per second."""
 
     rate: float
     free_at: float = 0.0
     sent: int = 0
 
     def send(self, count: int, now: float) -> float:
-        """Return when so many bytes are through."""
+        """Queue `count` bytes, and return when they will have been sent."""
         self.free_at = max(self.free_at, now) + count / self.rate
         self.sent += count
         return self.free_at
@@ -43,39 +43,39 @@ class Fetch:
 
     blob: int
     request: SwarmRequest
-    """containerd's present one, or the last."""
+    """containerd's current or most recent request."""
     offset: int = 0
     asked_at: float = 0.0
-    """When containerd's present request began."""
+    """When containerd's current request began."""
     asked_with: int = 0
-    """What it had then."""
+    """The offset at `asked_at`."""
     source: str = ""
-    """Who sends: a node, or `registry`; empty while nobody does."""
+    """The name of the sending node, or `registry`; empty if there is no source."""
     arrived_at: float = -1.0
-    """When the last step came."""
+    """When the last chunk arrived."""
     grown_at: float = 0.0
-    """From when the patience with the source counts."""
+    """The time from which the source's stall timeout is measured."""
     drips_until: float = 0.0
-    """Until when bytes of a step come from a node: to whoever waits for a byte it is not silent."""
+    """Until when a chunk is in transit from a peer. The peer does not count as silent before then."""
     buffered: int = 0
     """Bytes of the next step that have arrived from a peer."""
     upload: Upload | None = None
     """The source's view of this transfer."""
     looked_at: float = 0.0
     had: int = 0
-    """What it had then."""
+    """The bytes received as of `looked_at`."""
     stamp: int = 0
-    """Its place among those who receive it."""
+    """The node's sequence number among the receivers of the blob."""
     turn: int = 0
-    """Rises with each change of the source, so that what an older one planned is not done."""
+    """Incremented on each change of source, to invalidate events scheduled for the old source."""
     requests: int = 0
-    """Rises with each request of containerd's, so that what was planned for an older one is not done."""
+    """Incremented on each request from containerd, to invalidate events scheduled for older requests."""
     has_slot: bool = False
     is_done: bool = False
     is_leased: bool = False
-    """Its fetch from upstream was counted by an owner."""
+    """Whether a ring owner granted a lease for the registry download."""
     has_upstream_given: bool = False
-    """Its present request to the registry brought bytes."""
+    """Whether the current request to the registry has received bytes."""
     is_open: bool = False
     """A request to the mirror is open."""
 
@@ -86,35 +86,35 @@ class Fetch:
 
     @property
     def waits_since(self) -> float:
-        """Since when its request has had no byte."""
+        """The time since which the request has received no bytes."""
         return max(self.asked_at, self.arrived_at)
 
     @property
     def is_byteless(self) -> bool:
-        """Whether its present request has had no byte."""
+        """Whether the current request has received no bytes."""
         return self.arrived_at < self.asked_at
 
 
 class VirtualNode:
-    """One node: its links, its slots, its fetches, and its part in the swarm, which is the product's."""
+    """A simulated node with links, download slots and downloads, driven by a real `SwarmNode`."""
 
     def __init__(self, name: str, rate: float, swarm: SwarmNode) -> None:
         self.name = name
         self.swarm = swarm
         self.wakes_at = float("inf")
-        """When `swarm` does what is due."""
+        """When the next timer of `swarm` is due."""
         self.uplink, self.downlink = Link(rate), Link(rate)
         self.is_alive = True
         self.side = ""
-        """Nothing passes between nodes of different sides."""
+        """The node's side of a network partition. Nodes on different sides cannot communicate."""
         self.can_serve_partial = True
-        """Its content root cannot be read, so nobody can read its growing copies."""
+        """False if the mirror cannot read containerd's content directory to serve partial copies."""
         self.upstream_rate = float("inf")
-        """What it gets from the registry at most; 0: nothing, and no error either."""
+        """The node's maximum rate from the registry. At 0, downloads hang without an error."""
         self.commit_delay = COMMIT_DELAY
         self.fetches: dict[int, Fetch] = {}
         self.readers: dict[int, dict[str, None]] = {}
-        """Who reads a growing copy of which blob here."""
+        """The readers of this node's partial copies, by blob."""
         self.slots = SLOTS
         self.queue: deque[Callable[[], None]] = deque()
         self.tails: dict[int, list[Callable[[], None]]] = {}
@@ -122,10 +122,10 @@ class VirtualNode:
 
     @property
     def downloads(self) -> Downloads:
-        """What arrives here."""
+        """The node's download tracker."""
         return self.swarm.downloads
 
     @property
     def partial_uploads(self) -> int:
-        """How many read growing copies here."""
+        """The number of running uploads of partial copies."""
         return sum(map(len, self.readers.values()))

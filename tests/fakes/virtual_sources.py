@@ -1,4 +1,4 @@
-"""From whom a node of a `virtual_swarm` could have read, as only an onlooker knows."""
+"""Uses the global state of a `virtual_swarm` to check whether a node could have read from a peer."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ if TYPE_CHECKING:
     from fakes.virtual_swarm import VirtualSwarm
 
 GROWING_INTERVAL: Final = 2.0
-"""Seconds since its last step for which a copy counts as growing, where it is asked who had something."""
+"""Seconds after its last write for which a partial copy counts as growing."""
 
 ANSWER_DELAY: Final = 0.001
-"""Seconds since an owner decided, when what it decided is looked at."""
+"""Seconds between an owner's decision and the check of that decision."""
 
 
 def has_source(swarm: VirtualSwarm, asker: VirtualNode, asked: Fetch) -> bool:
-    """Return whether a node could be read from that did not fail the asker yet.
+    """Return whether the requester had a usable source that had not failed it.
 
-    An owner knows of a growing copy what it was told of late, and nothing where one of the two was cut off.
-    Of a whole one it knows once the record has come.
+    An owner knows of a partial copy only from recent reports, which a partition blocks. It knows of a
+    complete copy once the advertisement has arrived.
     """
     blob, asking = asked.blob, asked.request.lease_request
     decider = "" if asking is None else asking.owner
     rollout = swarm.owners[decider].rollouts.get(swarm.keys[blob]) if decider else None
     known = None if rollout is None else rollout.receivers.get(asker.name)
-    # What failed it before its last request, or before a restart, its owner remembers.
+    # The owner remembers sources that failed before the node's last request or restart.
     if rollout is not None and rollout.bypasser == asker.name:
         return False
     given_up = set() if known is None else {*known.failed}
@@ -46,7 +46,7 @@ def has_source(swarm: VirtualSwarm, asker: VirtualNode, asked: Fetch) -> bool:
 
 
 def _is_fed(swarm: VirtualSwarm, name: str, blob: int) -> bool:
-    """Return whether bytes of a blob reach a node: from the registry, or in the end from a whole copy."""
+    """Return whether a node's chain of sources leads to the registry or a complete copy."""
     for _ in swarm.nodes:
         fetch = swarm.nodes[name].fetches[blob]
         if fetch.is_done or fetch.source == REGISTRY:

@@ -1,8 +1,8 @@
-"""A cluster that pulls one image, in virtual time: links, ingests, download slots, and the real rules.
+"""Simulates a cluster that pulls one image, in virtual time.
 
-Each node's `SwarmNode` is that of the product. What is simulated is what it meets: a registry and
-links of some bandwidth, ingests that grow 1 MiB at a time, and containerd's three download slots with
-their queue. Links send whole steps in turn, so streams that share one get equal parts of it.
+Each node runs the real `SwarmNode`. Its environment is simulated: a registry and links with limited
+bandwidth, ingests that grow 1 MiB at a time, and containerd's three download slots with their queue. Streams
+that share a link take turns, so they get equal shares of it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from spegel_gossip.swim.names import name_hash
 
 STEP: Final = 1 << 20
 POLL_DELAY: Final = 0.01
-"""Seconds until a tail sees a step, on average."""
+"""The average delay, in seconds, before the reader of a partial copy sees a new write."""
 
 TURN_SECONDS: Final = 0.025
 """The longest that one stream between nodes occupies a link; a slow link splits a step."""
@@ -38,16 +38,16 @@ RECORD_DELAY: Final = 0.1
 """Seconds from a commit until the owners have the record."""
 
 RECORD_RETRY: Final = 1.0
-"""Seconds after which an owner is told again that could not be reached; each ping shows what it lacks."""
+"""Seconds before an advertisement is resent to an unreachable owner."""
 
 MANIFEST_BYTES: Final = 2_000
 
 LOOK_INTERVAL: Final = 0.25
-"""Seconds after which readers judge how their sources do."""
+"""Seconds between a reader's checks for stalled sources."""
 
 
 class VirtualSwarm:
-    """Some nodes, a registry, and blobs that all of them want."""
+    """A simulated cluster, a registry, and the blobs of one image."""
 
     def __init__(
         self,
@@ -62,18 +62,18 @@ class VirtualSwarm:
         has_manifest: bool = False,
         step: int = STEP,
     ) -> None:
-        """Make the nodes; nothing is wanted yet.
+        """Create the nodes without starting a pull.
 
         Args:
-            n: how many
-            sizes: of the blobs, in bytes
-            node_rate: of each node's link, either way, in bytes a second
-            registry_rate: of the registry's link
-            seed: of all that is drawn
-            has_shared_slots: whether a request that was answered 404 goes to the end of the queue
-            has_swarm: whether owners are asked at all
-            has_manifest: whether a small blob comes before the others, and names them
-            step: in which ingests grow
+            n: the number of nodes
+            sizes: the blob sizes in bytes
+            node_rate: each node's link rate in each direction, in bytes per second
+            registry_rate: the registry's link rate
+            seed: the random seed
+            has_shared_slots: whether a request that got a 404 queues for a slot again
+            has_swarm: whether nodes request sources from the ring owners
+            has_manifest: whether a small manifest blob is fetched before the others
+            step: the size of each write to an ingest
         """
         self.now = 0.0
         self.rng = random.Random(seed)
@@ -102,24 +102,24 @@ class VirtualSwarm:
         self.number_of = {digest: number for number, digest in enumerate(self.digests)}
         self.holders: dict[int, dict[str, None]] = {number: {} for number in self.blobs()}
         self.untold: set[tuple[str, str, int]] = set()
-        """Owner, holder and blob of the records that have not reached an owner: one of them was cut off."""
+        """The advertisements that a partition has blocked, as (owner, holder, blob)."""
 
         self.most_upstream: Counter[int] = Counter()
-        """The most fetches of each blob from upstream at the same time, of those under a lease."""
+        """The peak number of concurrent leased registry downloads of each blob."""
         self.lease_holders: dict[int, dict[str, None]] = {number: {} for number in self.blobs()}
         self.moves = self.yields = self.busy = self.uncounted_404s = self.failed_pulls = 0
         self.needless_404s: list[tuple[float, str, int]] = []
-        """Of them and of the leases: those given while another node had it all, or more of it and growing."""
+        """The 404s sent while another node had the whole blob, or a larger copy that was growing."""
         self.is_split_known = False
         """Whether each side has declared the nodes of the others dead."""
         self.registry_piece = step
-        """Bytes that the registry sends each at a time: less than a step, and all steps take longer."""
+        """Bytes that the registry sends per turn. A value below `step` interleaves the downloads' writes."""
         self.registry_latency = 0.02
-        """Seconds until it answers a request."""
+        """Seconds before the registry responds to a request."""
         self.is_registry_away = False
-        """Whether connections to it are refused, and those that were open have broken."""
+        """Whether the registry is down: it refuses new connections and breaks open ones."""
         self.asks_in_order = True
-        """Whether each containerd asks for layers as the manifest has them, or in an order of its own."""
+        """Whether each containerd requests layers in manifest order rather than its own order."""
         self.keeps_ingests = True
         """Whether the ingests of a pull that failed stay, as in containerd 1.6; 2.2 removes them."""
         self.max_partial_uploads = CONFIG.max_partial_uploads
@@ -131,20 +131,20 @@ class VirtualSwarm:
         self._rings = [self.rng.sample(sorted(self.nodes), n) for _ in self.sizes]
         self._wanting: dict[str, VirtualNode] = {}
         self.reported: dict[tuple[str, str, PackedKey], tuple[float, int]] = {}
-        """When an owner last heard of a copy that arrives at a node, and how many bytes of it were there."""
+        """The time and offset of the last progress report that each owner got for each download."""
         self.mirror, self.containerd = VirtualMirror(self), VirtualContainerd(self)
         self.after(LOOK_INTERVAL, self._look)
 
     # -- driving it ---------------------------------------------------------------------------
 
     def pull(self, names: list[str] | None = None, *, spread: float = 0.01) -> None:
-        """Have nodes pull all blobs, within so many seconds of each other."""
+        """Make nodes start pulling all blobs within `spread` seconds of each other."""
         for name in names or list(self.nodes):
             self._wanting[name] = self.nodes[name]
             self.after(self.rng.uniform(0.0, spread), partial(self.containerd.begin, self.nodes[name]))
 
     def give(self, name: str, *, but: Collection[int] = ()) -> None:
-        """Let a node have everything already, or all but some."""
+        """Preload a node with all blobs except those in `but`."""
         for number in self.blobs():
             if number not in but:
                 self.holders[number][name] = None
@@ -153,17 +153,17 @@ class VirtualSwarm:
         self.nodes[name].finished_at = None if but else self.now
 
     def kill(self, name: str) -> None:
-        """Take a node away without a word; the others learn of its records at once, of nothing else."""
+        """Kill a node. Its directory records vanish at once, but the other nodes are not notified."""
         self.nodes[name].is_alive = False
         for held in self.holders.values():
             held.pop(name, None)
 
     def want_no_more(self, node: VirtualNode) -> None:
-        """Wait no longer for a node to end."""
+        """Stop waiting for a node's pull to finish."""
         self._wanting.pop(node.name, None)
 
     def run(self, until: float) -> None:
-        """Let time pass until everybody is done, or until then."""
+        """Run the simulation until all pulls have finished, or until the time `until`."""
         while self._events and self._events[0][0] <= until and not self.is_over():
             self.now, _, action = heapq.heappop(self._events)
             action()
@@ -171,22 +171,22 @@ class VirtualSwarm:
             self.now = until
 
     def is_over(self) -> bool:
-        """Whether every living node has all it wanted."""
+        """Whether every live node has finished its pull."""
         return all(node.finished_at is not None for node in self._wanting.values() if node.is_alive)
 
     @property
     def makespan(self) -> float:
-        """When the last one was done."""
+        """The time at which the last pull finished."""
         living = [node for node in self._wanting.values() if node.is_alive]
         return max((float("inf") if one.finished_at is None else one.finished_at) for one in living)
 
     @property
     def egress(self) -> float:
-        """What the registry sent, as a multiple of the image."""
+        """The bytes that the registry sent, as a multiple of the image size."""
         return self.registry.sent / sum(self.sizes)
 
     def after(self, delay: float, action: Callable[[], None]) -> None:
-        """Do something later."""
+        """Schedule `action` to run after `delay` seconds."""
         self._at(self.now + delay, action)
 
     def _at(self, when: float, action: Callable[[], None]) -> None:
@@ -204,11 +204,11 @@ class VirtualSwarm:
         return list(range(len(self.sizes)))
 
     def ring_of(self, number: int) -> list[str]:
-        """Return all nodes, those that look after a blob in front."""
+        """Return all nodes in a blob's ring order, with its owners first."""
         return self._rings[number]
 
     def owners_of(self, number: int, asker: str) -> list[str]:
-        """Return who looks after a blob, of those that live as far as an asker knows."""
+        """Return a blob's ring owners among the nodes that `asker` believes to be alive."""
         owners: list[str] = []
         for name in self._rings[number]:
             if self.nodes[name].is_alive and not (self.is_split_known and self.is_cut(name, asker)):
@@ -218,7 +218,7 @@ class VirtualSwarm:
         return owners
 
     def is_cut(self, one: str, other: str) -> bool:
-        """Return whether nothing passes between two nodes."""
+        """Return whether two nodes cannot communicate."""
         ends = (self.nodes[one], self.nodes[other])
         return not all(end.is_alive for end in ends) or ends[0].side != ends[1].side
 
@@ -226,11 +226,11 @@ class VirtualSwarm:
 
     @property
     def unix_ms(self) -> int:
-        """The clock on the wall, which all share."""
+        """The wall-clock time in milliseconds, shared by all nodes."""
         return int(self.now * 1000)
 
     def flush(self, node: VirtualNode) -> None:
-        """Send what a node has to say, have its requests go on, and wake it when it has more to do."""
+        """Send a node's messages, continue its decided requests, and schedule its next timer."""
         if not node.is_alive:
             return
         for to, message in node.swarm.messages_to_send():
@@ -301,7 +301,7 @@ class VirtualSwarm:
             self.containerd.upstream_broke(node, fetch)
             return
         if parent is None and (not node.upstream_rate or not self.registry.rate):
-            # A registry that says nothing is looked at again: it may come back.
+            # Poll an unresponsive registry again, because it may recover.
             self.after(1.0, partial(self.step, node, fetch, turn, None))
             return
         size = self.sizes[fetch.blob]
@@ -354,7 +354,7 @@ class VirtualSwarm:
             self.after(POLL_DELAY, wake)
 
     def committed(self, node: VirtualNode, blob: int) -> None:
-        """Tell of a blob that a node has from now on."""
+        """Advertise a blob that a node has committed."""
         self.flush(node)
         self.after(RECORD_DELAY, partial(self._recorded, node, blob))
 
@@ -365,7 +365,7 @@ class VirtualSwarm:
                 self._tell_record(owner, node, number)
 
     def _tell_record(self, owner: str, node: VirtualNode, number: int) -> None:
-        """Have an owner know of a holder: now, or once they reach each other."""
+        """Deliver a holder's advertisement to an owner, retrying until the owner is reachable."""
         record = (owner, node.name, number)
         if not (node.is_alive and self.nodes[owner].is_alive):
             self.untold.discard(record)
@@ -381,7 +381,7 @@ class VirtualSwarm:
     # -- counting -----------------------------------------------------------------------------
 
     def upstream_began(self, blob: int) -> None:
-        """Count who fetches a blob from the registry now."""
+        """Update the peak number of nodes that fetch a blob from the registry."""
         fetching = sum(
             one.is_alive
             and blob in one.fetches
@@ -392,14 +392,14 @@ class VirtualSwarm:
         self.most_upstream[blob] = max(self.most_upstream[blob], fetching)
 
     def leased(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Count a 404 that is a lease."""
+        """Count a 404 that was sent with a lease."""
         fetch.is_leased = True
         self.lease_holders[fetch.blob][node.name] = None
         if has_source(self, node, fetch):
             self.needless_404s.append((self.now, node.name, fetch.blob))
 
     def left_alone(self, node: VirtualNode, fetch: Fetch) -> None:
-        """Count a 404 that is none."""
+        """Count a 404 that was sent without a lease."""
         fetch.is_leased = False
         self.uncounted_404s += 1
         if has_source(self, node, fetch):

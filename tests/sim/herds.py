@@ -1,4 +1,4 @@
-"""Herds in virtual time, and what must be true of every one of them."""
+"""Helpers and invariants for simulated herds: many nodes that pull one image at once."""
 
 import random
 from functools import partial
@@ -23,7 +23,7 @@ def herd(
     has_manifest: bool = False,
     registry_rate: float = 0.2 * GBIT,
 ) -> VirtualSwarm:
-    """Return nodes of 400 Mbit/s and, unless told otherwise, a registry of 200."""
+    """Return a cluster with 400 Mbit/s nodes and, by default, a 200 Mbit/s registry."""
     return VirtualSwarm(
         n,
         [100 * MIB] if sizes is None else sizes,
@@ -36,7 +36,7 @@ def herd(
 
 
 def assert_all_done(swarm: VirtualSwarm) -> None:
-    """Everybody who lives and wanted something has all its bytes, from somewhere, in order."""
+    """Assert that every live node that started a pull has received all its bytes."""
     assert swarm.is_over()
     for node in swarm.nodes.values():
         for fetch in node.fetches.values():
@@ -46,7 +46,10 @@ def assert_all_done(swarm: VirtualSwarm) -> None:
 
 
 def assert_sound(swarm: VirtualSwarm, *, faults: int = 0) -> None:
-    """What no fault may break; each may cost one more fetch, and two that hit both owners a third."""
+    """Assert the invariants that hold under any fault.
+
+    Each fault may cost one more registry fetch, and two faults that hit both owners may cost a third.
+    """
     assert max(swarm.most_upstream.values(), default=0) <= max(MAX_FETCHERS, 2 + faults)
     assert swarm.longest_wait <= MAX_EMPTY_ANSWERS * CONFIG.answer_timeout + 2 * RESEND_INTERVAL
     assert swarm.most_partial_uploads <= swarm.max_partial_uploads + len(swarm.sizes)
@@ -55,7 +58,7 @@ def assert_sound(swarm: VirtualSwarm, *, faults: int = 0) -> None:
 
 
 def fetching(swarm: VirtualSwarm, blob: int = 0) -> list[str]:
-    """Return who gets a blob from the registry now."""
+    """Return the nodes that are fetching a blob from the registry."""
     return [
         name
         for name, node in swarm.nodes.items()
@@ -64,7 +67,7 @@ def fetching(swarm: VirtualSwarm, blob: int = 0) -> list[str]:
 
 
 def circles(swarm: VirtualSwarm) -> list[str]:
-    """Return the nodes that read a blob, by way of others, from themselves."""
+    """Return the nodes whose chain of sources forms a cycle."""
     found = []
     for number in swarm.blobs():
         sources = {
@@ -80,14 +83,14 @@ def circles(swarm: VirtualSwarm) -> list[str]:
 
 
 def run_watched(swarm: VirtualSwarm, until: float, *, step: float = 0.25, faults: int = 0) -> None:
-    """Let time pass, and look all the while."""
+    """Run the simulation, checking it after every `step` seconds."""
     while not swarm.is_over() and swarm.now < until:
         swarm.run(swarm.now + step)
         assert_sound(swarm, faults=faults)
 
 
 def random_faults(swarm: VirtualSwarm, rng: random.Random, *, faults: int, until: float) -> None:
-    """Let things go wrong at random moments; no more than a third of the nodes die."""
+    """Inject faults at random times. At most a third of the nodes are killed."""
     killed = 0
     for _ in range(faults):
         run_watched(swarm, swarm.now + rng.uniform(0.1, 3.0))

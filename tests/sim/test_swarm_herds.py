@@ -35,7 +35,7 @@ def test_pulls_a_second_apart_read_what_is_still_arriving() -> None:
 
 
 @pytest.mark.parametrize("sizes", [[25 * MIB] * 4, [100 * MIB], [5 * MIB] * 20, [1_700_000] * 60])
-def test_a_warm_roll_out_is_carried_by_those_who_receive_it(sizes: list[int]) -> None:
+def test_receivers_relay_a_warm_rollout(sizes: list[int]) -> None:
     swarm = herd(8, sizes)
     swarm.give("n0")
     swarm.pull([f"n{number}" for number in range(1, 8)])
@@ -48,7 +48,7 @@ def test_a_warm_roll_out_is_carried_by_those_who_receive_it(sizes: list[int]) ->
 
 
 @pytest.mark.parametrize("size", [1_700_000, 400_000, 100_000])
-def test_many_small_layers_do_not_hang_on_whoever_had_them_first(size: int) -> None:
+def test_many_small_layers_are_not_limited_by_their_first_holder(size: int) -> None:
     swarm = herd(30, [size] * 40)
     swarm.give("n0")
     swarm.pull([f"n{number}" for number in range(1, 30)])
@@ -58,7 +58,7 @@ def test_many_small_layers_do_not_hang_on_whoever_had_them_first(size: int) -> N
     assert swarm.nodes["n0"].uplink.sent < 4 * 40 * size
 
 
-def test_small_layers_of_a_cold_image_do_not_hang_on_whoever_fetched_them() -> None:
+def test_small_layers_of_a_cold_image_are_not_limited_by_their_lease_holder() -> None:
     sizes = [400_000] * 40
     swarm = herd(30, sizes, has_manifest=True)
     swarm.pull()
@@ -68,7 +68,7 @@ def test_small_layers_of_a_cold_image_do_not_hang_on_whoever_fetched_them() -> N
     assert max(node.uplink.sent for node in swarm.nodes.values()) < 4 * sum(sizes)
 
 
-def test_the_death_of_whoever_fetches_costs_no_more_than_the_rest_of_the_blob() -> None:
+def test_a_lease_holders_death_costs_at_most_the_rest_of_the_blob() -> None:
     swarm = herd(8, [100 * MIB])
     swarm.pull()
     swarm.run(2.0)
@@ -120,7 +120,8 @@ def test_a_slow_registry_that_sends_a_little_of_each_layer_in_turn_is_asked_once
         has_manifest=True,
         registry_rate=0.002 * GBIT,
     )
-    # The first steps of all come together, late, and until then nothing grows where a lease waits for a slot.
+    # All layers get their first write late and together. Until then, a node whose lease waits for a slot sees
+    # no progress.
     swarm.registry_piece = MIB // 32
     swarm.pull(spread=0.05)
     swarm.run(2_000.0)
@@ -141,9 +142,7 @@ def test_nodes_with_shared_slots_do_not_wait_for_each_other_s_layers() -> None:
     ("sizes", "times"), [([5 * MIB] * 20, 1.55), ([10 * MIB] * 10, 1.55), ([2 * MIB] * 31, 1.75)]
 )
 @pytest.mark.parametrize("seed", range(4))
-def test_containerds_that_ask_in_an_order_of_their_own_are_little_later(
-    sizes: list[int], times: float, seed: int
-) -> None:
+def test_different_layer_orders_add_little_delay(sizes: list[int], times: float, seed: int) -> None:
     swarm = herd(8, sizes, has_manifest=True, seed=seed)
     swarm.asks_in_order = False
     swarm.pull(spread=0.1)
@@ -151,23 +150,24 @@ def test_containerds_that_ask_in_an_order_of_their_own_are_little_later(
     assert_all_done(swarm)
     assert_sound(swarm)
     assert swarm.egress == 1.0
-    # In one order for all it is 1.2 times what the registry takes; the three slots are in the way of another.
+    # If all nodes use the same order, the pull takes 1.2 times the registry's transfer time. Other orders are
+    # slower because containerd has only three slots.
     assert swarm.makespan < times * sum(sizes) / (0.2 * GBIT)
 
 
 @pytest.mark.parametrize("n", [8, 30])
-def test_of_sixty_layers_leases_are_taken_before_the_line_for_slots_is_long(n: int) -> None:
+def test_leases_for_sixty_layers_are_taken_before_the_slot_queue_grows(n: int) -> None:
     swarm = herd(n, [1_700_000] * 60, has_manifest=True)
     swarm.pull(spread=0.1)
     swarm.run(60.0)
     assert_all_done(swarm)
     assert swarm.egress == 1.0
-    # Given back unasked, slots came back to leases behind sixty requests: 6.9 and 7.1 s.
+    # If requests yield without querying the owner, leases queue behind sixty requests: 6.9 and 7.1 s.
     assert swarm.makespan < 5.2
     assert swarm.yields < 100
 
 
-def test_where_slots_are_not_shared_hardly_any_are_given_back() -> None:
+def test_unshared_slots_are_rarely_yielded() -> None:
     swarm = herd(8, [5 * MIB] * 20, has_shared_slots=False, has_manifest=True, registry_rate=0.02 * GBIT)
     swarm.pull(spread=0.1)
     swarm.run(160.0)
@@ -176,7 +176,7 @@ def test_where_slots_are_not_shared_hardly_any_are_given_back() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_every_living_node_ends_with_all_bytes(seed: int) -> None:
+def test_every_live_node_finishes_despite_faults(seed: int) -> None:
     rng = random.Random(seed)
     swarm = herd(
         rng.randrange(2, 12),
@@ -191,7 +191,7 @@ def test_whatever_happens_every_living_node_ends_with_all_bytes(seed: int) -> No
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_nobody_ever_reads_from_itself_by_way_of_others(seed: int) -> None:
+def test_sources_never_form_a_cycle(seed: int) -> None:
     rng = random.Random(seed)
     swarm = herd(12, [20 * MIB] * 3, seed=seed)
     swarm.pull(spread=1.0)

@@ -1,8 +1,8 @@
-"""What is known to go wrong in a herd, one by one, in virtual time.
+"""Simulates known failure modes of concurrent pulls, one per test.
 
-What needs bytes is tried elsewhere: wrong bytes in `shell/stores/test_wrong_blobs` and
-`e2e/test_faults_wrong_bytes`, aborted ingests and a blob collected while it is sent in the
-stores' conformance tests, endings by FIN in `shell/transfer`, several ranges in
+Cases that need real bytes are tested elsewhere: corrupt bytes in `shell/stores/test_wrong_blobs` and
+`e2e/test_faults_wrong_bytes`, aborted ingests and garbage collection during an upload in the stores'
+conformance tests, closing by FIN in `shell/transfer`, and multiple ranges in
 `shell/transfer/test_growing_sources`.
 """
 
@@ -15,7 +15,7 @@ ALL = [f"n{number}" for number in range(8)]
 
 
 @pytest.mark.parametrize("at", [0.5, 2.0])
-def test_an_upstream_that_stalls_for_the_lease_holder_is_asked_by_whoever_is_furthest(at: float) -> None:
+def test_a_stalled_lease_moves_to_the_node_with_the_most_bytes(at: float) -> None:
     swarm = herd()
     swarm.pull()
     run_watched(swarm, at)
@@ -25,7 +25,7 @@ def test_an_upstream_that_stalls_for_the_lease_holder_is_asked_by_whoever_is_fur
     run_watched(swarm, at + 4.0)
     others = [name for name in fetching(swarm) if name != stalled]
     assert len(others) == 1
-    # It went on where the stalled one stood, and did not begin again.
+    # The new lease holder resumed at the stalled node's offset.
     assert had - 2 * MIB <= swarm.nodes[others[0]].fetches[0].offset
     run_watched(swarm, 60.0)
     assert all(node.finished_at is not None for name, node in swarm.nodes.items() if name != stalled)
@@ -50,7 +50,7 @@ def test_a_registry_that_answers_late_is_read_from_once_it_does() -> None:
     swarm.pull()
     run_watched(swarm, 120.0)
     assert_all_done(swarm)
-    # A second node asks after ten seconds, and no further one.
+    # Only one more node tries the registry, after ten seconds.
     assert swarm.egress <= 2.0
 
 
@@ -72,7 +72,7 @@ def test_a_lease_holder_that_is_killed_is_replaced_by_progress_and_not_by_member
     swarm.pull()
     run_watched(swarm, 2.0)
     [victim] = fetching(swarm)
-    # Nobody tells the owners that a member is gone.
+    # The owners are not notified of the member's failure.
     swarm.kill(victim)
     run_watched(swarm, 12.0)
     assert_all_done(swarm)
@@ -89,7 +89,7 @@ def test_a_lease_holder_that_is_cut_off_is_replaced_and_comes_back_without_harm(
     swarm.nodes[victim].side = ""
     run_watched(swarm, 60.0)
     assert_all_done(swarm)
-    # Its own fetch went on meanwhile.
+    # The isolated node's own fetch continued meanwhile.
     assert swarm.egress < 2.0
 
 
@@ -104,17 +104,17 @@ def test_an_owner_that_fetches_and_is_cut_off_is_replaced_by_one_node(n: int, se
     swarm.pull(others)
     run_watched(swarm, 2.0)
     assert fetching(swarm) == [owner]
-    # Everybody gives its source up, one after the other, and hears the silent owner out before the next.
+    # The nodes abandon their sources in turn, and each waits for the first owner to time out.
     swarm.nodes[owner].side = owner
     run_watched(swarm, 60.0)
     assert all(swarm.nodes[name].finished_at is not None for name in others)
     assert len(set(swarm.lease_holders[0]) - {owner}) == 1
-    # Its own fetch went on meanwhile.
+    # The isolated node's own fetch continued meanwhile.
     assert swarm.egress < 2.0
 
 
 @pytest.mark.parametrize("is_owner", [False, True])
-def test_whoever_read_from_a_node_that_is_killed_takes_its_place_at_once(is_owner: bool) -> None:
+def test_the_reader_of_a_killed_node_replaces_it_at_once(is_owner: bool) -> None:
     swarm = herd()
     owner = swarm.ring_of(0)[0]
     first = next(name for name in swarm.nodes if name != owner)
@@ -125,7 +125,7 @@ def test_whoever_read_from_a_node_that_is_killed_takes_its_place_at_once(is_owne
     assert fetching(swarm) == [first]
     read_from = {node.fetches[0].source for node in swarm.nodes.values()}
     victim = owner if is_owner else next(name for name in read_from - {owner, first, REGISTRY})
-    # A chain: nobody but its own reader has a slot to spare, and nobody has heard that it is dead.
+    # In a chain, the other sources are at their reader limit. No node is notified of the failure.
     [reader] = [name for name, node in swarm.nodes.items() if node.fetches[0].source == victim]
     swarm.kill(victim)
     swarm.mirror.copy_ended(swarm.nodes[victim], swarm.nodes[victim].fetches[0])
@@ -139,7 +139,7 @@ def test_whoever_read_from_a_node_that_is_killed_takes_its_place_at_once(is_owne
 
 @pytest.mark.parametrize("seconds", [1.0, 2.0, 2.5])
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_an_owner_that_is_cut_off_for_a_moment_takes_nobody_for_stalled(seed: int, seconds: float) -> None:
+def test_a_briefly_isolated_owner_treats_no_node_as_stalled(seed: int, seconds: float) -> None:
     swarm = herd(seed=seed, registry_rate=0.05 * GBIT)
     owner = swarm.ring_of(0)[0]
     pulling = [name for name in swarm.nodes if name != owner]
@@ -180,7 +180,7 @@ def test_both_owners_can_die_and_at_most_three_fetch() -> None:
     assert_sound(swarm)
 
 
-def test_a_lease_holder_whose_line_becomes_slow_is_left_by_the_others() -> None:
+def test_readers_leave_a_lease_holder_whose_download_slows_down() -> None:
     swarm = herd(sizes=[20 * MIB])
     swarm.pull()
     run_watched(swarm, 0.2)
@@ -203,7 +203,7 @@ def test_a_lease_holder_whose_link_is_throttled_is_left_by_the_others() -> None:
     while not all(other.finished_at for other in others) and swarm.now < 100.0:
         run_watched(swarm, swarm.now + 0.5)
     assert all(other.finished_at is not None for other in others)
-    # Alone, the slow one would take ten minutes.
+    # The slow node alone would take ten minutes.
     assert swarm.now < 20.0
     assert swarm.egress <= 1.7
 
@@ -219,7 +219,7 @@ def test_each_side_of_a_split_cluster_fetches_once() -> None:
     assert swarm.egress == 2.0
 
 
-def test_a_split_that_nobody_knows_of_yet_costs_more_and_stops_nobody() -> None:
+def test_an_undetected_partition_costs_more_fetches_but_stops_no_pull() -> None:
     swarm = herd(8, sizes=[10 * MIB] * 3)
     for name in ALL[:4]:
         swarm.nodes[name].side = "left"
@@ -229,7 +229,7 @@ def test_a_split_that_nobody_knows_of_yet_costs_more_and_stops_nobody() -> None:
     assert max(swarm.most_upstream.values()) <= 6
 
 
-def test_a_containerd_that_restarts_goes_on_where_it_was() -> None:
+def test_a_restarted_containerd_resumes_at_its_offset() -> None:
     swarm = herd(sizes=[25 * MIB] * 4)
     swarm.pull()
     for name in ("n1", "n2", fetching(swarm)[0] if fetching(swarm) else "n3"):
@@ -289,7 +289,7 @@ def test_a_registry_that_goes_down_half_way_is_waited_for() -> None:
 @pytest.mark.parametrize("keeps_ingests", [True, False])
 @pytest.mark.parametrize("seconds", [1.0, 3.0, 8.0])
 @pytest.mark.parametrize("at", [0.5, 2.0])
-def test_a_registry_that_was_away_for_a_moment_is_not_asked_by_everybody(
+def test_a_brief_outage_does_not_send_every_node_to_the_registry(
     at: float, seconds: float, keeps_ingests: bool
 ) -> None:
     swarm = herd()
@@ -316,7 +316,7 @@ def test_without_a_registry_one_whole_copy_is_enough(holders: int) -> None:
     assert swarm.registry.sent == 0
 
 
-def test_no_node_sends_more_growing_copies_than_it_may() -> None:
+def test_no_node_exceeds_its_limit_of_partial_uploads() -> None:
     swarm = herd(40, sizes=[6 * MIB] * 12, has_shared_slots=False)
     swarm.max_partial_uploads = 8
     for node in swarm.nodes.values():
@@ -324,13 +324,13 @@ def test_no_node_sends_more_growing_copies_than_it_may() -> None:
     swarm.pull()
     run_watched(swarm, 120.0)
     assert_all_done(swarm)
-    # One more for each blob that nobody would get otherwise.
+    # The limit may be exceeded by one for each blob that has no other source.
     assert swarm.most_partial_uploads <= swarm.max_partial_uploads + len(swarm.sizes)
     assert swarm.egress <= 1.05
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_what_a_node_fetches_that_nobody_can_read_from_is_not_fetched_twice(seed: int) -> None:
+def test_a_blob_is_fetched_once_if_its_lease_holder_cannot_serve_partial_copies(seed: int) -> None:
     swarm = herd(8, sizes=[25 * MIB] * 4, has_manifest=True, seed=seed)
     for name in ALL[:3]:
         swarm.nodes[name].can_serve_partial = False
@@ -342,7 +342,7 @@ def test_what_a_node_fetches_that_nobody_can_read_from_is_not_fetched_twice(seed
 
 @pytest.mark.parametrize("layers", [4, 12])
 @pytest.mark.parametrize("what", ["stalls", "drips", "crawls"])
-def test_a_bad_line_of_who_fetches_holds_nobody_up_where_layers_share_slots(what: str, layers: int) -> None:
+def test_a_lease_holders_bad_link_blocks_no_node_when_slots_are_shared(what: str, layers: int) -> None:
     swarm = herd(sizes=[100 * MIB // layers] * layers, has_manifest=True)
     swarm.pull(spread=0.1)
     run_watched(swarm, 1.0)
@@ -357,7 +357,7 @@ def test_a_bad_line_of_who_fetches_holds_nobody_up_where_layers_share_slots(what
         run_watched(swarm, swarm.now + 0.25)
     assert swarm.now < 15.0
     run_watched(swarm, 300.0)
-    # What the slow one was told to fetch comes to it from the registry all the same.
+    # The slow node still completes the registry downloads that it has started.
     assert swarm.egress < 2.0
 
 
@@ -371,9 +371,7 @@ def test_many_small_blobs_do_not_lock_slots() -> None:
 
 @pytest.mark.parametrize("place", [0, 4, 9])
 @pytest.mark.parametrize("head_start", [0.2, 1.0])
-def test_a_new_layer_that_a_fresh_node_fetches_does_not_stand_in_line_behind_old_ones(
-    head_start: float, place: int
-) -> None:
+def test_a_fresh_nodes_leased_layer_does_not_queue_behind_old_layers(head_start: float, place: int) -> None:
     sizes = [30 * MIB] * 10
     sizes[place] = MIB // 2
     swarm = herd(5, sizes, registry_rate=0.1 * GBIT)
@@ -393,7 +391,7 @@ def test_a_new_layer_that_a_fresh_node_fetches_does_not_stand_in_line_behind_old
     assert swarm.nodes["n0"].finished_at < 26.0
 
 
-def test_a_newcomer_during_the_roll_out_reads_what_is_there() -> None:
+def test_a_node_that_joins_a_rollout_reads_existing_copies() -> None:
     swarm = herd(10)
     swarm.pull(ALL)
     run_watched(swarm, 3.0)

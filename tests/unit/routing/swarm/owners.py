@@ -1,4 +1,4 @@
-"""An owner in a test: a directory that is told what to know, and a clock."""
+"""A test harness for `Owner`, with a fake directory and clock."""
 
 from dataclasses import replace
 
@@ -23,7 +23,7 @@ KEY = pack_key(Digest.parse("sha256:" + "ab" * 32))
 
 
 class ScriptedOwner:
-    """Asks and reports as nodes do."""
+    """Sends requests and progress reports to an `Owner`, as nodes would."""
 
     def __init__(self, known: BlobRecord | None = None, zones: dict[str, str] | None = None) -> None:
         self.known = known or BlobRecord()
@@ -73,11 +73,11 @@ class ScriptedOwner:
         self.owner.progress(name, Progress(1, 0, False, (item,)), self.now, 1_000)
 
     def drain_responses(self) -> dict[str, FetchResponse]:
-        """Return what those who waited were told since the last time."""
+        """Return the responses sent to waiting nodes since the last call."""
         return dict(self.owner.drain_responses())
 
     def pass_time(self, seconds: float, *reporters: tuple[str, int, int]) -> None:
-        """Let time go by while these (name, offset, token) repeat that they are where they are."""
+        """Advance the clock while each (name, offset, token) keeps reporting the same progress."""
         end = self.now + seconds
         while self.now < end:
             self.now = min(end, self.now + 0.25)
@@ -87,6 +87,6 @@ class ScriptedOwner:
 
 
 def source(told: FetchResponse) -> str:
-    """Return the name of the source that was told."""
+    """Return the name of the source in a response."""
     [hashed] = told.sources
     return NAMES[hashed]

@@ -26,14 +26,14 @@ def byteless(downloads: Downloads) -> list[Digest]:
     return [one.digest for one in downloads.leases() if one.is_byteless]
 
 
-def test_what_was_never_asked_for_is_nobodys_business() -> None:
+def test_an_unrequested_blob_is_not_tracked() -> None:
     downloads = Downloads()
     downloads.changed(A, offset=MIB, total=10 * MIB, now=0.0)
     downloads.ended(A, is_done=True)
     assert downloads.report(0.0) is None
 
 
-def test_what_arrives_is_reported_twice_a_second() -> None:
+def test_progress_is_reported_twice_a_second() -> None:
     downloads = arriving(A)
     assert downloads.report(0.0) is not None
     assert downloads.report(REPORT_INTERVAL - 0.01) is None
@@ -57,7 +57,7 @@ def test_a_lease_the_first_step_and_the_end_are_reported_at_once() -> None:
     assert report.downloads[0].state is ProgressState.DONE
 
 
-def test_between_two_rounds_owners_hear_only_of_the_blob_that_has_news() -> None:
+def test_only_urgent_downloads_are_reported_between_rounds() -> None:
     downloads = arriving(A, B)
     downloads.report(0.0)
     downloads.changed(A, offset=MIB, total=10 * MIB, now=0.1)
@@ -69,7 +69,7 @@ def test_between_two_rounds_owners_hear_only_of_the_blob_that_has_news() -> None
     assert (news.sharing, news.is_growing) == (1, True)
     assert downloads.report(0.2) is None
 
-    # The round comes when it would have come, tells of all, and still says that something grew.
+    # The periodic report keeps its schedule, covers all downloads, and still reports the growth.
     assert downloads.next_report_at() == REPORT_INTERVAL
     everything = downloads.report(REPORT_INTERVAL)
     assert everything is not None
@@ -77,7 +77,7 @@ def test_between_two_rounds_owners_hear_only_of_the_blob_that_has_news() -> None
     assert everything.is_growing
 
 
-def test_that_a_request_ended_is_told_at_once_and_once_more() -> None:
+def test_an_ended_request_is_reported_at_once_and_repeated_once() -> None:
     downloads = arriving(A)
     downloads.attached(A, 5, parent="n1")
     downloads.report(0.0)
@@ -100,7 +100,7 @@ def test_that_a_request_ended_is_told_at_once_and_once_more() -> None:
     assert report.downloads[0].state is ProgressState.ARRIVING
 
 
-def test_an_end_that_comes_after_nobody_was_told_of_it_any_more_is_drain_responses() -> None:
+def test_the_end_of_a_download_is_reported_after_its_reports_had_stopped() -> None:
     downloads = arriving(A)
     downloads.left(A)
     for now in (0.0, 1.0):
@@ -123,7 +123,7 @@ def test_a_lease_outlives_the_request_that_got_it() -> None:
     assert byteless(downloads) == [A]
 
 
-def test_who_asks_again_because_its_fetch_broke_off_has_no_lease_until_it_is_told_so() -> None:
+def test_a_new_request_clears_the_lease_until_it_is_granted_again() -> None:
     downloads = arriving(A)
     downloads.leased(A, 7, now=0.0)
     downloads.changed(A, offset=MIB, total=10 * MIB, now=0.0)
@@ -136,7 +136,7 @@ def test_who_asks_again_because_its_fetch_broke_off_has_no_lease_until_it_is_tol
     assert (one.state, one.token) == (ProgressState.IDLE, 0), "its owner keeps no place for it"
 
 
-def test_what_is_leased_or_read_arrives_again_though_a_request_for_it_ended() -> None:
+def test_a_lease_or_source_reactivates_an_idle_download() -> None:
     downloads = arriving(A, B)
     for digest in (A, B):
         downloads.left(digest)
@@ -146,20 +146,20 @@ def test_what_is_leased_or_read_arrives_again_though_a_request_for_it_ended() ->
     assert not any(downloads.is_given_up(digest, 0) for digest in (A, B))
 
 
-def test_an_end_is_told_twice_and_lasts_until_the_next_pull() -> None:
+def test_an_end_is_reported_twice_and_lasts_until_the_next_pull() -> None:
     downloads = arriving(A)
     downloads.ended(A, is_done=False)
     assert downloads.report(1.0) is not None
     assert downloads.report(2.0) is not None
     assert downloads.report(3.0) is None
     assert downloads.next_report_at() is None
-    # Whoever reads what is here of it looks later than that.
+    # Readers of the partial copy may check after the last report.
     assert downloads.is_given_up(A, 5 * MIB)
     downloads.asked(A, offset=5 * MIB, total=10 * MIB, now=4.0)
     assert not downloads.is_given_up(A, 5 * MIB)
 
 
-def test_a_pull_that_went_on_before_the_end_of_the_last_one_was_heard_of_is_none_that_ended() -> None:
+def test_a_late_end_event_does_not_end_a_resumed_pull() -> None:
     downloads = arriving(A, B)
     for digest in (A, B):
         downloads.ended(digest, is_done=False)
@@ -178,7 +178,7 @@ def test_an_ingest_that_a_cancelled_pull_left_behind_is_forgotten() -> None:
     assert downloads.next_report_at() is None
 
 
-def test_whatever_grows_here_shows_that_the_line_is_alive() -> None:
+def test_progress_of_any_download_shows_that_the_link_is_alive() -> None:
     downloads = arriving(A, B)
     downloads.leased(B, 7, now=0.0)
     downloads.attached(A, 5)
@@ -191,7 +191,7 @@ def test_whatever_grows_here_shows_that_the_line_is_alive() -> None:
     assert (report.is_growing, report.sharing) == (True, 1)
 
 
-def test_a_lease_that_waits_for_a_slot_shares_the_line_with_those_that_have_the_slots() -> None:
+def test_a_queued_lease_shares_the_link_with_running_downloads() -> None:
     downloads = arriving(A, B)
     for digest in (A, B):
         downloads.leased(digest, 7, now=0.0)
@@ -201,7 +201,7 @@ def test_a_lease_that_waits_for_a_slot_shares_the_line_with_those_that_have_the_
     assert report.sharing == 2
 
 
-def test_a_lease_that_goes_on_in_the_middle_waits_for_its_first_step_too() -> None:
+def test_a_resumed_lease_also_waits_for_its_first_write() -> None:
     downloads = arriving(A)
     downloads.attached(A, 5)
     downloads.changed(A, offset=3 * MIB, total=10 * MIB, now=0.1)
@@ -220,7 +220,7 @@ def test_a_lease_is_byteless_until_its_first_step() -> None:
     assert [one.digest for one in downloads.leases()] == [A]
 
 
-def test_no_more_is_followed_than_there_is_room_for() -> None:
+def test_the_number_of_tracked_downloads_is_bounded() -> None:
     downloads = Downloads()
     for number in range(MAX_DOWNLOADS + 10):
         downloads.asked(Digest("sha256", f"{number:064x}"), offset=0, total=1, now=0.0)
@@ -230,7 +230,7 @@ def test_no_more_is_followed_than_there_is_room_for() -> None:
 
 
 def fetching(*steps: float, lease: Digest = A) -> Downloads:
-    """Return what grew by a step at each of these times, under a lease."""
+    """Return a tracker whose leased download grew by 1 MiB at each of the given times."""
     downloads = arriving(A, B)
     downloads.leased(lease, 7, now=0.0)
     for number, now in enumerate(steps, 1):
@@ -239,7 +239,7 @@ def fetching(*steps: float, lease: Digest = A) -> Downloads:
 
 
 def given_back(downloads: Downloads, *, until: float) -> float | None:
-    """Return when the first lease was given back."""
+    """Return when the first lease was released."""
     now = 0.0
     while now < until:
         now += REPORT_INTERVAL
@@ -249,7 +249,7 @@ def given_back(downloads: Downloads, *, until: float) -> float | None:
     return None
 
 
-def test_a_lease_that_stalls_is_given_back_and_nobody_waits_for_what_is_here() -> None:
+def test_a_stalled_lease_is_released_and_readers_stop_waiting() -> None:
     downloads = fetching(0.1, 0.2, 0.3)
     assert given_back(downloads, until=60.0) == 2.5
     assert downloads.is_given_up(A, 3 * MIB)
@@ -260,7 +260,7 @@ def test_a_lease_that_stalls_is_given_back_and_nobody_waits_for_what_is_here() -
     assert [one.digest for one in report.downloads] == [B], "what drips in is no news"
 
 
-def test_a_first_byte_that_comes_after_its_lease_was_given_back_takes_it_up_again() -> None:
+def test_a_late_first_byte_revives_a_released_lease() -> None:
     downloads = arriving(A)
     downloads.leased(A, 7, now=0.0)
     assert given_back(downloads, until=60.0) == 10.0
@@ -273,7 +273,7 @@ def test_a_first_byte_that_comes_after_its_lease_was_given_back_takes_it_up_agai
     assert (one.token, one.state) == (7, ProgressState.ARRIVING)
 
 
-def test_a_pause_that_has_ended_is_borne_from_then_on() -> None:
+def test_a_past_pause_raises_the_stall_timeout() -> None:
     downloads = fetching(0.1, 0.2, 0.3)
     assert given_back(downloads, until=60.0) == 2.5
     for number, now in enumerate((5.0, 5.1, 5.2), 4):
@@ -285,7 +285,7 @@ def test_a_pause_that_has_ended_is_borne_from_then_on() -> None:
     assert downloads.leases() == []
 
 
-def test_leases_that_share_a_line_have_the_time_of_all_of_them() -> None:
+def test_the_stall_timeout_grows_with_the_number_of_leases() -> None:
     digests = [Digest.parse(f"sha256:{number:064}") for number in range(12)]
     downloads = arriving(*digests)
     for token, digest in enumerate(digests, 1):
@@ -302,7 +302,7 @@ def test_leases_that_share_a_line_have_the_time_of_all_of_them() -> None:
     assert downloads.leases() == [], "nobody gets anything"
 
 
-def test_a_lease_that_gets_nothing_goes_while_others_get_on() -> None:
+def test_a_lease_without_progress_is_released_while_others_continue() -> None:
     downloads = fetching(0.1, 0.2, 0.3)
     downloads.leased(B, 8, now=0.3)
     now = 0.3
@@ -315,9 +315,9 @@ def test_a_lease_that_gets_nothing_goes_while_others_get_on() -> None:
     assert [one.digest for one in downloads.leases()] == [B]
 
 
-def test_who_got_nothing_while_nobody_waited_has_not_stalled() -> None:
+def test_an_idle_link_does_not_count_as_stalled() -> None:
     downloads = fetching(0.1, 0.2, 0.3)
-    downloads.changed(A, offset=100 * MIB, total=100 * MIB, now=0.4)  # and is committed for a while
+    downloads.changed(A, offset=100 * MIB, total=100 * MIB, now=0.4)  # the commit takes a while
     downloads.leased(B, 8, now=0.4)
     downloads.report(8.0)
     downloads.changed(B, offset=MIB, total=100 * MIB, now=8.1)
@@ -339,7 +339,7 @@ def test_a_slow_registry_takes_no_lease_away() -> None:
     assert given_back(fetching(10.0, 20.0, 30.0), until=100.0) is None
 
 
-def test_a_lease_without_a_byte_goes_with_those_that_stall_and_stays_with_those_that_grow() -> None:
+def test_a_lease_without_bytes_is_released_only_if_the_others_stall() -> None:
     downloads = fetching(0.1, 0.2, 0.3)
     downloads.leased(B, 8, now=0.3)
     given_back(downloads, until=60.0)
@@ -353,7 +353,7 @@ def test_a_lease_without_a_byte_goes_with_those_that_stall_and_stays_with_those_
     assert len(downloads.leases()) == 2
 
 
-def test_a_line_that_never_begins_has_ten_seconds_for_each_blob_on_it() -> None:
+def test_the_first_write_timeout_is_ten_seconds_per_blob() -> None:
     downloads = arriving(A)
     downloads.leased(A, 7, now=0.0)
     assert given_back(downloads, until=60.0) == FIRST_STEP_TIMEOUT
@@ -363,8 +363,8 @@ def test_a_line_that_never_begins_has_ten_seconds_for_each_blob_on_it() -> None:
 
 
 @pytest.mark.parametrize("steps", [(0.5,), (0.4, 0.5)])
-def test_a_line_that_stalls_after_its_first_steps_has_as_long(steps: tuple[float, ...]) -> None:
-    # Two blobs wait on it.
+def test_an_early_stall_gets_the_first_write_timeout(steps: tuple[float, ...]) -> None:
+    # Two blobs share the link.
     assert given_back(fetching(*steps), until=60.0) == 0.5 + 2 * FIRST_STEP_TIMEOUT
 
 

@@ -21,7 +21,7 @@ def question(
 
 
 def send(asking: LeaseRequest, now: float = 0.0) -> tuple[str, bool]:
-    """Send what is due, and return whom it is for and whether that one must decide."""
+    """Send the request that is due, and return its recipient and its `must_decide` flag."""
     assert asking.must_send(now)
     return asking.owner, asking.message(0).must_decide
 
@@ -30,7 +30,7 @@ def answer(asking: LeaseRequest, verdict: Verdict) -> None:
     assert asking.handle_response(asking.owner, FetchResponse(asking.id, verdict))
 
 
-def test_a_question_goes_out_again_until_its_owner_counts_as_silent() -> None:
+def test_a_request_is_resent_until_its_owner_times_out() -> None:
     silent: dict[str, float] = {}
     asking = question(silent=silent)
     now, ids = 0.0, set()
@@ -45,7 +45,7 @@ def test_a_question_goes_out_again_until_its_owner_counts_as_silent() -> None:
     assert send(question(silent=silent), now) == ("second", True), "the next request does not wait for it"
 
 
-def test_whoever_is_asked_after_a_silent_owner_hears_nothing_of_a_silence_that_is_long_over() -> None:
+def test_stalled_sources_are_cleared_after_an_owner_times_out() -> None:
     asking = question()
     send(asking)
     assert asking.message(0).need.stalled == (7,)
@@ -56,7 +56,7 @@ def test_whoever_is_asked_after_a_silent_owner_hears_nothing_of_a_silence_that_i
     assert asking.message(0).need.stalled == ()
 
 
-def test_who_is_told_to_wait_asks_again_less_often_and_is_never_passed_on() -> None:
+def test_a_waiting_request_is_resent_less_often_and_keeps_its_owner() -> None:
     asking = question()
     send(asking)
     for turn in range(3 * MAX_UNHEARD):
@@ -67,7 +67,7 @@ def test_who_is_told_to_wait_asks_again_less_often_and_is_never_passed_on() -> N
     assert asking.is_over
 
 
-def test_to_wait_is_an_answer_where_the_slot_is_wanted() -> None:
+def test_wait_is_final_for_a_lease_only_request() -> None:
     asking = question(is_lease_only=True)
     send(asking)
     answer(asking, Verdict.WAIT)
@@ -75,7 +75,7 @@ def test_to_wait_is_an_answer_where_the_slot_is_wanted() -> None:
     assert not asking.is_held
 
 
-def test_of_young_owners_the_first_decides_once_all_are_asked() -> None:
+def test_the_first_owner_decides_if_all_are_young() -> None:
     asking = question()
     for owner in OWNERS:
         assert send(asking) == (owner, False)
@@ -85,7 +85,7 @@ def test_of_young_owners_the_first_decides_once_all_are_asked() -> None:
     assert asking.is_over
 
 
-def test_after_a_ring_change_a_silent_owner_leaves_the_decision_to_no_young_one() -> None:
+def test_a_timeout_after_a_ring_change_does_not_force_a_young_owner_to_decide() -> None:
     asking = question(former="first", silent={"first": 9.0})
     assert send(asking) == ("second", False)
     answer(asking, Verdict.YOUNG)

@@ -1,4 +1,4 @@
-"""Four members in memory, each a directory and its part in the swarm; a test says what arrives."""
+"""Tests of `SwarmNode` with four in-memory members. Each test controls which messages are delivered."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Cluster:
             self.deliver()
 
     def deliver(self, *, lost_to: str = "") -> None:
-        """Have everybody say what is due to the others, one of whom hears nothing."""
+        """Deliver all pending messages, except those addressed to `lost_to`."""
         for name, one in self.directories.items():
             one.handle_timer(self.now)
             for message in one.messages_to_send():
@@ -58,7 +58,7 @@ class Cluster:
                     one.receive(reply, message.to, self.now, UNIX_MS)
 
     def handle_response(self, name: str) -> list[str]:
-        """Return whom a member tells something of the swarm now; all of it arrives."""
+        """Deliver a member's pending swarm messages, and return their recipients."""
         told = []
         self.nodes[name].handle_timer(self.now, UNIX_MS)
         for to, message in self.nodes[name].messages_to_send():
@@ -67,7 +67,7 @@ class Cluster:
         return told
 
     def arriving(self, name: str, blob: Digest, *, token: int = 0, decider: str = "") -> None:
-        """Let the owners hear that a member receives a blob."""
+        """Report to the ring owners that a member is downloading a blob."""
         downloads = self.nodes[name].downloads
         downloads.asked(blob, offset=0, total=TOTAL, now=self.now)
         if token:
@@ -78,12 +78,12 @@ class Cluster:
         self.handle_response(name)
 
     def done(self, name: str, blob: Digest) -> list[str]:
-        """Have a member receive the rest; return who is told that it has it all."""
+        """Complete a member's download, and return the recipients of its report."""
         self.nodes[name].downloads.ended(blob, is_done=True)
         return self.handle_response(name)
 
     def has_it_all(self, owner: str, blob: Digest, name: str) -> bool:
-        """Return whether an owner takes a receiver to have it all."""
+        """Return whether an owner considers a member's download complete."""
         spread = self.nodes[owner].owner.rollouts.get(pack_key(blob))
         return spread is not None and spread.receivers[name].is_done
 
@@ -99,7 +99,7 @@ def blob(cluster: Cluster) -> Digest:
     return next(blob for blob in BLOBS if "d" not in cluster.directories["a"].owners(pack_key(blob)))
 
 
-def test_that_a_reader_has_it_all_is_told_by_its_record_alone(cluster: Cluster, blob: Digest) -> None:
+def test_an_advertisement_replaces_a_readers_done_report(cluster: Cluster, blob: Digest) -> None:
     key = pack_key(blob)
     owners = cluster.directories["d"].owners(key)
     cluster.arriving("d", blob)
@@ -112,7 +112,7 @@ def test_that_a_reader_has_it_all_is_told_by_its_record_alone(cluster: Cluster, 
     assert all(cluster.has_it_all(owner, blob, "d") for owner in owners[:2])
 
 
-def test_an_owner_hears_of_its_own_copy_by_its_own_record(cluster: Cluster, blob: Digest) -> None:
+def test_an_owner_learns_of_its_own_copy_from_its_advertisement(cluster: Cluster, blob: Digest) -> None:
     key = pack_key(blob)
     first, second, _ = cluster.directories["d"].owners(key)
     cluster.arriving(first, blob)
@@ -124,19 +124,19 @@ def test_an_owner_hears_of_its_own_copy_by_its_own_record(cluster: Cluster, blob
     assert cluster.has_it_all(second, blob, first)
 
 
-def test_that_a_fetch_is_over_is_told_beside_the_record(cluster: Cluster, blob: Digest) -> None:
+def test_a_completed_lease_is_reported_as_well_as_advertised(cluster: Cluster, blob: Digest) -> None:
     key = pack_key(blob)
     cluster.arriving("d", blob, token=7)
     cluster.directories["d"].put(key, cluster.now, size=TOTAL)
     assert cluster.done("d", blob) == list(cluster.directories["d"].owners(key)[:2])
 
 
-def test_that_a_reader_has_what_is_not_advertised_is_told(cluster: Cluster, blob: Digest) -> None:
+def test_an_unadvertised_blob_gets_a_done_report(cluster: Cluster, blob: Digest) -> None:
     cluster.arriving("d", blob)
     assert cluster.done("d", blob) == list(cluster.directories["d"].owners(pack_key(blob))[:2])
 
 
-def test_who_named_the_source_and_is_no_owner_is_told(cluster: Cluster, blob: Digest) -> None:
+def test_a_non_owner_that_assigned_the_source_gets_a_report(cluster: Cluster, blob: Digest) -> None:
     key = pack_key(blob)
     [reader, *_] = cluster.directories["d"].owners(key)
     cluster.arriving(reader, blob, decider="d")
@@ -144,7 +144,7 @@ def test_who_named_the_source_and_is_no_owner_is_told(cluster: Cluster, blob: Di
     assert cluster.done(reader, blob) == ["d"]
 
 
-def test_an_owner_to_whom_records_do_not_get_through_is_told(cluster: Cluster, blob: Digest) -> None:
+def test_an_owner_that_misses_advertisements_gets_a_report(cluster: Cluster, blob: Digest) -> None:
     key = pack_key(blob)
     first, *_ = cluster.directories["d"].owners(key)
     cluster.arriving("d", blob)
@@ -157,16 +157,14 @@ def test_an_owner_to_whom_records_do_not_get_through_is_told(cluster: Cluster, b
 
 
 def asked(cluster: Cluster, name: str, blob: Digest) -> FetchRequest:
-    """Return the question that a member puts to an owner."""
+    """Return the request that a member sends to a ring owner."""
     cluster.nodes[name].ask(SwarmRequest(blob, total=TOTAL), cluster.now, UNIX_MS)
     [(_, ask)] = cluster.nodes[name].messages_to_send()
     assert isinstance(ask, FetchRequest)
     return ask
 
 
-def test_an_owner_hears_all_that_is_lacked_of_the_image_as_it_was_said_last(
-    cluster: Cluster, blob: Digest
-) -> None:
+def test_a_request_carries_the_latest_missing_bytes_of_the_image(cluster: Cluster, blob: Digest) -> None:
     node, other = cluster.nodes["d"], Digest.of(b"other")
     assert asked(cluster, "d", blob).need.missing_bytes == 0
     node.lacks({blob: 10, other: 20})
@@ -196,9 +194,7 @@ def test_a_source_that_this_node_cannot_reach_is_not_named_again(cluster: Cluste
     assert request.next_action is NextAction.FETCH
 
 
-def test_an_answer_that_lay_unread_until_its_question_was_due_again_counts(
-    cluster: Cluster, blob: Digest
-) -> None:
+def test_a_response_read_after_the_resend_time_is_accepted(cluster: Cluster, blob: Digest) -> None:
     node, request = cluster.nodes["d"], SwarmRequest(blob, total=TOTAL)
     node.ask(request, cluster.now, UNIX_MS)
     [(owner, ask)] = node.messages_to_send()
@@ -212,7 +208,7 @@ def test_an_answer_that_lay_unread_until_its_question_was_due_again_counts(
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])
-def test_an_owner_that_names_a_source_again_which_failed_knows_no_other(
+def test_an_owner_that_repeats_a_failed_source_is_assumed_to_have_no_other(
     cluster: Cluster, blob: Digest, *, is_reachable: bool
 ) -> None:
     node = SwarmNode(cluster.directories["d"], first_id=1, can_reach=lambda _name: is_reachable)
@@ -225,9 +221,7 @@ def test_an_owner_that_names_a_source_again_which_failed_knows_no_other(
     assert request.next_action is NextAction.FETCH_UNLEASED
 
 
-def test_of_several_sources_that_an_owner_names_the_first_is_read_that_did_not_fail(
-    cluster: Cluster, blob: Digest
-) -> None:
+def test_the_first_offered_source_that_has_not_failed_is_used(cluster: Cluster, blob: Digest) -> None:
     node = SwarmNode(cluster.directories["d"], first_id=1, can_reach=lambda name: name != "b")
     request = SwarmRequest(blob, total=TOTAL)
     request.left("a", Fault.USELESS)

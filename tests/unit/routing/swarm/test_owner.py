@@ -12,13 +12,13 @@ from spegel_gossip.swim.names import name_hash
 from unit.routing.swarm.owners import KEY, MIB, NODES, TOTAL, ScriptedOwner, source
 
 
-def test_the_first_asker_fetches_and_all_others_read_one_after_the_other() -> None:
+def test_the_first_requester_fetches_and_the_others_form_a_chain() -> None:
     owner = ScriptedOwner()
     assert owner.ask("n0").verdict == Verdict.LEASE
     assert [source(owner.ask(name)) for name in NODES[1:5]] == NODES[0:4]
 
 
-def test_many_readers_of_a_small_blob_are_a_tree_of_two() -> None:
+def test_many_readers_of_a_small_blob_form_a_binary_tree() -> None:
     owner = ScriptedOwner()
     owner.ask("n0", total=MIB)
     sources = [source(owner.ask(name, total=MIB)) for name in NODES[1:7]]
@@ -31,7 +31,7 @@ def test_small_layers_of_a_large_image_go_by_chains_too() -> None:
     assert [source(owner.ask(name, total=MIB)) for name in NODES[1:4]] == NODES[0:3]
 
 
-def test_a_blob_that_one_has_is_carried_on_by_those_who_receive_it() -> None:
+def test_receivers_relay_a_blob_that_has_one_holder() -> None:
     owner = ScriptedOwner(BlobRecord(("n9",), TOTAL))
     first = owner.ask("n0")
     assert (first.verdict, source(first)) == (Verdict.READ, "n9")
@@ -39,7 +39,7 @@ def test_a_blob_that_one_has_is_carried_on_by_those_who_receive_it() -> None:
     assert (second.verdict, source(second)) == (Verdict.ATTACH, "n0")
 
 
-def test_a_whole_copy_without_a_place_is_better_than_the_registry() -> None:
+def test_a_busy_holder_is_preferred_to_the_registry() -> None:
     owner = ScriptedOwner(BlobRecord(("n9",), TOTAL))
     owner.ask("n0")
     owner.report("n0", MIB)
@@ -47,7 +47,7 @@ def test_a_whole_copy_without_a_place_is_better_than_the_registry() -> None:
 
 
 @pytest.mark.parametrize("holders", [(), ("n9",)])
-def test_whoever_has_a_blob_explained_hears_what_it_is_then_told(holders: tuple[str, ...]) -> None:
+def test_explain_predicts_the_actual_response(holders: tuple[str, ...]) -> None:
     owner = ScriptedOwner(BlobRecord(holders, TOTAL))
     for name in ("n0", "n1", "n0", "n2"):
         advice = [owner.owner.describe(KEY, name, owner.now, 1_000).advice for _ in range(2)]
@@ -56,7 +56,7 @@ def test_whoever_has_a_blob_explained_hears_what_it_is_then_told(holders: tuple[
         assert told.why
 
 
-def test_whoever_would_wait_hears_why() -> None:
+def test_explain_gives_the_reason_for_waiting() -> None:
     owner = ScriptedOwner()
     token = owner.ask("n0", can_serve_partial=False).token
     advice = owner.owner.describe(KEY, "n1", owner.now, 1_000).advice
@@ -72,12 +72,12 @@ def test_the_same_zone_goes_first() -> None:
     assert source(owner.ask("n3")) == "n8"
 
 
-def test_who_fetches_and_asks_again_is_told_its_lease_again() -> None:
+def test_a_lease_holder_that_asks_again_keeps_its_lease() -> None:
     owner = ScriptedOwner()
     assert owner.ask("n0").token == owner.ask("n0", offset=MIB).token
 
 
-def test_who_fetched_and_asks_again_reads_from_whoever_has_more_by_now() -> None:
+def test_a_lease_holder_that_asks_again_reads_from_a_node_that_is_ahead() -> None:
     owner = ScriptedOwner()
     owner.ask("n0")
     owner.report("n1", 10 * MIB, token=99)  # another owner granted it
@@ -86,7 +86,7 @@ def test_who_fetched_and_asks_again_reads_from_whoever_has_more_by_now() -> None
     assert source(owner.ask("n2")) == "n0"
 
 
-def test_a_fetch_that_broke_off_goes_on_beside_one_that_has_less() -> None:
+def test_an_interrupted_fetch_continues_if_the_other_fetch_is_behind() -> None:
     owner = ScriptedOwner()
     token = owner.ask("n0").token
     owner.report("n0", 10 * MIB, token=token)
@@ -95,7 +95,7 @@ def test_a_fetch_that_broke_off_goes_on_beside_one_that_has_less() -> None:
     assert (again.verdict, again.token) == (Verdict.LEASE, token)
 
 
-def test_who_does_not_know_the_length_reads_no_growing_copy() -> None:
+def test_a_request_without_a_size_gets_no_partial_copy() -> None:
     owner = ScriptedOwner()
     owner.ask("n0")
     assert owner.ask("n1", total=0).verdict == Verdict.WAIT
@@ -105,7 +105,7 @@ def test_who_does_not_know_the_length_reads_no_growing_copy() -> None:
     assert owner.drain_responses()["n1"].verdict == Verdict.READ
 
 
-def test_who_gives_way_takes_a_lease_and_is_told_of_no_source() -> None:
+def test_a_lease_only_request_gets_a_lease_but_no_source() -> None:
     owner = ScriptedOwner()
     assert owner.ask("n0", is_lease_only=True).verdict == Verdict.LEASE
     assert owner.ask("n1", is_lease_only=True).verdict == Verdict.WAIT
@@ -129,13 +129,13 @@ def test_a_silent_source_is_at_fault_only_if_it_had_more_to_send() -> None:
     assert owner.ask("n1", offset=MIB, stalled=("n0",)).verdict == Verdict.LEASE
 
 
-def test_who_cannot_reach_the_only_holder_fetches_whatever_its_size() -> None:
+def test_a_node_that_cannot_reach_the_only_holder_fetches_at_any_size() -> None:
     owner = ScriptedOwner(BlobRecord(("n9",), 1_000))
     assert owner.ask("n0", total=1_000).verdict == Verdict.READ
     assert owner.ask("n0", total=1_000, failed=("n9",)).verdict == Verdict.LEASE
 
 
-def test_nobody_is_sent_to_those_who_read_from_it() -> None:
+def test_a_node_is_never_assigned_its_own_descendant() -> None:
     owner = ScriptedOwner()
     token = owner.ask("n0").token
     for name in ("n1", "n2"):
@@ -145,7 +145,7 @@ def test_nobody_is_sent_to_those_who_read_from_it() -> None:
     assert source(owner.ask("n1", offset=2 * MIB)) == "n0"
 
 
-def test_a_silent_holder_loses_its_lease_to_who_waits() -> None:
+def test_a_silent_holder_loses_its_lease_to_a_waiting_node() -> None:
     owner = ScriptedOwner()
     owner.ask("n0")
     owner.ask("n1")
@@ -156,7 +156,7 @@ def test_a_silent_holder_loses_its_lease_to_who_waits() -> None:
     assert owner.owner.counts["lost_silent"] == 1
 
 
-def test_a_lease_that_is_given_back_goes_to_who_asks_next_and_its_holder_is_no_source() -> None:
+def test_a_released_lease_goes_to_the_next_requester_and_its_holder_is_no_source() -> None:
     owner = ScriptedOwner()
     token = owner.ask("n0").token
     owner.ask("n1")
@@ -167,7 +167,7 @@ def test_a_lease_that_is_given_back_goes_to_who_asks_next_and_its_holder_is_no_s
     assert owner.owner.counts["lost_stalled"] == 1
 
 
-def test_that_a_request_ended_is_heard_too_late_to_cost_the_next_one_its_lease() -> None:
+def test_a_stale_idle_report_does_not_end_a_newer_lease() -> None:
     owner = ScriptedOwner()
     owner.ask("n0")
     owner.report("n0", 0, state=ProgressState.IDLE)
@@ -181,7 +181,7 @@ def test_a_lease_lives_for_as_long_as_it_takes_to_commit() -> None:
     assert source(owner.ask("n1")) == "n0"
 
 
-def test_pulls_that_fail_without_a_byte_hold_the_next_lease_back_for_longer_and_longer() -> None:
+def test_leases_back_off_after_pulls_that_fail_without_a_byte() -> None:
     owner = ScriptedOwner()
     owner.ask("n0")
     for pause in (FAILED_PAUSE, 2 * FAILED_PAUSE, 4 * FAILED_PAUSE, 4 * FAILED_PAUSE):
@@ -195,7 +195,7 @@ def test_pulls_that_fail_without_a_byte_hold_the_next_lease_back_for_longer_and_
         assert owner.drain_responses()[other].verdict == Verdict.LEASE
 
 
-def test_who_read_from_a_node_that_is_gone_is_not_waited_for() -> None:
+def test_the_reader_of_a_departed_node_is_not_waited_for() -> None:
     owner = ScriptedOwner()
     token = owner.ask("n0").token
     owner.ask("n1")
@@ -205,7 +205,7 @@ def test_who_read_from_a_node_that_is_gone_is_not_waited_for() -> None:
     assert owner.ask("n2").verdict == Verdict.LEASE
 
 
-def test_who_waits_holds_no_place_by_a_report_that_was_under_way() -> None:
+def test_a_stale_report_does_not_reattach_a_waiting_node() -> None:
     owner = ScriptedOwner()
     owner.ask("n0")
     assert owner.ask("n1", total=0).verdict == Verdict.WAIT
@@ -213,7 +213,7 @@ def test_who_waits_holds_no_place_by_a_report_that_was_under_way() -> None:
     assert source(owner.ask("n2")) == "n0"
 
 
-def test_the_second_owner_hears_who_is_read_from_by_now() -> None:
+def test_the_second_owner_learns_of_a_changed_source() -> None:
     owner = ScriptedOwner()
     owner.report("n0", 2 * MIB, token=7)
     owner.report("n1", MIB, parent="n2")
@@ -245,7 +245,7 @@ def test_the_second_owner_learns_of_leases_and_readers_by_their_reports() -> Non
         (BlobRecord(), False),
     ],
 )
-def test_who_may_decide_grants(known: BlobRecord, must_decide: bool) -> None:
+def test_an_owner_that_may_decide_grants_the_lease(known: BlobRecord, must_decide: bool) -> None:
     assert ScriptedOwner(known).ask("n0", must_decide=must_decide).verdict == Verdict.LEASE
 
 
@@ -256,11 +256,11 @@ def test_a_lease_in_place_of_a_silent_owner_is_counted_as_that(is_first: bool) -
     assert owner.owner.counts == {"granted": 1, "stood_in": 0 if is_first else 1}
 
 
-def test_a_young_owner_says_so() -> None:
+def test_a_young_owner_responds_young() -> None:
     assert ScriptedOwner(BlobRecord(is_young=True)).ask("n0").verdict == Verdict.YOUNG
 
 
-def test_what_nobody_can_read_before_it_is_whole_is_waited_for() -> None:
+def test_readers_wait_for_a_node_that_cannot_serve_partial_copies() -> None:
     owner = ScriptedOwner()
     token = owner.ask("n0", can_serve_partial=False).token
     assert owner.ask("n1").verdict == Verdict.WAIT
@@ -269,7 +269,7 @@ def test_what_nobody_can_read_before_it_is_whole_is_waited_for() -> None:
     assert source(owner.drain_responses()["n1"]) == "n0"
 
 
-def test_who_says_nothing_any_more_is_forgotten_with_its_question() -> None:
+def test_a_silent_node_and_its_pending_request_are_forgotten() -> None:
     owner = ScriptedOwner()
     owner.ask("n0")
     owner.ask("n1", total=0)

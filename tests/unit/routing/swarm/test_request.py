@@ -7,7 +7,7 @@ PATIENCE = 2.75
 
 
 def seconds_until_asked(before: float, rate: float) -> float | None:
-    """Return how long a source at a rate is read from, after others gave more; None for a minute."""
+    """Return the seconds until a drop from `before` to `rate` counts as a stall; None if over a minute."""
     drip = Drip()
     for _ in range(4):
         assert not drip.came(int(before / 2), waited=0.5, patience=PATIENCE)
@@ -18,27 +18,27 @@ def seconds_until_asked(before: float, rate: float) -> float | None:
     return None
 
 
-def test_a_source_that_gives_far_less_than_came_before_is_left_soon() -> None:
+def test_a_source_far_below_the_earlier_rate_is_abandoned_soon() -> None:
     assert seconds_until_asked(25 * MB, 0) == 3.0
     assert seconds_until_asked(25 * MB, 1.25 * MB) == 5.0
 
 
-def test_a_line_that_many_share_is_no_drip() -> None:
+def test_a_shared_link_is_not_a_stall() -> None:
     assert seconds_until_asked(1_000 * MB, NO_DRIP) is None
 
 
-def test_what_was_slow_from_its_first_byte_on_may_be_all_that_there_is() -> None:
+def test_a_source_that_was_always_slow_is_not_a_stall() -> None:
     assert seconds_until_asked(0.25 * MB, 0.1 * MB) is None
 
 
-def test_what_comes_in_steps_is_no_drip_for_what_lies_between_them() -> None:
+def test_pauses_between_chunks_are_not_a_stall() -> None:
     drip = Drip()
     for _ in range(20):
         assert not drip.came(1 << 20, waited=0.5, patience=PATIENCE)
         assert not drip.came(0, waited=1.5, patience=PATIENCE)
 
 
-def test_the_owner_hears_once_of_silence_and_always_of_what_is_useless() -> None:
+def test_stalled_sources_are_reported_once_and_failed_sources_always() -> None:
     request = SwarmRequest(Digest.of(b"a blob"))
     request.left("a", Fault.USELESS)
     request.left("b", Fault.SILENT)
@@ -48,7 +48,7 @@ def test_the_owner_hears_once_of_silence_and_always_of_what_is_useless() -> None
     assert (second.failed, second.stalled) == ((name_hash("a"),), ())
 
 
-def test_who_is_nearer_to_the_registry_loses_patience_first() -> None:
+def test_the_stall_timeout_grows_with_the_depth() -> None:
     patience = [stall_patience(depth) for depth in range(1, 40)]
     assert patience == sorted(patience)
     assert patience[-1] < 20.0

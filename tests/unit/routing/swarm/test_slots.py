@@ -13,7 +13,7 @@ BLOB, OTHER = Digest.of(b"one"), Digest.of(b"other")
 TWICE = range(MAX_EMPTY_ANSWERS)
 
 
-def test_after_two_empty_answers_the_third_is_a_refusal_and_then_it_counts_anew() -> None:
+def test_the_third_empty_response_is_refused_and_resets_the_count() -> None:
     answers = EmptyAnswers()
     for _ in TWICE:
         assert not answers.are_enough(BLOB, 0.0)
@@ -24,7 +24,7 @@ def test_after_two_empty_answers_the_third_is_a_refusal_and_then_it_counts_anew(
     assert not answers.are_enough(BLOB, 0.0)
 
 
-def test_what_is_long_over_is_not_held_against_a_new_pull() -> None:
+def test_old_empty_responses_do_not_count_against_a_new_pull() -> None:
     answers = EmptyAnswers()
     for _ in TWICE:
         answers.add(BLOB, 0.0)
@@ -42,7 +42,7 @@ def test_empty_answers_are_remembered_within_bounds() -> None:
     assert not answers.are_enough(BLOB, 0.0)
 
 
-def test_a_slot_is_given_back_twice_for_a_blob_and_no_more() -> None:
+def test_a_blob_yields_its_slot_at_most_twice() -> None:
     slots = Slots(Downloads())
     assert all(slots.may_yield(BLOB, 0.0) for _ in TWICE)
     assert not slots.may_yield(BLOB, 0.0)
@@ -53,7 +53,7 @@ def test_a_slot_is_given_back_twice_for_a_blob_and_no_more() -> None:
 
 
 def waiting(*, begun: bool = False) -> Slots:
-    """Return the slots of a node with a lease, which has a byte or none."""
+    """Return the slots of a node with one leased download, which has bytes if `begun` is set."""
     downloads = Downloads()
     downloads.asked(OTHER, offset=0, total=100, now=0.0)
     downloads.leased(OTHER, 7, now=0.0)
@@ -61,13 +61,13 @@ def waiting(*, begun: bool = False) -> Slots:
     return Slots(downloads)
 
 
-def test_a_slot_is_given_back_for_another_blob_s_lease_without_a_byte() -> None:
+def test_a_slot_is_yielded_to_another_blobs_lease_without_bytes() -> None:
     assert waiting().must_yield(BLOB, 1.0)
     assert not waiting().must_yield(OTHER, 1.0)
     assert not waiting(begun=True).must_yield(BLOB, 1.0)
 
 
-def test_one_answer_a_second_ends_in_its_middle_for_a_lease_that_waits() -> None:
+def test_one_response_per_second_ends_early_for_a_queued_lease() -> None:
     slots = waiting()
     assert not slots.must_end_midway(BLOB, SLOT_PATIENCE - 0.1), "its request may be on its way"
     assert slots.must_end_midway(BLOB, SLOT_PATIENCE)
