@@ -270,7 +270,7 @@ class Mirror:
         held = self._store.blobs()
         missing = ((child, size) for child, size in manifest.children.items() if child not in held)
         if parts := dict(islice(missing, MAX_MISSING)):
-            self._router.lacks(parts)
+            self._router.pull_started(parts)
 
 
 def _name_of(request: ManifestRequest | BlobRequest, reference: Digest | TagName) -> Reference:

@@ -20,7 +20,7 @@ class NoPeers:
     async def lookup_tag(self, name: TagName) -> TagHolders:
         raise NotInRegistryError(name)
 
-    def lacks(self, parts: Mapping[Digest, int]) -> None:
+    def pull_started(self, parts: Mapping[Digest, int]) -> None:
         """Do nothing: there are no peers to fetch missing blobs from."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:

@@ -17,7 +17,7 @@ from spegel_gossip.swim.address import Address
 
 if TYPE_CHECKING:  # commands parse keys here, and need no engine
     from spegel_gossip.routing.swarm.node import SwarmNode
-    from spegel_gossip.routing.swarm.request import Drip, Fault, Source, SwarmRequest
+    from spegel_gossip.routing.swarm.request import Fault, Source, SwarmRequest, TrickleDetector
     from spegel_gossip.routing.swarm.speed_tests import SpeedTest
 
 OPEN_PORTS = "see `spegel-gossip members`, and open the peer port for UDP and TCP to those that do not answer"
@@ -163,7 +163,7 @@ class Router(Protocol):
             OwnersUnreachableError: no owner could be reached.
         """
 
-    def lacks(self, parts: Mapping[Digest, int]) -> None:
+    def pull_started(self, parts: Mapping[Digest, int]) -> None:
         """Record the sizes of the blobs that a starting pull needs."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
@@ -261,7 +261,7 @@ class Assignment:
     peer: Peer
     partial: Source | None = None
     """The details of the assignment, such as its stall timeout, if the peer is still downloading the blob."""
-    drip: Drip | None = None
+    drip: TrickleDetector | None = None
     """Detects that the peer's own download has almost stopped. None if the peer has the whole blob."""
 
 

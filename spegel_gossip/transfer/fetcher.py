@@ -53,7 +53,7 @@ class PeerBlobFetcher:
         """
         history, begun_at = self._history, trio.current_time()
         history.arrivals.asked(digest, begun_at)
-        if history.empty_answers.are_enough(digest, begun_at):
+        if history.empty_answers.is_limit_reached(digest, begun_at):
             raise AllHoldersFailedError(digest, ["too many empty responses"])
         sources = await self._sources(digest, Purpose.FETCH)
         stream = PeerBlobStream(

@@ -20,7 +20,7 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.routing.interface import AllHoldersFailedError
-from spegel_gossip.routing.swarm.request import Drip, Fault
+from spegel_gossip.routing.swarm.request import Fault, TrickleDetector
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import Rates, TransferHistory
@@ -319,7 +319,7 @@ class Pace:
         config: TransferConfig,
         *,
         rates: Rates | None = None,
-        drip: Drip | None = None,
+        drip: TrickleDetector | None = None,
         patience: float = 0.0,
         totals: MutableMapping[str, int] | None = None,
         source: str = "",
@@ -353,7 +353,7 @@ class Pace:
             waited: seconds spent waiting for the holder since the previous call
             moved: bytes received since the previous call
         """
-        if self._drip is not None and self._drip.came(moved, waited=waited, patience=self._patience):
+        if self._drip is not None and self._drip.update(moved, waited=waited, patience=self._patience):
             return Judgement.FALLEN_BEHIND
         total = self._totals[self._source] = self._totals.get(self._source, self._seen) + moved
         moved, self._seen = max(moved, total - self._seen), total

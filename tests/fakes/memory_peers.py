@@ -54,7 +54,7 @@ class MemoryRouter:
             raise self._failure(name)
         return self.tags[name]
 
-    def lacks(self, parts: Mapping[Digest, int]) -> None:
+    def pull_started(self, parts: Mapping[Digest, int]) -> None:
         self.lacking.append(tuple(parts))
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:

@@ -35,7 +35,7 @@ class VirtualContainerd:
             swarm = self._swarm
             held = {number for number, one in node.fetches.items() if one.is_done}
             lacking = [number for number in swarm.blobs() if number not in held]
-            node.swarm.lacks({swarm.digests[number]: swarm.sizes[number] for number in lacking})
+            node.swarm.pull_started({swarm.digests[number]: swarm.sizes[number] for number in lacking})
             for blob in swarm.wanted(swarm.blobs()[: 1 if swarm.has_manifest else None]):
                 self.fetch(node, blob)
 
@@ -130,7 +130,7 @@ class VirtualContainerd:
 
     def reopen(self, node: VirtualNode, fetch: Fetch) -> None:
         """End a response that has bytes. It cannot become a 404, so containerd requests the rest."""
-        self._yield_slot(node, fetch, fetch.requests, is_byteless=False)
+        self._yield_slot(node, fetch, fetch.requests, has_no_bytes=False)
 
     def _look(self, node: VirtualNode, fetch: Fetch, request: int) -> None:
         """End a response if it is stuck, or if a leased download needs its slot."""
@@ -139,13 +139,13 @@ class VirtualContainerd:
         swarm = self._swarm
         waited = swarm.now - fetch.waits_since
         swarm.longest_wait = max(swarm.longest_wait, waited)
-        is_byteless = fetch.is_byteless
+        has_no_bytes = fetch.has_no_bytes
         if waited >= CONFIG.answer_timeout:
-            if is_byteless and not node.swarm.slots.may_yield(fetch.request.digest, swarm.now):
+            if has_no_bytes and not node.swarm.slots.may_yield(fetch.request.digest, swarm.now):
                 swarm.left_alone(node, fetch)
                 self.go_upstream(node, fetch)
             else:
-                self._yield_slot(node, fetch, request, is_byteless=is_byteless)
+                self._yield_slot(node, fetch, request, has_no_bytes=has_no_bytes)
         elif self._must_end(node, fetch):
             self._yield_slot(node, fetch, request)
         else:
@@ -153,7 +153,7 @@ class VirtualContainerd:
 
     def _must_end(self, node: VirtualNode, fetch: Fetch) -> bool:
         now = self._swarm.now
-        if fetch.is_byteless:
+        if fetch.has_no_bytes:
             return node.swarm.must_yield(fetch.request, now)
         source = self._swarm.nodes.get(fetch.source)
         if source is None or not source.fetches[fetch.blob].is_done:
@@ -161,12 +161,14 @@ class VirtualContainerd:
         is_read = bool(node.readers.get(fetch.blob))
         return node.swarm.must_end_midway(fetch.request, now, is_read=is_read)
 
-    def _yield_slot(self, node: VirtualNode, fetch: Fetch, request: int, *, is_byteless: bool = True) -> None:
+    def _yield_slot(
+        self, node: VirtualNode, fetch: Fetch, request: int, *, has_no_bytes: bool = True
+    ) -> None:
         """End a response early, so that containerd queues for a slot again and retries."""
         swarm = self._swarm
         if request != fetch.requests or not fetch.is_open or not node.is_alive:
             return
-        swarm.yields += is_byteless
+        swarm.yields += has_no_bytes
         fetch.turn += 1
         swarm.mirror.gave_back(node, fetch)
         fetch.is_open = False

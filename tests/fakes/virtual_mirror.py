@@ -162,7 +162,7 @@ class VirtualMirror:
         for node in self._swarm.nodes.values():
             fetch = node.fetches.get(gone.blob)
             if fetch is not None and fetch.source == parent.name and fetch.is_open:
-                self._left(node, fetch, Reason.EMPTY if fetch.is_byteless else Reason.ENDED)
+                self._left(node, fetch, Reason.EMPTY if fetch.has_no_bytes else Reason.ENDED)
 
     def leave_stalled(self, node: VirtualNode) -> None:
         """Abandon sources that sent nothing for too long, or fell far below the earlier rate."""
@@ -178,6 +178,6 @@ class VirtualMirror:
             is_silent = (is_gone or fetch.drips_until <= swarm.now) and (
                 max(fetch.grown_at, fetch.drips_until) + patience <= swarm.now
             )
-            if is_silent or fetch.request.drip.came(moved, waited=waited, patience=patience):
+            if is_silent or fetch.request.drip.update(moved, waited=waited, patience=patience):
                 fetch.grown_at = swarm.now
                 self._left(node, fetch, Reason.UNREACHABLE if is_gone else Reason.STALLED)

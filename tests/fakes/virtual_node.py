@@ -90,7 +90,7 @@ class Fetch:
         return max(self.asked_at, self.arrived_at)
 
     @property
-    def is_byteless(self) -> bool:
+    def has_no_bytes(self) -> bool:
         """Whether the current request has received no bytes."""
         return self.arrived_at < self.asked_at
 

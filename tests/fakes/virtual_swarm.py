@@ -329,7 +329,7 @@ class VirtualSwarm:
         if fetch.turn != turn or not node.is_alive or (parent and self.is_cut(node.name, parent.name)):
             return
         fetch.offset, fetch.buffered = fetch.offset + count, 0
-        if parent is not None and fetch.is_byteless:
+        if parent is not None and fetch.has_no_bytes:
             node.swarm.first_byte_received(fetch.request)
         is_first = fetch.offset == count
         fetch.grown_at = fetch.arrived_at = self.now

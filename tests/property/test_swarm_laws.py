@@ -18,7 +18,7 @@ from spegel_gossip.routing.swarm.messages import (
     Verdict,
 )
 from spegel_gossip.routing.swarm.owner import BlobRecord, Owner
-from spegel_gossip.routing.swarm.request import stall_patience
+from spegel_gossip.routing.swarm.request import partial_stall_timeout
 from spegel_gossip.routing.swarm.slots import EMPTY_ANSWERS_MEMORY, MAX_EMPTY_ANSWERS, Slots
 from spegel_gossip.swim.names import name_hash
 
@@ -260,4 +260,4 @@ def test_containerd_never_gets_more_answers_without_a_byte_than_it_stands(
 @given(st.integers(0, 10_000), st.integers(0, 10_000))
 def test_who_is_further_from_upstream_is_never_less_patient(one: int, other: int) -> None:
     nearer, further = sorted((one, other))
-    assert stall_patience(nearer) <= stall_patience(further)
+    assert partial_stall_timeout(nearer) <= partial_stall_timeout(further)

@@ -201,9 +201,9 @@ class Lookup:
             self._finder.know(pack_key(digest), replace(answer, digest=None, observed_at_ms=0))
         return TagHolders(name, digest, answer.observed_at_ms / 1000, tuple(peers))
 
-    def lacks(self, parts: Mapping[Digest, int]) -> None:
+    def pull_started(self, parts: Mapping[Digest, int]) -> None:
         """Record the blobs that a starting pull needs."""
-        self._driver.node.lacks(parts)
+        self._driver.node.pull_started(parts)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
         """Record how the mirror responded to containerd's request to resolve a tag."""

@@ -76,12 +76,12 @@ class Download:
         return self.state in {ProgressState.ARRIVING, ProgressState.IDLE}
 
     @property
-    def has_lost(self) -> bool:
+    def has_released_lease(self) -> bool:
         """Whether the download released its fetch lease after a stall, and has not recovered since."""
         return bool(self.token) and self.state is ProgressState.IDLE
 
     @property
-    def is_byteless(self) -> bool:
+    def has_no_bytes(self) -> bool:
         """Whether the download has received no bytes since it was first requested or got its lease."""
         return self.is_open and self.offset <= self.begun_at
 
@@ -212,10 +212,10 @@ class Downloads:
         if download is None:
             return
         if offset > download.offset:
-            if download.token and download.is_byteless and not self._growing():
+            if download.token and download.has_no_bytes and not self._growing():
                 self._link.latest.clear()  # the link was idle, not stalled
             # A released lease becomes valid again only when the link's rate has recovered.
-            if not (download.has_lost and self._link.has_stalled(now)):
+            if not (download.has_released_lease and self._link.has_stalled(now)):
                 is_resumed = download.state is not ProgressState.ARRIVING
                 download.is_urgent |= download.offset == 0 or offset >= total > 0 or is_resumed
                 download.arrives()
@@ -268,7 +268,7 @@ class Downloads:
         if download is None:
             return False
         return (
-            download.has_lost
+            download.has_released_lease
             or download.state is ProgressState.ENDED
             or (download.state is ProgressState.IDLE and not offset)
         )
@@ -280,7 +280,7 @@ class Downloads:
         return [download for download in self._downloads.values() if download.is_fetched]
 
     def _growing(self) -> list[Download]:
-        return [download for download in self.leases() if not (download.is_byteless or download.is_whole)]
+        return [download for download in self.leases() if not (download.has_no_bytes or download.is_whole)]
 
     def arriving(self) -> list[Download]:
         """Return the unfinished downloads."""
@@ -300,7 +300,7 @@ class Downloads:
         is_round = now >= self._round_at
         tracked = tuple(self._downloads.values())
         # Blobs that other nodes fetch for us share the registry's link too.
-        sharing = sum(download.is_byteless or download.is_fetched for download in tracked)
+        sharing = sum(download.has_no_bytes or download.is_fetched for download in tracked)
         if is_round:
             self._release_stalled(sharing, now)
         due = tuple(
@@ -330,7 +330,7 @@ class Downloads:
         growing = self._growing()
         has_stalled = bool(growing) and self._link.has_stalled(now)
         for download in self.leases():
-            if download.is_byteless or self._link.fastest == math.inf:
+            if download.has_no_bytes or self._link.fastest == math.inf:
                 quiet_since, timeout = max(download.leased_at, self._grown_at), FIRST_STEP_TIMEOUT * sharing
             else:
                 quiet_since, timeout = download.touched_at, self._link.patience * len(growing)

@@ -14,7 +14,7 @@ from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, FetchR
 RESEND_INTERVAL: Final = 0.15
 """Seconds before an unanswered request is resent, and between two requests for one download."""
 
-MAX_UNHEARD: Final = 4
+MAX_UNANSWERED: Final = 4
 """How many sends may go unanswered before the next ring owner is tried: 0.6 s, or 2 s after a WAIT.
 
 This exceeds an owner's worst event loop delay, because a second lease costs a second download from the
@@ -95,7 +95,7 @@ class LeaseRequest:
         """
         if self.is_over or now < self.next_timer_at:
             return False
-        if self._unanswered_sends >= MAX_UNHEARD:
+        if self._unanswered_sends >= MAX_UNANSWERED:
             self._silent_until[self.owner] = now + SILENT_PAUSE
             # A source that stalled may have recovered meanwhile.
             self.need = replace(self.need, stalled=())

@@ -35,7 +35,7 @@ from spegel_gossip.routing.swarm.messages import (
     Verdict,
 )
 from spegel_gossip.routing.swarm.owner import Owner
-from spegel_gossip.routing.swarm.request import NextAction, Source, SwarmRequest, stall_patience
+from spegel_gossip.routing.swarm.request import NextAction, Source, SwarmRequest, partial_stall_timeout
 from spegel_gossip.routing.swarm.rollout import BlobRecord
 from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, Slots
 from spegel_gossip.routing.swarm.steering import Steering
@@ -94,7 +94,7 @@ class SwarmNode:
 
     # -- requests -----------------------------------------------------------------------------
 
-    def lacks(self, parts: Mapping[Digest, int]) -> None:
+    def pull_started(self, parts: Mapping[Digest, int]) -> None:
         """Record the sizes of the blobs that a starting pull needs."""
         position = sum(name < self._directory.name for name in self._directory.members)
         # A blob that the registry is already sending stays with the pull that tracks that download.
@@ -318,7 +318,7 @@ class SwarmNode:
             return (
                 None if candidates and len(request.failed) < MAX_FAILED_SOURCES else NextAction.FETCH_UNLEASED
             )
-        stall_timeout = stall_patience(response.depth) if response.verdict == Verdict.ATTACH else None
+        stall_timeout = partial_stall_timeout(response.depth) if response.verdict == Verdict.ATTACH else None
         request.source = Source(name, response.size, response.stamp, stall_timeout)
         request.drip.begin()
         self.downloads.attached(request.digest, response.stamp, owner, name)

@@ -133,7 +133,11 @@ class Owner:
         if receiver.pending_id == request.id:
             return FetchResponse(request.id, Verdict.WAIT)  # a resend of the pending request
         receiver.offset, receiver.total = need.offset, need.total or receiver.total or record.size
-        receiver.can_serve_partial, receiver.is_done, receiver.has_lost = need.can_serve_partial, False, False
+        receiver.can_serve_partial, receiver.is_done, receiver.has_released_lease = (
+            need.can_serve_partial,
+            False,
+            False,
+        )
         receiver.parent, receiver.grew_at, receiver.pending_id = None, -math.inf, None
         # An interrupted fetch keeps its lease, unless another node is ahead by now.
         token, receiver.token = receiver.token, 0
@@ -269,7 +273,7 @@ class Owner:
             if not node.token:
                 # Another owner granted the lease, and may be gone when this owner has to decide.
                 node.leased_at, node.leased_with, node.parent, node.depth = now, node.offset, None, 1
-            node.token, node.has_lost = item.token, False
+            node.token, node.has_released_lease = item.token, False
             if node.offset > node.leased_with:
                 rollout.failures = 0
         elif item.parent and not (node.token or node.is_done or node.pending_id):
@@ -297,7 +301,7 @@ class Owner:
             return  # the node has sent a newer request
         if token:
             self.counts["lost_stalled"] += 1
-            node.token, node.has_lost = 0, True
+            node.token, node.has_released_lease = 0, True
         node.parent, node.pending_id = None, None
         node.grew_at = -math.inf
 

@@ -17,11 +17,11 @@ from spegel_gossip.swim.names import name_hash
 if TYPE_CHECKING:
     from spegel_gossip.routing.swarm.lease_request import LeaseRequest
 
-NO_DRIP: Final = 4_000_000.0
+MAX_TRICKLE_RATE: Final = 4_000_000.0
 """A source that sends at least this many bytes per second is not stalled, however fast it was before."""
 
 
-def stall_patience(depth: int) -> float:
+def partial_stall_timeout(depth: int) -> float:
     """Return the stall timeout, in seconds, for a reader that is `depth` hops from the registry.
 
     The timeout grows with the depth, so that the node nearest to a fault reacts first. The lease holder
@@ -120,7 +120,7 @@ class SwarmRequest:
         self.is_blocked = False
         """Whether the request has recently waited more for containerd than for its source."""
 
-        self.drip = Drip()
+        self.drip = TrickleDetector()
         self.failed: dict[int, None] = {}
         """Name hashes of the sources that the request cannot use."""
 
@@ -147,7 +147,7 @@ class SwarmRequest:
         )
 
 
-class Drip:
+class TrickleDetector:
     """Detects a source that still sends bytes, but far below the request's earlier rate.
 
     Such a source never triggers the stall timeout. The blob's ring owner knows whether another source is
@@ -165,7 +165,7 @@ class Drip:
         """Reset the measurement for a new source, keeping the best rate seen so far."""
         self._lag, self._waited, self._received = 0.0, 0.0, 0
 
-    def came(self, moved: int, *, waited: float, patience: float) -> bool:
+    def update(self, moved: int, *, waited: float, patience: float) -> bool:
         """Count received bytes, and return whether the source is so slow that it counts as stalled.
 
         Args:
@@ -178,6 +178,6 @@ class Drip:
         if self._waited >= REPORT_INTERVAL:  # a shorter sample measures one burst
             self._best_rate = max(self._best_rate, self._received / self._waited)
             self._waited, self._received = 0.0, 0
-        min_rate = min(self._best_rate / SLOW_FACTOR, NO_DRIP)
+        min_rate = min(self._best_rate / SLOW_FACTOR, MAX_TRICKLE_RATE)
         self._lag = max(0.0, self._lag + waited - moved / min_rate) if min_rate else 0.0
         return self._lag >= patience

@@ -58,7 +58,7 @@ class ReceivingNode:
     leased_at: float = 0.0
     leased_with: int = 0
     """The offset when the lease was granted."""
-    has_lost: bool = False
+    has_released_lease: bool = False
     """Whether the node released its lease. If so, bytes that still arrive do not make it a source."""
     parent: str | None = None
     depth: int = 1
@@ -110,7 +110,9 @@ class Rollout:
         readers: dict[str, list[str]] = {}
         frontier = list(holders)
         for node in self.receivers.values():
-            is_growing = node.parent is None and not node.has_lost and node.grew_at + SILENCE_TIMEOUT > now
+            is_growing = (
+                node.parent is None and not node.has_released_lease and node.grew_at + SILENCE_TIMEOUT > now
+            )
             if node.is_done or node.token or (is_growing and not (without and node.pending_id)):
                 frontier.append(node.name)
             elif node.parent:

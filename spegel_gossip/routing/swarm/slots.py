@@ -17,7 +17,7 @@ from spegel_gossip.util.bounded import BoundedTable
 HOLD_TIMEOUT: Final = 0.3
 """Seconds that a request without bytes keeps its slot while a registry download is waiting to start."""
 
-SLOT_PATIENCE: Final = 1.0
+QUEUED_LEASE_TIMEOUT: Final = 1.0
 """Seconds without a byte after which a registry download is assumed to be waiting for a slot."""
 
 MAX_EMPTY_ANSWERS: Final = 2
@@ -47,15 +47,15 @@ class EmptyAnswers:
         """Reset the count after a response with bytes."""
         self._seen.pop(digest, None)
 
-    def are_enough(self, digest: Digest, now: float) -> bool:
+    def is_limit_reached(self, digest: Digest, now: float) -> bool:
         """Return whether a blob has reached its limit of empty responses, and if so reset its count.
 
         The caller then responds with a 404.
         """
-        are_enough = self.count(digest, now) >= MAX_EMPTY_ANSWERS
-        if are_enough:
+        is_limit_reached = self.count(digest, now) >= MAX_EMPTY_ANSWERS
+        if is_limit_reached:
             del self._seen[digest]
-        return are_enough
+        return is_limit_reached
 
 
 class Slots:
@@ -94,7 +94,7 @@ class Slots:
         containerd's request for the rest of the blob then queues behind the waiting registry download.
         """
         waits_since = min((download.leased_at for download in self._queued_leases(digest)), default=math.inf)
-        if now < max(waits_since, self._ended_at) + SLOT_PATIENCE or not self.may_yield(digest, now):
+        if now < max(waits_since, self._ended_at) + QUEUED_LEASE_TIMEOUT or not self.may_yield(digest, now):
             return False
         self._ended_at = now
         return True
@@ -116,5 +116,5 @@ class Slots:
         return [
             download
             for download in self._downloads.leases()
-            if download.is_byteless and download.digest != but
+            if download.has_no_bytes and download.digest != but
         ]

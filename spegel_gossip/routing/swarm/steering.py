@@ -121,14 +121,14 @@ class Steering:
         pull.has_bypassed |= bool(_last_need(request).slower_than_registry)
         if not request.has_bytes:
             pull.fetched.add(request.digest)
-        if all(download.is_byteless for download in self._downloads.leases()):
+        if all(download.has_no_bytes for download in self._downloads.leases()):
             pull.upstream.start_sample(now)
 
     def received(self, digest: Digest, count: int, now: float, *, is_leased: bool) -> None:
         """Count bytes that containerd wrote."""
         pull = self.pulls.of(digest)
         pull.received_bytes += count
-        growing = sum(not download.is_byteless for download in self._downloads.leases()) + len(self._reading)
+        growing = sum(not download.has_no_bytes for download in self._downloads.leases()) + len(self._reading)
         self.bottlenecks.received(count, now, buffered_bytes=(growing + 1) * STEP_BYTES)
         if is_leased and digest in pull.fetched:
             pull.upstream.received(count, now)
@@ -162,7 +162,7 @@ class Steering:
         if self._notify_at <= now < self._became_leaf_at + RECENT and self.bottlenecks.is_slow(now):
             self._notify_readers(now)  # again, for new readers and lost datagrams
         for reader, rate in saturated.items():
-            fetching = (download.digest for download in self._downloads.leases() if not download.is_byteless)
+            fetching = (download.digest for download in self._downloads.leases() if not download.has_no_bytes)
             rates = (self.pulls.of(digest).upstream.known_rate(now) or 1.0 for digest in fetching)
             report = LinkReport(
                 next(self._ids),

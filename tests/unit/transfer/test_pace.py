@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from spegel_gossip.routing.swarm.request import Drip
+from spegel_gossip.routing.swarm.request import TrickleDetector
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import MIN_SAMPLE_BYTES, MIN_SAMPLES, Rates
 from spegel_gossip.transfer.stream import Judgement, Pace
@@ -110,7 +110,7 @@ def test_without_a_minimum_rate_a_trickle_is_accepted() -> None:
 
 
 def test_a_partial_source_whose_rate_collapses_is_reconsidered() -> None:
-    pace = Pace(CONFIG, drip=Drip(), patience=2.75)
+    pace = Pace(CONFIG, drip=TrickleDetector(), patience=2.75)
 
     assert [pace.judge(waited=1, moved=25_000_000) for _ in range(2)] == [Judgement.FINE] * 2
     verdicts = [pace.judge(waited=1, moved=50_000) for _ in range(3)]

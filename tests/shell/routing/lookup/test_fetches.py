@@ -83,7 +83,7 @@ async def test_a_node_alone_is_sent_upstream_at_once(nodes: Nodes) -> None:
     assert await find(alone) is None
     assert trio.current_time() - started_at < 1.0
     [lease] = port(alone).node.downloads.leases()
-    assert lease.is_byteless
+    assert lease.has_no_bytes
 
 
 async def test_ingest_progress_does_not_wake_the_driver_before_a_report_is_due(nodes: Nodes) -> None:

@@ -23,7 +23,7 @@ def arriving(*digests: Digest) -> Downloads:
 
 
 def byteless(downloads: Downloads) -> list[Digest]:
-    return [one.digest for one in downloads.leases() if one.is_byteless]
+    return [one.digest for one in downloads.leases() if one.has_no_bytes]
 
 
 def test_an_unrequested_blob_is_not_tracked() -> None:

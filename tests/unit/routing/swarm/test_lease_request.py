@@ -5,7 +5,7 @@ from itertools import count
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
-from spegel_gossip.routing.swarm.lease_request import MAX_UNHEARD, RESEND_INTERVAL, LeaseRequest
+from spegel_gossip.routing.swarm.lease_request import MAX_UNANSWERED, RESEND_INTERVAL, LeaseRequest
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchResponse, Verdict
 
 KEY = pack_key(Digest.of(b"a blob"))
@@ -34,7 +34,7 @@ def test_a_request_is_resent_until_its_owner_times_out() -> None:
     silent: dict[str, float] = {}
     asking = question(silent=silent)
     now, ids = 0.0, set()
-    for _ in range(MAX_UNHEARD):
+    for _ in range(MAX_UNANSWERED):
         assert send(asking, now) == ("first", False)
         assert not asking.must_send(now)
         ids.add(asking.id)
@@ -59,7 +59,7 @@ def test_stalled_sources_are_cleared_after_an_owner_times_out() -> None:
 def test_a_waiting_request_is_resent_less_often_and_keeps_its_owner() -> None:
     asking = question()
     send(asking)
-    for turn in range(3 * MAX_UNHEARD):
+    for turn in range(3 * MAX_UNANSWERED):
         answer(asking, Verdict.WAIT)
         assert asking.is_held
         assert send(asking, RESEND_INTERVAL + turn * REPORT_INTERVAL) == ("first", False)
@@ -92,9 +92,9 @@ def test_a_timeout_after_a_ring_change_does_not_force_a_young_owner_to_decide() 
     assert send(asking) == ("third", False)
     answer(asking, Verdict.YOUNG)
     assert send(asking) == ("first", False)
-    for turn in range(1, MAX_UNHEARD):
+    for turn in range(1, MAX_UNANSWERED):
         assert send(asking, turn * RESEND_INTERVAL) == ("first", False)
-    assert send(asking, MAX_UNHEARD * RESEND_INTERVAL) == ("second", True)
+    assert send(asking, MAX_UNANSWERED * RESEND_INTERVAL) == ("second", True)
 
 
 def test_after_a_young_owner_the_former_one_decides() -> None:

@@ -167,13 +167,13 @@ def asked(cluster: Cluster, name: str, blob: Digest) -> FetchRequest:
 def test_a_request_carries_the_latest_missing_bytes_of_the_image(cluster: Cluster, blob: Digest) -> None:
     node, other = cluster.nodes["d"], Digest.of(b"other")
     assert asked(cluster, "d", blob).need.missing_bytes == 0
-    node.lacks({blob: 10, other: 20})
+    node.pull_started({blob: 10, other: 20})
     assert asked(cluster, "d", blob).need.missing_bytes == 30
-    node.lacks({blob: 10, other: 1 << 63})
+    node.pull_started({blob: 10, other: 1 << 63})
     assert asked(cluster, "d", blob).need.missing_bytes == MAX_MISSING_BYTES, (
         "sizes that no image has stay sendable"
     )
-    node.lacks({Digest.of(b"part %d" % number): 1 for number in range(MAX_BLOBS)})
+    node.pull_started({Digest.of(b"part %d" % number): 1 for number in range(MAX_BLOBS)})
     assert asked(cluster, "d", blob).need.missing_bytes == 0, "only so many parts are remembered"
 
 

@@ -1,5 +1,11 @@
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.request import NO_DRIP, Drip, Fault, SwarmRequest, stall_patience
+from spegel_gossip.routing.swarm.request import (
+    MAX_TRICKLE_RATE,
+    Fault,
+    SwarmRequest,
+    TrickleDetector,
+    partial_stall_timeout,
+)
 from spegel_gossip.swim.names import name_hash
 
 MB = 1_000_000
@@ -8,12 +14,12 @@ PATIENCE = 2.75
 
 def seconds_until_asked(before: float, rate: float) -> float | None:
     """Return the seconds until a drop from `before` to `rate` counts as a stall; None if over a minute."""
-    drip = Drip()
+    drip = TrickleDetector()
     for _ in range(4):
-        assert not drip.came(int(before / 2), waited=0.5, patience=PATIENCE)
+        assert not drip.update(int(before / 2), waited=0.5, patience=PATIENCE)
     drip.begin()
     for halves in range(1, 120):
-        if drip.came(int(rate / 2), waited=0.5, patience=PATIENCE):
+        if drip.update(int(rate / 2), waited=0.5, patience=PATIENCE):
             return halves / 2
     return None
 
@@ -24,7 +30,7 @@ def test_a_source_far_below_the_earlier_rate_is_abandoned_soon() -> None:
 
 
 def test_a_shared_link_is_not_a_stall() -> None:
-    assert seconds_until_asked(1_000 * MB, NO_DRIP) is None
+    assert seconds_until_asked(1_000 * MB, MAX_TRICKLE_RATE) is None
 
 
 def test_a_source_that_was_always_slow_is_not_a_stall() -> None:
@@ -32,10 +38,10 @@ def test_a_source_that_was_always_slow_is_not_a_stall() -> None:
 
 
 def test_pauses_between_chunks_are_not_a_stall() -> None:
-    drip = Drip()
+    drip = TrickleDetector()
     for _ in range(20):
-        assert not drip.came(1 << 20, waited=0.5, patience=PATIENCE)
-        assert not drip.came(0, waited=1.5, patience=PATIENCE)
+        assert not drip.update(1 << 20, waited=0.5, patience=PATIENCE)
+        assert not drip.update(0, waited=1.5, patience=PATIENCE)
 
 
 def test_stalled_sources_are_reported_once_and_failed_sources_always() -> None:
@@ -49,6 +55,6 @@ def test_stalled_sources_are_reported_once_and_failed_sources_always() -> None:
 
 
 def test_the_stall_timeout_grows_with_the_depth() -> None:
-    patience = [stall_patience(depth) for depth in range(1, 40)]
+    patience = [partial_stall_timeout(depth) for depth in range(1, 40)]
     assert patience == sorted(patience)
     assert patience[-1] < 20.0

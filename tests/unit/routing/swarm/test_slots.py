@@ -4,7 +4,7 @@ from spegel_gossip.routing.swarm.slots import (
     EMPTY_ANSWERS_MEMORY,
     MAX_EMPTY_ANSWERS,
     MAX_REMEMBERED,
-    SLOT_PATIENCE,
+    QUEUED_LEASE_TIMEOUT,
     EmptyAnswers,
     Slots,
 )
@@ -16,12 +16,12 @@ TWICE = range(MAX_EMPTY_ANSWERS)
 def test_the_third_empty_response_is_refused_and_resets_the_count() -> None:
     answers = EmptyAnswers()
     for _ in TWICE:
-        assert not answers.are_enough(BLOB, 0.0)
+        assert not answers.is_limit_reached(BLOB, 0.0)
         answers.add(BLOB, 0.0)
 
-    assert not answers.are_enough(OTHER, 0.0)
-    assert answers.are_enough(BLOB, 0.0)
-    assert not answers.are_enough(BLOB, 0.0)
+    assert not answers.is_limit_reached(OTHER, 0.0)
+    assert answers.is_limit_reached(BLOB, 0.0)
+    assert not answers.is_limit_reached(BLOB, 0.0)
 
 
 def test_old_empty_responses_do_not_count_against_a_new_pull() -> None:
@@ -29,7 +29,7 @@ def test_old_empty_responses_do_not_count_against_a_new_pull() -> None:
     for _ in TWICE:
         answers.add(BLOB, 0.0)
 
-    assert not answers.are_enough(BLOB, EMPTY_ANSWERS_MEMORY)
+    assert not answers.is_limit_reached(BLOB, EMPTY_ANSWERS_MEMORY)
 
 
 def test_empty_answers_are_remembered_within_bounds() -> None:
@@ -39,7 +39,7 @@ def test_empty_answers_are_remembered_within_bounds() -> None:
     for number in range(MAX_REMEMBERED):
         answers.add(Digest.of(str(number).encode()), 0.0)
 
-    assert not answers.are_enough(BLOB, 0.0)
+    assert not answers.is_limit_reached(BLOB, 0.0)
 
 
 def test_a_blob_yields_its_slot_at_most_twice() -> None:
@@ -69,8 +69,8 @@ def test_a_slot_is_yielded_to_another_blobs_lease_without_bytes() -> None:
 
 def test_one_response_per_second_ends_early_for_a_queued_lease() -> None:
     slots = waiting()
-    assert not slots.must_end_midway(BLOB, SLOT_PATIENCE - 0.1), "its request may be on its way"
-    assert slots.must_end_midway(BLOB, SLOT_PATIENCE)
-    assert not slots.must_end_midway(BLOB, 2 * SLOT_PATIENCE - 0.1)
-    assert slots.must_end_midway(BLOB, 2 * SLOT_PATIENCE)
+    assert not slots.must_end_midway(BLOB, QUEUED_LEASE_TIMEOUT - 0.1), "its request may be on its way"
+    assert slots.must_end_midway(BLOB, QUEUED_LEASE_TIMEOUT)
+    assert not slots.must_end_midway(BLOB, 2 * QUEUED_LEASE_TIMEOUT - 0.1)
+    assert slots.must_end_midway(BLOB, 2 * QUEUED_LEASE_TIMEOUT)
     assert not waiting(begun=True).must_end_midway(BLOB, 10.0)
