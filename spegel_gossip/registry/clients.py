@@ -36,13 +36,16 @@ class Client(Enum):
     """
 
     STICKY_NO_RETRY = auto()
-    """Like `STICKY`, but the client does not retry a failed pull.
+    """A client that pulls a whole image from one host, and does not retry a failed pull.
 
     This covers skopeo, and unknown clients that put the registry's name in the URL path.
     """
 
     STICKY_UNQUALIFIED = auto()
-    """Like `STICKY`, but the request does not name an upstream registry that the mirror could probe."""
+    """A client that pulls a whole image from one host, and whose request names no upstream registry.
+
+    The mirror therefore has no registry to probe.
+    """
 
     OTHER = auto()
 

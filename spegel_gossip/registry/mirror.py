@@ -42,7 +42,10 @@ MAX_MISSING = 256
 """Maximum number of missing blobs reported to the router per manifest. An image has at most 127 layers."""
 
 MAX_UNSERVED_MANIFESTS = 16
-"""Maximum number of manifests to watch for after containerd was sent to the registry for them."""
+"""Maximum number of manifests that the mirror could not serve and now expects in the local store.
+
+Once containerd has fetched one from upstream, the blobs that it lacks are reported to the router.
+"""
 
 MAX_CACHED_RESPONSES = 256
 """Maximum number of entries in the cache of manifest responses."""
@@ -258,7 +261,10 @@ class Mirror:
         raise failures[-1]
 
     async def _report_unserved_manifests(self) -> None:
-        """Tell the router about pulls whose manifest containerd has since fetched from the registry."""
+        """Tell the router which blobs are missing for the manifests that the mirror could not serve.
+
+        A manifest is handled once containerd has fetched it from the upstream registry and stored it.
+        """
         for digest in [digest for digest in self._unserved_manifests if digest in self._store.blobs()]:
             with suppress(SpegelGossipError):
                 manifest = await self._manifests.get(digest, may_lease=False)

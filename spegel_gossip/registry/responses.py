@@ -112,7 +112,7 @@ class DeferredToRegistryError(SpegelGossipError):
 
     def __init__(self, why: str, known: Digest | None = None) -> None:
         self.known = known
-        """The digest that the cluster has for the name."""
+        """The digest that the cluster has for the requested image name, if any."""
         super().__init__(why)
 
 

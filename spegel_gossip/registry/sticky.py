@@ -55,7 +55,10 @@ class StickyPulls:
         return trio.current_time() < self._promised_until.get(name, -math.inf)
 
     def record_failure(self, digest: Digest) -> None:
-        """Refuse manifests that reference `digest`, so that the client's retry goes to the registry."""
+        """Record that the cluster failed to serve `digest`.
+
+        Manifests that reference it are refused for `RETRY_INTERVAL`, so the client's retry goes upstream.
+        """
         self._failed_until[digest] = trio.current_time() + RETRY_INTERVAL
 
     async def require_complete(self, root: VerifiedManifest, platform: Platform | None) -> None:

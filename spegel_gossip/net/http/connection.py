@@ -71,7 +71,7 @@ class Connection:
         disconnects: DisconnectWatcher,
         is_stopping: Callable[[], bool],
     ) -> None:
-        """`is_stopping` returns whether the server is draining."""
+        """`is_stopping` returns whether the server is shutting down and accepts no further requests."""
         self.socket = sock
         self.peer = peer
         self.permit = permit
@@ -257,7 +257,10 @@ class Exchange:
 
     @property
     def permit(self) -> Permit:
-        """The connection's slot in the connection limit, used to report that the client is not reading."""
+        """The connection's slot in the server's connection limit.
+
+        Use it to mark the connection as stalled, and so evictable, while the client is not reading.
+        """
         return self._connection.permit
 
     def while_client_waits(self) -> AbstractContextManager[trio.CancelScope]:

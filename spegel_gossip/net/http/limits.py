@@ -137,7 +137,7 @@ def _close(permit: Permit, waiting: dict[Permit, float]) -> None:
 
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between checks for disconnected clients. Little work is wasted in that time."""
+"""Seconds between checks for disconnected clients, and so the longest that an abandoned request runs on."""
 
 
 class DisconnectWatcher:

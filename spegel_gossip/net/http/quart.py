@@ -33,7 +33,7 @@ class QuartHandler:
     async def serve_through(
         self, server: HttpServer, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Run `server`, and run the Hypercorn backend that it forwards to until `server` stops."""
+        """Run `server` and this handler's Hypercorn backend. The backend stops when `server` does."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._run)
             await server.run(task_status=task_status)

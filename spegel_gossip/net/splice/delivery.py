@@ -32,11 +32,11 @@ class ClientGoneError(TransferError):
 
 
 class ClientStalledError(TransferError):
-    """The client stopped reading. Closing it frees a source and a connection slot."""
+    """The client stopped reading the response. Disconnecting it frees the open blob and a connection slot."""
 
 
 class SourceFailedError(TransferError):
-    """The source ended before the promised length. The client must see a truncated response."""
+    """The file or peer that supplies a blob ended early. The client must see a truncated response."""
 
 
 class Ending(Enum):
@@ -82,9 +82,9 @@ MIN_TURN = 16 << 10
 
 
 class Throttle:
-    """A token bucket, stored as the time at which it is full again.
+    """A bandwidth limit shared by several transfers, which take turns in FIFO order.
 
-    Transfers are served in FIFO order, so they share the bandwidth in turns.
+    It is a token bucket, stored as the time at which the bucket is full again.
     """
 
     def __init__(self, bytes_per_second: float) -> None:
@@ -96,7 +96,10 @@ class Throttle:
 
     @property
     def turn(self) -> int:
-        """Bytes per turn, sized so that all waiting transfers are served within about `ROUND_SECONDS`."""
+        """The bytes that one transfer may send at once.
+
+        The size lets every waiting transfer send within about `ROUND_SECONDS`.
+        """
         return max(MIN_TURN, int(self._rate * ROUND_SECONDS / (self._waiting + 1)))
 
     async def take(self, count: int) -> None:

@@ -67,10 +67,13 @@ Observer = Callable[[Outlet], AbstractContextManager[object]]
 """Returns a context manager that measures a transfer. It is entered while the response body is sent."""
 
 READ_CHUNK = 256 << 10
-"""Bytes per `read_at` where a blob has no descriptor; containerd's Read sends 1 MiB messages at most."""
+"""Bytes per read from a blob that has no file descriptor.
+
+containerd's Read API sends at most 1 MiB at once.
+"""
 
 CLOSE_TIMEOUT = 1.0
-"""Seconds a source gets to close when the transfer itself was cancelled."""
+"""Seconds allowed for closing a blob's file or peer stream, even if the transfer was cancelled."""
 
 
 async def close_source(source: BlobReader | BlobStream, *, delivered: int = 0) -> None:

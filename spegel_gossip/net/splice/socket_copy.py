@@ -28,7 +28,7 @@ MAX_GATHERED = 1 << 20
 
 
 class Inlet:
-    """Reads a segment from a peer and measures its throughput."""
+    """Reads part of a blob from a peer's socket, and measures the peer's throughput."""
 
     def __init__(self, segment: Segment) -> None:
         self._segment = segment
@@ -96,9 +96,9 @@ class Inlet:
                 return data
 
     def should_continue(self) -> bool:
-        """Return whether to keep this source.
+        """Return whether to keep reading the blob from this peer.
 
-        Checked periodically, even when the client is the bottleneck.
+        The check runs periodically, even when the client is the bottleneck.
         """
         return trio.current_time() < self._checked_at + PACE_CHECK_INTERVAL or self._check_pace()
 
@@ -154,7 +154,10 @@ def _fixed_receive_buffer(fd: int) -> Iterator[None]:
 
 
 class SocketCopier:
-    """Relays segments to clients in turns, so that the event loop stays responsive to pings."""
+    """Relays blob bytes from peers to clients.
+
+    Transfers take turns, so that the event loop can still answer membership pings promptly.
+    """
 
     def __init__(self, pipes: PipePool, *, splice: Callable[..., int] = os.splice) -> None:
         """`splice` is the system call. It is not tried again once it reports that it is unsupported."""

@@ -67,7 +67,7 @@ class OutgoingRequest:
 
 
 class Signer:
-    """Signs each attempt with a fresh nonce and a timestamp adjusted to the recipient's clock."""
+    """Signs requests to peers, each time with a fresh nonce and a timestamp adjusted to the peer's clock."""
 
     def __init__(self, credentials: Credentials, sealer: BodySealer, clock: Callable[[], float]) -> None:
         self._credentials = credentials

@@ -94,7 +94,7 @@ class RejectedPeers:
         )
 
     def joined(self, name: str) -> None:
-        """Remove a node that has since joined the cluster."""
+        """Remove a node from the list of rejected peers, because it has now joined the cluster."""
         self._known.pop(name, None)
 
     def recent(self, seconds: float) -> list[RejectedPeer]:

@@ -307,7 +307,7 @@ class Sender:
     name: str
     boot: int
     address: Address
-    """The source address, which the member does not necessarily advertise."""
+    """The address that the datagram came from. It may differ from the address that the sender advertises."""
 
 
 DatagramHandler = Callable[[bytes, Sender], None]

@@ -106,7 +106,7 @@ relayed in one write.
 
 MAX_HEAD_BYTES = 16 * 1024
 MAX_BODY_BYTES = 16 * 1024 * 1024
-"""Maximum size of a buffered request or response body. A push-pull of 5,000 members is under 1 MiB."""
+"""Maximum size of a buffered request or response body. A full list of 5,000 members is under 1 MiB."""
 
 _READ_BYTES = 64 * 1024
 

@@ -128,9 +128,9 @@ class Catalog:
             self.facts.publish(_local_key(name, candidate.digest), Fact(candidate.rank, candidate.digest))
 
     async def expect_spare(self, name: Reference, digest: Digest) -> None:
-        """Republish the origin and pull time of an image that this node receives as a spare copy.
+        """Republish the origin and pull time of an image that is copied to this node for `--min-copies`.
 
-        Unlike in `adopt`, the digest may be an older version of the tag.
+        `digest` need not be the tag's current digest.
         """
         if (local := await self.facts.lookup(_local_key(name, digest))) is not None:
             self.facts.publish(_local_key(name, digest), local)
@@ -232,7 +232,10 @@ class Catalog:
         return {key: fact for key, fact in facts.items() if key.platform or not has_platforms}
 
     def _record_origin(self, image: ImageChanged, origin: Origin) -> int:
-        """Publish that an image was imported or retagged, if so, and return its priority for its tag."""
+        """Publish an image's origin if it was imported or retagged, and return the image's rank.
+
+        Among images with the same tag that the upstream registry has not confirmed, the highest rank wins.
+        """
         key = _local_key(image.name, image.digest)
         if origin is Origin.IMPORTED:
             self.facts.publish(key, Fact(max(int(image.updated_at * 1000), _PULLED + 1), image.digest))

@@ -84,7 +84,7 @@ def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -
 
 
 def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
-    """Return the policy for a name. An explicit `--tag-policy` rule replaces the default."""
+    """Return the resolve policy for an image name. An explicit `--tag-policy` rule replaces the default."""
     policy, tag = config.resolve_policies.policy_of(name), name.tag_name
     if policy is ResolvePolicy.FALLBACK and tag is not None and config.tag_policies.has_rule_for(tag):
         return ResolvePolicy.CLUSTER

@@ -17,7 +17,7 @@ MAX_PULL_MS: Final = 2 * 3_600_000
 """Maximum time between a pull's first request and the image appearing in the store."""
 
 MAX_UNCHANGED_PULL_MS: Final = 30_000
-"""Like `MAX_PULL_MS`, for a pull that requests no manifest because the node already has the image."""
+"""Maximum duration of a pull that requests no manifest, because the node already has the image."""
 
 MAX_REPOSITORIES: Final = 1_024
 

@@ -23,22 +23,25 @@ from spegel_gossip.util.bounded import BoundedTable
 MAX_REQUESTED: Final = 4_096
 
 COMMIT_TIMEOUT: Final = 60.0
-"""Seconds within which a newly stored manifest is attributed to the last request for it."""
+"""Maximum seconds between a request for a manifest and its arrival in the local store.
+
+Within this time, the manifest is assumed to belong to the repository that the last request named.
+"""
 
 RETRY_DELAYS: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
 """Seconds between lookups for a manifest that a peer has only just fetched from the registry."""
 
 RETRY_TIMEOUT: Final = 3.0
-"""Seconds after which lookups are no longer retried.
+"""Seconds after which to stop retrying the lookup of whether a manifest belongs to a repository.
 
-With unreachable ring owners, each takes over a second.
+A single lookup takes over a second if the nodes that store the answer are unreachable.
 """
 
 SETTLED_DELAY: Final = 0.1
 """Longest retry delay once some node is known to have published the manifest."""
 
 BLOB_LOOKUP_TIMEOUT: Final = 0.25
-"""Seconds that a blob request waits for the lookup that tells whether it is a manifest."""
+"""Seconds that a `/blobs/` request waits to learn from the cluster whether its digest is a manifest."""
 
 BLOB_CACHE_INTERVAL: Final = 1.0
 
@@ -69,9 +72,10 @@ class ManifestScope:
         self._requested[digest] = name, trio.current_time()
 
     def blob_added(self, digest: Digest) -> None:
-        """Publish a manifest as soon as it is stored: concurrent pulls need it before the image exists.
+        """If a newly stored blob was requested as a manifest, publish the repository of that request.
 
-        containerd locks a digest while it fetches it, so the last request is the one that succeeded.
+        Concurrent pulls on other nodes need this before the image is complete. containerd locks a digest
+        while fetching it, so the last request is the one that succeeded.
         """
         if (request := self._requested.pop(digest, None)) is not None:
             name, requested_at = request

@@ -97,7 +97,10 @@ class Upstreams:
                 nursery.start_soon(self._run_probe, probe)
 
     async def refresh(self, registry: str) -> None:
-        """Look up whether any node has found its probes of a registry blocked. Call this before `assess`."""
+        """Look up whether any node's mirror is unable to reach a registry that its containerd can reach.
+
+        Call this before `assess`.
+        """
         blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
         if blocked is None:
             self._blocked.pop(registry, None)
