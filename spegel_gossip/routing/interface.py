@@ -46,7 +46,7 @@ def parse_key(text: str) -> Key:
 
 
 class RoutingError(SpegelGossipError):
-    """No source is available."""
+    """No peer is available to serve the requested blob or tag."""
 
     remedy = ""
     """Advice for the operator."""
@@ -84,7 +84,7 @@ class OwnersUnreachableError(RoutingError):
 
 
 class AllHoldersFailedError(RoutingError):
-    """Every holder was tried and failed."""
+    """The transfer failed from every peer that was tried for a blob or tag."""
 
     def __init__(self, key: Key, attempts: Sequence[str]) -> None:
         """Each attempt has the form `name: reason`."""
@@ -119,7 +119,7 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class Holders:
-    """The live holders of a key, in order of preference."""
+    """The live peers that have a blob, in order of preference."""
 
     key: Key
     holders: tuple[Peer, ...]
@@ -131,7 +131,7 @@ class Holders:
 
 @dataclass(frozen=True, slots=True)
 class TagHolders:
-    """A tag's most recently observed digest, and the holders of that manifest."""
+    """The digest that the upstream registry most recently returned for a tag, and the peers that have it."""
 
     name: TagName
     digest: Digest
@@ -184,10 +184,10 @@ class Router(Protocol):
         """Notify a blob's ring owners that a node which advertises the blob responded with 404."""
 
     def report_unreachable(self, holder: str) -> None:
-        """Record a failed connection, so that this node skips the holder temporarily."""
+        """Record a failed connection to the peer `holder`, so that this node skips the peer temporarily."""
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Record a holder's throughput, which is used to choose between holders."""
+        """Record the throughput of a download from the peer `holder`, for ranking peers later."""
 
 
 class Facts(Protocol):
@@ -240,7 +240,7 @@ class FetchRouter(Protocol):
         """
 
     def left(self, digest: Digest) -> None:
-        """Report that a request ended before the blob's last byte."""
+        """Report that containerd's request for a blob ended before the last byte was sent."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -256,7 +256,7 @@ class BlobQuery:
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """The source to try next."""
+    """The peer from which to try downloading a blob next."""
 
     peer: Peer
     partial: Source | None = None
@@ -286,7 +286,7 @@ class SourceSession(Protocol):
         """Clear a peer's recorded failure, so that it stays usable when there is no better source."""
 
     def transferred(self, peer: Peer, *, moved_bytes: int, seconds: float) -> None:
-        """Record a finished transfer."""
+        """Record the size and duration of a finished download from `peer`."""
 
     def put_back(self, peer: Peer) -> None:
         """Put a peer that was already tried at the front of the queue, so that it is retried next."""
@@ -315,11 +315,15 @@ class SourceSession(Protocol):
         """
 
     def close(self, *, is_abandoned: bool) -> None:
-        """End the session. A blob is abandoned if its request ends before its last byte."""
+        """End the search for sources of this session's blob.
+
+        Pass `is_abandoned=True` if the client's request ended before the last byte, so that other nodes stop
+        relying on this download.
+        """
 
 
 class SourceRouter(Protocol):
     """Finds blob sources for `transfer`. Implemented by `HolderSessions` and `SwarmSessions`."""
 
     async def open(self, query: BlobQuery) -> SourceSession:
-        """Return a session, which the caller closes."""
+        """Return a session that finds peers from which to download the queried blob. The caller closes it."""

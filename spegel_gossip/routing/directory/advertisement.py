@@ -102,7 +102,7 @@ class Advertisement:
         self._next_id = rng.getrandbits(32)
         self._stale_notes: dict[str, None] = {}
         self.refused = 0
-        """Number of keys not advertised because the limit was reached."""
+        """Number of keys not advertised because this node had reached `MAX_OWN_RECORDS`."""
         self.moved = 0
         """Number of records sent to new owners after ring changes."""
         self.held = 0
@@ -380,7 +380,7 @@ class OwnerDelivery:
     round_sequence: int = 0
     """This node's record sequence number at the start of the current resync."""
     resync_at: float = 0.0
-    """When the next resync may begin."""
+    """The earliest monotonic time, in seconds, at which all records may be resent to this member again."""
     resync_interval: float = RESYNC_INTERVAL
     summary: Summary = field(default_factory=Summary)
     """The checksum of all records that the ring owner should have, including undelivered ones."""

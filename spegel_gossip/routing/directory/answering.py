@@ -247,7 +247,9 @@ def _tag_versions(records: TagRecords) -> tuple[TagVersion, ...]:
 
 
 def _newest(records: TagRecords) -> tuple[PackedKey | None, int, HolderRecords]:
-    """Return the digest that the registry last returned for a tag, that time, and the digest's holders.
+    """Return a tag's newest digest, its confirmation time, and the records of the nodes that have it.
+
+    The confirmation time is when the upstream registry last returned the digest, in Unix milliseconds.
 
     Ties, including unknown times, go to the digest with the most holders and then to the smaller digest, so
     that all owners agree.

@@ -67,10 +67,10 @@ class FactKind(StrEnum):
     """The publishing node pulled or imported this image. Used by `--min-copies`."""
 
     COMPLETE = "complete"
-    """The publishing node has a complete copy of this image that is not a spare. Used by `--min-copies`."""
+    """The publishing node has the whole image, and not merely as an extra copy made for `--min-copies`."""
 
     SPARE = "spare"
-    """The publishing node holds a spare copy of this image.
+    """The publishing node holds an extra copy of this image, made to satisfy `--min-copies`.
 
     The version is the time since which no node has used the image, or 0 while it is in use.
     """

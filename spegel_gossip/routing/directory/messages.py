@@ -211,7 +211,7 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """Asks a node to advertise all its records to the sender again, because their checksums differ."""
+    """Asks a node to resend its directory records, because the sender's copy fails the node's checksum."""
 
     id: int
     boot: int
@@ -243,7 +243,7 @@ class TagVersion:
 
     digest: PackedKey
     observed_at_ms: int
-    """When the registry last returned this digest for the tag, in Unix milliseconds. 0 if unknown."""
+    """The Unix time in ms at which the upstream registry last returned this digest for the tag, or 0."""
     holders: tuple[int, ...]
     """The name hashes of some of the nodes that advertise this digest."""
 
@@ -253,12 +253,12 @@ class DownloadProgress:
     """The progress of one node's download of a blob."""
 
     holder: int
-    """The node's name hash."""
+    """The hash of the downloading node's name."""
     offset: int
     total: int
     """The blob's size in bytes, or 0 if unknown."""
     lease_age_ms: int | None = None
-    """How long the node has held the lease to fetch the blob from the registry, or None if it has none."""
+    """Milliseconds since the node was chosen to fetch the blob from the upstream registry, or None."""
     parent: int = 0
     """The name hash of the peer that the node downloads from, or 0 if there is none."""
 

@@ -44,7 +44,7 @@ _MESSAGE_OVERHEAD: Final = 32
 
 @dataclass(slots=True)
 class _Delivery:
-    """The purges that one member has not acknowledged."""
+    """The tag invalidations (purges) that one member has not acknowledged."""
 
     pending: dict[PackedKey, None] = field(default_factory=dict)
     in_flight: tuple[int, tuple[PackedKey, ...]] | None = None
@@ -63,7 +63,7 @@ class OutgoingPurge:
 
 
 class Purges:
-    """The active purges and their delivery state for each member."""
+    """The tag invalidations (purges) in effect, and the state of their delivery to each member."""
 
     def __init__(self, *, max_datagram: int, rng: random.Random) -> None:
         self._max_bytes = max_datagram - _MESSAGE_OVERHEAD
@@ -103,7 +103,7 @@ class Purges:
         return added
 
     def purged_at_ms(self, key: PackedKey, now: float) -> int:
-        """Return when a tag was purged, or 0 if no purge is active."""
+        """Return the Unix time in ms at which a tag was invalidated (purged), or 0 if no purge is active."""
         at_ms, until = self._known.get(key, (0, now))
         return at_ms if until > now else 0
 
@@ -117,7 +117,7 @@ class Purges:
         return at_ms > 0 and observed_at_ms <= self.to_local_time(at_ms)
 
     def known(self, now: float) -> dict[PackedKey, int]:
-        """Return the active purges and their times."""
+        """Return the currently invalidated (purged) tags, mapped to their purge times in Unix ms."""
         for key in [key for key, (_, until) in self._known.items() if until <= now]:
             del self._known[key]
         return {key: at_ms for key, (at_ms, _) in self._known.items()}

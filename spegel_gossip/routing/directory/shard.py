@@ -57,7 +57,7 @@ class StoredRecord:
 
     record: Record
     round: int
-    """The resync round in which the record was last received."""
+    """The number of full resends that the advertising node had begun when it last sent this record."""
     hidden_until: float = 0.0
 
 

@@ -39,7 +39,7 @@ _MAX_IN_FLIGHT = 256
 
 @dataclass(slots=True)
 class _HolderStats:
-    """This node's statistics about one holder."""
+    """This node's statistics about its downloads from one peer."""
 
     rate: float | None = None
     """Bytes per second, as an exponential moving average."""
@@ -50,7 +50,7 @@ class _HolderStats:
 
 
 class HolderChoice:
-    """Ranks holders in order of preference."""
+    """Ranks the peers that have a blob: same zone first, then by load."""
 
     def __init__(
         self, *, zone: str, rng: random.Random, fails_over_tcp: Callable[[str], bool] = lambda _name: False

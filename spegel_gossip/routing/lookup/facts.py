@@ -23,7 +23,10 @@ from spegel_gossip.util.durable import StateFile
 FILE_NAME: Final = "facts.json"
 
 MAX_DURABLE_FACTS: Final = 4_096
-"""Maximum number of facts of each kind that is saved to disk. The least recently updated is evicted."""
+"""Limit on the published values (facts) of each `FactKind` that is saved to disk.
+
+The least recently updated value is evicted.
+"""
 
 
 class FactTable:
@@ -87,7 +90,7 @@ class FactTable:
         return max(known, key=lambda fact: fact.version, default=None)
 
     async def advertisers(self, key: PackedKey) -> frozenset[str]:
-        """Return the live nodes that advertise a fact or a blob, including this one."""
+        """Return the names of the live nodes that advertise `key` in the directory. This node counts too."""
         names = [self._directory.name_of(hashed) for hashed in (await self._query(key)).holders]
         if self._directory.has_advertised(key):
             names.append(self._directory.name)
@@ -100,7 +103,7 @@ class FactTable:
                 self.withdraw(key)
 
     async def run(self) -> None:
-        """Save the durable facts after each change, and once more on shutdown."""
+        """Save the published values that must survive a restart, after changes and on shutdown."""
         if self._file is None:
             return
         try:

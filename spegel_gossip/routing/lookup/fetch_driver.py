@@ -140,7 +140,10 @@ class FetchDriver:
     # -- swarm requests -------------------------------------------------------------------------
 
     async def find(self, request: SwarmRequest) -> Holders:
-        """Return a request's next source; see `FetchRouter.find`."""
+        """Wait for the next peer from which to download the requested blob.
+
+        Raises like `FetchRouter.find`.
+        """
         try:
             self.node.ask(request, trio.current_time(), unix_ms())
             self._flush_swarm()
@@ -170,7 +173,7 @@ class FetchDriver:
 
     @contextmanager
     def measuring(self, upload: Upload) -> Iterator[None]:
-        """Sample an upload's rate while it lasts."""
+        """Sample the rate of an upload to a peer for the duration of the `with` block."""
         uplink = self.node.steering.uplink
         uplink.opened(upload, trio.current_time())
         self.wake_if_due()

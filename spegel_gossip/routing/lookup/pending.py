@@ -49,7 +49,7 @@ class PendingRequests:
                 entry.done.set()
 
     def next_timer_at(self) -> float:
-        """Return the earliest deadline."""
+        """Return the earliest time at which a pending request's retry callback is due."""
         return min((entry.deadline for entry in self._entries.values()), default=math.inf)
 
     def handle_timer(self, now: float) -> None:

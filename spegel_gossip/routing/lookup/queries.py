@@ -112,11 +112,11 @@ class HolderFinder:
         return answer
 
     def know(self, key: PackedKey, answer: KeyAnswer) -> None:
-        """Cache a result."""
+        """Cache `answer` as the lookup result for `key`, so that the next lookup needs no request."""
         self._cache.put(key, answer, trio.current_time())
 
     def forget(self, key: PackedKey) -> None:
-        """Invalidate a result that turned out wrong."""
+        """Drop the cached lookup result for `key`, because the result turned out to be wrong."""
         self._cache.drop(key)
 
     def _fallback_members(self, key: PackedKey) -> list[str]:

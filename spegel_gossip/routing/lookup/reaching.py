@@ -20,7 +20,10 @@ ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
 
 
 class Reacher:
-    """Walks changed images one at a time. Only the latest change to each name is queued."""
+    """Records which digests each repository references, by reading the manifests of changed images.
+
+    Images are processed one at a time. Only the latest change to each image name is queued.
+    """
 
     def __init__(
         self,
@@ -38,14 +41,14 @@ class Reacher:
         self._woken = trio.Event()
 
     def look_at(self, image: ImageChanged) -> None:
-        """Schedule a walk of an image, unless the filters exclude it."""
+        """Queue an image to have the digests that it references recorded, unless the filters exclude it."""
         name = image.name
         if self._allows(name.registry, name.repository, name.tag):
             self._waiting[name] = image.digest
             self._woken.set()
 
     async def run(self) -> None:
-        """Process the queue until cancelled."""
+        """Record the digests that each queued image references, until cancelled."""
         while True:
             while self._waiting:
                 name = next(iter(self._waiting))

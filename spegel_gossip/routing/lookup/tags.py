@@ -129,7 +129,7 @@ class Tagging:
             log.info("tag purged", tag=str(name), until_ms=item.at_ms)
 
     async def run(self) -> None:
-        """Save the state whenever it changes, and once more on cancellation."""
+        """Save tag confirmation times and purges to disk after changes, and once more on cancellation."""
         for name, at_ms in self._memory.purged.items():
             self._directory.restore_purge(pack_key(name), at_ms, trio.current_time(), unix_ms())
         try:
@@ -235,7 +235,7 @@ class TagMemory:
     """
 
     def __init__(self, state_dir: Path | None, tags: TagObservations) -> None:
-        """Read the file, if there is one, into `tags`."""
+        """Restore the digests and confirmation times in `tags` from `state_dir/tags.json`, if any."""
         self._file: StateFile | None = None
         self._tags = tags
         self._changed = trio.Event()
@@ -256,7 +256,7 @@ class TagMemory:
         self._changed.set()
 
     async def run(self, purges: Callable[[], Mapping[TagName, int]]) -> None:
-        """Write the file whenever something changed, until cancelled."""
+        """Write `tags.json` whenever tag confirmation times or purges change, until cancelled."""
         while self._file is not None:
             await self._changed.wait()
             await trio.sleep(SAVE_INTERVAL)

@@ -68,9 +68,9 @@ class KeyView:
     purged_at: float = 0.0
     """For a tag: when it was purged, in Unix seconds; 0 if never."""
     arrivals: tuple[DownloadProgress, ...] = ()
-    """For a blob: downloads in progress.
+    """For a blob: the downloads in progress.
 
-    The node that fetches from the registry is first, then by progress.
+    The download from the upstream registry comes first, then those that have received the most bytes.
     """
     name_of: Callable[[int], str | None] = lambda _hash: None
     """Resolves the name hashes in `versions` and `arrivals`."""
@@ -82,7 +82,7 @@ class KeyView:
 
 @dataclass(frozen=True, slots=True)
 class PurgeView:
-    """The progress of a purge."""
+    """How many members have acknowledged an operator's request to forget (purge) a tag's digests."""
 
     name: TagName
     at: float
