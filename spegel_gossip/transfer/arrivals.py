@@ -48,7 +48,7 @@ ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
 
 
 class Origin(StrEnum):
-    """Where bytes came from."""
+    """The kind of source that sent downloaded bytes: the upstream registry or a peer."""
 
     UPSTREAM = "upstream"
     COMPLETE = "complete"
@@ -191,11 +191,11 @@ class Arrivals:
     def __init__(self) -> None:
         self._arrivals: BoundedTable[Digest, _Arrival] = BoundedTable(MAX_ARRIVALS)
         self.totals: Counter[Origin] = Counter()
-        """Bytes received since startup."""
+        """The number of bytes that this node has downloaded since startup, by kind of source."""
 
     @property
     def has_unreported(self) -> bool:
-        """Whether any requested blob has not been reported by `take`."""
+        """Whether any requested blob has not yet been included in an image pull's summary (see `take`)."""
         return not all(arrival.is_reported for arrival in self._arrivals.values())
 
     def is_manifest(self, digest: Digest) -> bool:
@@ -264,7 +264,7 @@ class Arrivals:
             arrival.unpacked_at = now
 
     def unpacked_at(self, root: Digest, now: float) -> float:
-        """Return when an image was unpacked; `now` if it is not yet, and 0 if unknown."""
+        """Return the time at which an image was unpacked: `now` if still pending, 0 if it is not tracked."""
         arrival = self._arrivals.get(root)
         if arrival is None:
             return 0.0
@@ -330,7 +330,7 @@ class Arrivals:
         )
 
     def is_pending(self, digests: Iterable[Digest]) -> bool:
-        """Return whether any of these blobs is requested and not yet counted."""
+        """Return whether any of these blobs has a download in progress, so its byte counts are not final."""
         return not all(arrival.is_settled for arrival in self._unreported(digests).values())
 
     def _unreported(self, digests: Iterable[Digest]) -> dict[Digest, _Arrival]:
@@ -360,7 +360,7 @@ class Pull:
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """The totals of a finished pull."""
+    """The byte counts and the start and end times of a finished image pull."""
 
     digests: tuple[Digest, ...]
     """The blobs that were downloaded."""
@@ -388,7 +388,7 @@ class _Arrival:
     received: Counter[Origin] = field(default_factory=Counter)
     latest_peer: str | None = None
     streams: int = 0
-    """Open streams. Their bytes are counted when they end."""
+    """The number of open transfers of this blob from peers. Their bytes are counted when they end."""
 
     size: int | None = None
     """The blob's size in bytes, or None until the blob is committed to the store."""

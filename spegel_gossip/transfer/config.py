@@ -19,7 +19,7 @@ class TransferConfig:
     """
 
     stall_timeout: float = 2.0
-    """Seconds without progress from a complete copy before the next source takes over."""
+    """Seconds without data from a peer that has the whole blob, after which the next peer is tried."""
 
     answer_timeout: float = 20.0
     """Seconds to find any source before containerd is sent to the registry.
@@ -28,7 +28,10 @@ class TransferConfig:
     """
 
     slow_timeout: float = 10.0
-    """Seconds of waiting after which a source's rate is judged. Also the timeout for a busy holder."""
+    """Seconds spent waiting for a peer's data before its rate is checked against recent transfers.
+
+    This is also the timeout for a peer that is busy with other requests.
+    """
 
     slow_fraction: float = 0.125
     """Another source is tried if the current one is slower than this fraction of the recent median rate."""
@@ -62,7 +65,7 @@ class TransferConfig:
 
     @property
     def uploads_at_once(self) -> int:
-        """The concurrency limit, lowered to what `upload_rate` supports."""
+        """The maximum number of concurrent uploads, reduced so that each can get `min_upload_rate`."""
         if self.upload_rate is None:
             return self.max_uploads
         return min(self.max_uploads, self.upload_rate // self.min_upload_rate)
@@ -90,4 +93,7 @@ class TransferConfig:
 BACKGROUND_CONFIG = TransferConfig(
     is_background=True, first_byte_timeout=3 * MAX_BACKGROUND_PAUSE, answer_timeout=6 * MAX_BACKGROUND_PAUSE
 )
-"""Settings for low-priority transfers. Even when halved, the first-byte timeout outlasts a holder's delay."""
+"""Settings for low-priority transfers, which a peer may delay while it serves image pulls.
+
+The first-byte timeout exceeds that delay, even after it has been halved for a second peer.
+"""

@@ -18,7 +18,7 @@ from spegel_gossip.transfer.sources import Candidate
 from spegel_gossip.util.bounded import BoundedTable
 
 BAN_TIMEOUT: Final = 600.0
-"""Seconds for which a holder is banned for a digest that failed verification."""
+"""Seconds for which a peer is not asked for a blob after it sent part of a copy that failed verification."""
 
 MAX_REMEMBERED: Final = 4_096
 """Maximum number of digests with recorded sources, and of digests with bans. The oldest are evicted."""
@@ -37,14 +37,14 @@ MIN_SAMPLE_BYTES: Final = 1 << 20
 
 
 class TransferHistory:
-    """State shared by all requests of this node."""
+    """Records past transfers from peers (rates, byte counts and bans) for all of this node's requests."""
 
     def __init__(self, zone: str, arrivals: Arrivals) -> None:
         self.rates = Rates()
         self.bans = SenderBans(trio.current_time)
         self.empty_answers = EmptyAnswers()
         self.active_at: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
-        """When each peer last sent bytes."""
+        """The time at which each peer last sent bytes to this node."""
         self.bytes_from: BoundedTable[str, int] = BoundedTable(MAX_REMEMBERED)
         """The total number of bytes received from each peer, over all requests."""
         self.arrivals = arrivals

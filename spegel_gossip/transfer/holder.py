@@ -1,4 +1,4 @@
-"""Sends one request to one holder, validates the response, and classifies failures."""
+"""Sends one HTTP request to a peer that has a blob, validates the response, and classifies failures."""
 
 from __future__ import annotations
 

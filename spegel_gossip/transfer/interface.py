@@ -43,7 +43,7 @@ class Segment(Protocol):
         """Seconds without data before this source times out."""
 
     def fileno(self) -> int:
-        """The non-blocking socket to read the rest from."""
+        """The file descriptor of the non-blocking socket that carries the body bytes after `head`."""
 
     def gather(self, count: int) -> None:
         """Set how many bytes must arrive before the socket becomes readable (SO_RCVLOWAT)."""
@@ -68,11 +68,11 @@ class BlobStream(Protocol):
 
     @property
     def start(self) -> int:
-        """The first byte's offset."""
+        """The offset within the blob of the stream's first byte."""
 
     @property
     def stop(self) -> int:
-        """The offset after the last byte."""
+        """The offset within the blob at which the stream ends (exclusive)."""
 
     @property
     def source(self) -> str:

@@ -1,4 +1,4 @@
-"""Delays background uploads, such as spare copies, while this node is serving a peer's pull."""
+"""Delays background uploads, such as extra copies for `--min-copies`, while this node serves a pull."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate(Assignment):
-    """A source with its timeouts, in seconds."""
+    """A peer to request a blob from, and the timeouts in seconds for that request."""
 
     first_byte_timeout: float
     stall_timeout: float
@@ -41,7 +41,7 @@ class Candidate(Assignment):
 
 
 class Sources:
-    """The sources of one blob during one request."""
+    """Tries the peers that can send a blob, one after another, for a single client request."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Sources:
         self._was_busy: set[str] = set()
         self._to_retry: dict[str, Peer] = {}
         self._lost = 0.0
-        """Seconds spent on sources that sent nothing, since the last one that did."""
+        """Seconds spent waiting for peers that sent nothing, since a peer last sent data."""
 
     async def first(
         self, ask: Callable[[Candidate], Awaitable[T]], *, offset: int = 0

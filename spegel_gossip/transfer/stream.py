@@ -67,12 +67,12 @@ class PeerBlobStream:
 
     @property
     def start(self) -> int:
-        """The first byte's offset."""
+        """The offset within the blob of the stream's first byte."""
         return self._wanted.start
 
     @property
     def stop(self) -> int:
-        """The offset after the last byte."""
+        """The offset within the blob at which the stream ends (exclusive)."""
         return self.size if self._wanted.stop is None else self._wanted.stop
 
     @property
@@ -256,7 +256,7 @@ class PeerSegment:
         return self.opened.stop - self.start
 
     def fileno(self) -> int:
-        """The socket to read the rest from."""
+        """The file descriptor of the socket that carries the body bytes after `head`."""
         return self.opened.response.socket.fileno()
 
     def gather(self, count: int) -> None:

@@ -30,7 +30,7 @@ A narrow link is thus watched for longer, because packet loss can throttle a con
 """
 
 ASSUMED_RATE: Final = 25e6
-"""Bytes per second expected of a registry or a complete copy that was never measured."""
+"""Bytes per second assumed for an upstream registry, or a peer with the whole blob, until it is measured."""
 
 RECHECK_INTERVAL: Final = 30.0
 """Seconds for which this node, once proven slow, blames its own link for every slow transfer."""
@@ -56,13 +56,13 @@ class ReaderState:
     """The downloading node's side of a link, used to decide which end is the bottleneck."""
 
     share: float
-    """The fraction of the reader's downloads that use the link."""
+    """The fraction of this node's active downloads that come from the peer being evaluated."""
     remaining_bytes: int
-    """Bytes left in the pull."""
+    """The number of bytes that the image pull still has to download."""
     is_from_holder: bool
-    """Whether the source has a complete copy."""
+    """Whether the sending peer has the whole blob."""
     is_blocked: bool
-    """Whether the reader mostly waits for its own containerd."""
+    """Whether this node spends more time waiting for its own containerd than for the sending peer."""
     is_relaying: bool
     upload_capacity: float
     """The reader's own best upload rate; 0 if unknown."""
@@ -83,11 +83,11 @@ class Bottlenecks:
         self.recent_download = Peak(RECENT)
         self._best_download = Peak(MEMORY)
         self._slow_sources: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
-        """For each slow source: when it was found slow, and its upload rate (infinity if unknown)."""
+        """For each slow peer: the time of detection, and its upload rate in bytes/s (infinity if unknown)."""
         self._slow_spells: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
         """The times of the first and the latest of each source's consecutive reports of a low rate."""
         self._slow_download = self._slow_upload = (-math.inf, 0.0)
-        """When this node was found slow, and at which rate."""
+        """The time at which this node's downloads (or uploads) were found slow, and their bytes/s."""
         self._proven_slow_until = -math.inf
 
     def received(self, count: int, now: float, *, buffered_bytes: int = 0) -> None:
@@ -207,7 +207,7 @@ class Bottlenecks:
         return not upload_capacity or max(upload_capacity, self._best_download.rate(now)) > SLOW_RATIO * rate
 
     def blamed_by_reader(self, upload_rate: float, now: float) -> None:
-        """Record that a reader found this node's uploads slow."""
+        """Record that a peer downloading from this node reported this node's uploads as slow."""
         self._slow_upload = (now, upload_rate)
 
     def source_stepped_aside(self, source: str, upload_rate: float, now: float) -> None:

@@ -53,11 +53,11 @@ class Download:
     total: int
     touched_at: float
     token: int = 0
-    """The lease token; 0 for none."""
+    """The id of this node's lease (permission to fetch the blob from upstream); 0 if it has none."""
     leased_at: float = 0.0
     stamp: int = 0
     begun_at: int = 0
-    """The offset at the first request, or when the lease was granted."""
+    """The byte offset at which the download was first requested, or was assigned to the upstream registry."""
     parent: str = ""
     """The name of the peer that the blob is read from; empty for none."""
     decider: str = ""
@@ -68,11 +68,11 @@ class Download:
     is_urgent: bool = False
     """Whether to report the download at once instead of in the next periodic report."""
     steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=3))
-    """The latest writes under this download's lease, as (time, number of writes of all leases so far)."""
+    """This blob's latest writes of upstream data, as (time, count of such writes for all blobs)."""
 
     @property
     def is_open(self) -> bool:
-        """Whether more bytes may arrive."""
+        """Whether the download can still receive bytes, because it is neither committed nor abandoned."""
         return self.state in {ProgressState.ARRIVING, ProgressState.IDLE}
 
     @property
@@ -92,7 +92,7 @@ class Download:
 
     @property
     def is_fetched(self) -> bool:
-        """Whether the blob is being fetched from the registry under a lease."""
+        """Whether this node is fetching the blob from the upstream registry on behalf of the cluster."""
         return bool(self.token) and self.state is ProgressState.ARRIVING
 
     @property
@@ -108,7 +108,7 @@ class Download:
 
 @dataclass(slots=True)
 class RegistryLink:
-    """Detects stalls on the link to the registry, which all of this node's leases share."""
+    """Detects stalls on the network link that all of this node's downloads from upstream registries share."""
 
     latest: deque[float] = field(default_factory=lambda: deque(maxlen=3))
     """The times of the last three writes of any download from the registry."""
@@ -144,7 +144,7 @@ class RegistryLink:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The downloads to include in the next progress report. See `Progress` for the other fields."""
+    """The contents of this node's next download progress report, which is sent as `Progress` messages."""
 
     sharing: int
     is_growing: bool
@@ -226,7 +226,7 @@ class Downloads:
         download.offset, download.total = offset, total or download.total
 
     def ended(self, digest: Digest, *, is_done: bool) -> None:
-        """Record that an ingest was committed or abandoned."""
+        """Record that containerd committed a blob (`is_done`) or abandoned its download."""
         download = self._downloads.get(digest)
         if download is None or not download.is_open:
             return
@@ -276,7 +276,7 @@ class Downloads:
     # -- reports --------------------------------------------------------------------------------
 
     def leases(self) -> list[Download]:
-        """Return the downloads with an active lease."""
+        """Return the downloads that this node is fetching from upstream on behalf of the cluster."""
         return [download for download in self._downloads.values() if download.is_fetched]
 
     def _growing(self) -> list[Download]:

@@ -1,4 +1,7 @@
-"""Requests a source or a fetch lease for a blob from its ring owners, trying one owner at a time."""
+"""Asks where to download a blob from: a peer, or the upstream registry (which is called a lease).
+
+The request goes to the nodes that own the blob's key on the hash ring, one at a time.
+"""
 
 from __future__ import annotations
 
@@ -58,19 +61,19 @@ class LeaseRequest:
         self.answer: FetchResponse | None = None
 
         self.owner = ""
-        """The owner being asked; empty when all have been tried."""
+        """The name of the ring owner being queried; empty when all of the blob's owners have been tried."""
 
         self.id = 0
         """The message id. It stays the same when the request is resent to the same owner."""
 
         self.is_held = False
-        """Whether an owner responded WAIT."""
+        """Whether a ring owner told this node to wait for a later, final response."""
 
         self.next_timer_at = -math.inf
-        """When the request is next sent."""
+        """The time at which the request is next sent or resent."""
 
         self.need = need
-        """The state of the download when the request started."""
+        """The request's payload, such as the number of bytes already downloaded and the peers to avoid."""
 
         self._former = None if former is None or silent_until.get(former, 0.0) > now else former
         self._is_ring_new = former is not None

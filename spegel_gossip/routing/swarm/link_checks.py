@@ -1,4 +1,4 @@
-"""Decides when to run speed tests: before this node takes a lease, and during long downloads from peers."""
+"""Decides when to run speed tests: before fetching a blob from upstream, and in long downloads from peers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
 MIN_TESTED_BYTES: Final = 32_000_000
-"""The smallest pull that is worth a speed test."""
+"""The minimum size of an image pull, in bytes, for which a node tests its link speed first."""
 
 DELAY_FRACTION: Final = 0.125
 """The fraction of a pull's estimated duration for which a node waits after failing its speed test.
@@ -42,13 +42,13 @@ MAX_DELAY: Final = 0.5
 """The longest that a failed speed test delays a pull, in seconds."""
 
 FIRST_REPEAT: Final = 2.0
-"""Seconds before a check is repeated for the first time, because a busy moment can fail a test."""
+"""Seconds before a speed test is first repeated. It is repeated because a burst of load can make it fail."""
 
 MAX_REMEMBERED: Final = 256
 
 
 class Transfer(NamedTuple):
-    """This node's downloads from one peer."""
+    """The combined rate (bytes/s) and the remaining bytes of this node's downloads from one peer."""
 
     source: str
     rate: float
@@ -70,10 +70,10 @@ class LinkChecks:
         self._can_test_with = can_test_with
         self._may_lease_at = -math.inf
         self._checked: BoundedTable[tuple[str, str], _LastCheck] = BoundedTable(MAX_REMEMBERED)
-        """The recent checks, by source and tested node."""
+        """For each (sending peer, tested node): when to repeat the speed test, and the transfer's rate."""
 
     def must_test_first(self, request: SwarmRequest, pull: Pull, now: float) -> bool:
-        """Return whether this node must test its link before it accepts a lease for the request."""
+        """Return whether this node must run a speed test before it fetches the blob from upstream."""
         is_starting = not (request.offset or request.awaits_speed_test) and pull.received_bytes < STEP_BYTES
         is_large = request.total >= STEP_BYTES and _size(request, pull) >= MIN_TESTED_BYTES
         is_tested = self._may_lease_at <= now < self._may_lease_at + RECENT

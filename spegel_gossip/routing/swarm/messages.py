@@ -39,25 +39,28 @@ class Verdict(IntEnum):
     """A ring owner's instruction to a node that needs a blob. The numbers are sent, and must not change."""
 
     READ = 1
-    """Read the source's complete copy."""
+    """Download the blob from a peer that has all of it."""
 
     ATTACH = 2
-    """Read the source's partial copy as it grows."""
+    """Stream the blob from a peer that is still downloading it."""
 
     LEASE = 3
-    """Fetch from the registry on behalf of the cluster."""
+    """Fetch the blob from the upstream registry on behalf of the cluster."""
 
     WAIT = 4
     """Wait for a second response with the same id."""
 
     REFUSED = 5
-    """Fetch from the registry without a lease."""
+    """Fetch the blob from the upstream registry independently, without coordinating with other nodes."""
 
     YOUNG = 6
     """Query another ring owner, because this owner may not know all of the blob's holders yet."""
 
     TEST = 7
-    """The lease is free: run a speed test, then ask again. Sent only for a request with `is_untested`."""
+    """Run a speed test, then ask again: some node must fetch the blob from the upstream registry.
+
+    This verdict is sent only for a request with `is_untested`.
+    """
 
 
 class Role(Enum):
@@ -70,10 +73,13 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class FetchNeed:
-    """The state of the requester's download. Sources are given as name hashes."""
+    """A node's download progress and constraints, sent when it asks where to get a blob.
+
+    Peers are identified by the hashes of their names.
+    """
 
     offset: int
-    """Bytes received."""
+    """The number of bytes of the blob that the requesting node already has."""
 
     total: int
     """The blob's size; 0 if unknown."""
@@ -85,7 +91,10 @@ class FetchNeed:
     """Sources that stopped sending, possibly because they had nothing to send."""
 
     can_serve_partial: bool = True
-    """False if the mirror cannot read containerd's content directory."""
+    """Whether the requesting node can serve the blob to peers while it is still downloading.
+
+    False if the mirror cannot read containerd's content directory.
+    """
 
     missing_bytes: int = 0
     """Bytes of the whole image that were missing when the pull started; 0 if unknown."""
@@ -109,7 +118,10 @@ class FetchNeed:
     role: Role = Role.ANY
 
     is_untested: bool = False
-    """Whether the requester wants to test its link before it takes a lease. Owners before 0.3.0 ignore it."""
+    """Whether the requester wants a speed test before it is chosen to fetch the blob from upstream.
+
+    Releases before 0.3.0 ignore this field.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +131,7 @@ class FetchRequest:
     id: int
     key: PackedKey
     view: int
-    """Hash of the key's preference list as the requester sees it."""
+    """A hash of the ordered list of the blob's ring owners, as the requesting node sees it."""
     need: FetchNeed
     must_decide: bool = False
     """Whether the recipient must decide even if its records may be incomplete.
@@ -139,7 +151,7 @@ class FetchResponse:
     """The name hashes of the peers to read from, best first."""
     size: int = 0
     token: int = 0
-    """Identifies the lease in progress reports."""
+    """The id of the granted lease (permission to fetch from upstream), repeated in progress reports."""
     stamp: int = 0
     """The requester's sequence number among the nodes that receive the blob."""
     depth: int = 0
@@ -156,7 +168,10 @@ class ProgressState(IntEnum):
     ENDED = 2
 
     IDLE = 3
-    """The request ended or the lease was released. The node has no source until it asks again."""
+    """The download is paused: containerd's request ended, or the fetch from upstream stalled.
+
+    The node has no source for the blob until it requests one again.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,12 +180,15 @@ class ProgressItem:
 
     key: PackedKey
     token: int
-    """The lease token; 0 when reading from a peer."""
+    """The id of the sender's lease (permission to fetch the blob from upstream); 0 if it has none."""
     offset: int
     total: int
     state: int = ProgressState.ARRIVING
     parent: int = 0
-    """The source's name hash, for owners that did not assign it; 0 for none."""
+    """The name hash of the peer that the blob is read from; 0 for none.
+
+    It informs the ring owners that did not assign this peer themselves.
+    """
 
 
 @dataclass(frozen=True, slots=True)

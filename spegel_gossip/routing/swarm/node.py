@@ -90,7 +90,10 @@ class SwarmNode:
         )
         self.owner = Owner(self._blob_record, directory.members, first_id, directory.name_of)
         self.verdicts: Counter[str] = Counter()
-        """Responses received, by verdict. `wait` counts once per request, besides its final verdict."""
+        """Counts of the ring owners' responses to this node's requests for a blob source, by verdict.
+
+        A request that had to wait counts once under `wait`, and once under its final verdict.
+        """
 
     # -- requests -----------------------------------------------------------------------------
 
@@ -185,7 +188,7 @@ class SwarmNode:
         return decided
 
     def held(self) -> int:
-        """Return how many of this node's requests are pending after a WAIT response."""
+        """Return how many of this node's blob requests were told to wait and still have no source."""
         return sum(exchange.is_held for exchange in self._exchanges.values())
 
     # -- messages and time --------------------------------------------------------------------
@@ -213,7 +216,7 @@ class SwarmNode:
         return reply
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
-        """Handle a member's advertisement of a complete copy."""
+        """Handle the announcement that the member `name` has the whole blob `key`."""
         self._now = now
         self.owner.holder_added(key, name, now)
         self._send_deferred()

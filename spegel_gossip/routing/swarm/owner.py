@@ -46,7 +46,10 @@ TEST_HEAD_START: Final = 0.05
 """Seconds for which only the first requester runs a speed test. If it passes, no other node needs one."""
 
 TURN_COST: Final = 0.000_1
-"""Seconds between passes over the pending requests, per receiver. It bounds the owner's CPU use."""
+"""Seconds between passes over a blob's waiting requests, multiplied by the number of downloading nodes.
+
+The delay bounds this node's CPU use.
+"""
 
 MAX_UNBATCHED: Final = 64
 """Requests for a blob are decided in batches when more than this many nodes are downloading it.
@@ -249,7 +252,7 @@ class Owner:
     # -- reports --------------------------------------------------------------------------------
 
     def progress(self, sender: str, report: Progress, now: float, unix_ms: int) -> None:
-        """Handle a progress report."""
+        """Update the recorded state of a node's blob downloads from its progress report."""
         for item in report.items:
             if item.key not in self.rollouts and item.state != ProgressState.ARRIVING:
                 continue
@@ -280,7 +283,7 @@ class Owner:
             node.parent = self._name_of(item.parent) or NOBODY  # another owner may have assigned it
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
-        """Handle a member's advertisement of a complete copy."""
+        """Handle the announcement that the member `name` has the whole blob `key`."""
         rollout = self.rollouts.get(key)
         if rollout is None:
             return
@@ -354,7 +357,7 @@ class Owner:
         return outbox
 
     def views(self, now: float) -> list[LeaseView]:
-        """Return the leases that are held now."""
+        """Return a snapshot of the active leases: which node is fetching which blob from upstream."""
         return [
             LeaseView(
                 rollout.key, node.name, node.offset, node.total, now - node.leased_at, len(rollout.receivers)
@@ -401,7 +404,7 @@ class Owner:
         )
 
     def waiting(self) -> int:
-        """Return the number of pending requests."""
+        """Return the number of requests that are waiting to be assigned a download source."""
         return sum(len(rollout.waiting) for rollout in self.rollouts.values())
 
     def _schedule_pending(self, rollout: Rollout, now: float) -> None:

@@ -13,7 +13,7 @@ from spegel_gossip.routing.swarm.messages import Role
 from spegel_gossip.routing.swarm.rollout import BlobRecord, ReceivingNode, Rollout
 
 HOP_BYTES: Final = 6_250_000
-"""The delay that each node adds to a chain (0.05 s), as bytes at 1 Gbit/s."""
+"""The delay that each relaying node adds (0.05 s), expressed as the bytes sent in that time at 1 Gbit/s."""
 
 LEAF_DELAY: Final = 0.1
 """Seconds for which a leaf, or a reader in another zone, waits before it gets a source.
@@ -26,7 +26,7 @@ class Offer(NamedTuple):
     """A source that can serve another reader. Offers sort from best to worst."""
 
     rounds: int
-    """How many times the source has already served its share of readers."""
+    """The first sort key, which spreads load: sources that have used up their quota of readers sort later."""
     depth: int
     served: int
     rank: int
@@ -112,7 +112,7 @@ class Placement:
         return (name for name in self.fed if name != reader.name and name not in reader.failed)
 
     def attach(self, reader: ReceivingNode, source: Offer) -> None:
-        """Make a node the reader of a source, and a source for later requesters."""
+        """Assign `source` to `reader`, and make `reader` available as a source for later nodes."""
         reader.parent, reader.depth = source.name, source.depth + 1
         place = self._place_of(reader)
         self._loads[place] += 1

@@ -15,7 +15,7 @@ MAX_BLOBS: Final = 4_096
 MAX_REGISTRIES: Final = 64
 
 MAX_MISSING_BYTES: Final = 1 << 62
-"""Caps the sum of sizes, which come from untrusted manifests."""
+"""The upper limit on an image's summed blob sizes, needed because manifests are untrusted."""
 
 MIN_STRIPED_BYTES: Final = 64 << 20
 """The minimum size of a layer for two-tree broadcast. Smaller layers finish too soon to benefit."""
@@ -35,7 +35,7 @@ class Pull:
     """The bytes that were missing when the pull started; 0 if the manifest was not seen."""
     received_bytes: int = 0
     started_at: float | None = None
-    """When containerd requested the first blob."""
+    """The time at which containerd requested the image's first blob; None until then."""
     roles: dict[Digest, Role] = field(default_factory=dict)
     upstream: Upstream = field(default_factory=Upstream)
     has_bypassed: bool = False
@@ -43,7 +43,7 @@ class Pull:
     slow_relays: dict[str, float] = field(default_factory=dict)
     """The download rates of peers that failed their speed tests. They stay valid for the whole pull."""
     fetched: set[Digest] = field(default_factory=set)
-    """Blobs for which containerd was sent to the registry."""
+    """The blobs that the mirror left containerd to fetch from the upstream registry."""
 
 
 class Pulls:

@@ -37,10 +37,10 @@ class NextAction(Enum):
     """Read from `SwarmRequest.source`."""
 
     FETCH = "fetch"
-    """Respond 404: containerd fetches the blob from the registry under a lease."""
+    """Respond 404, so that containerd fetches the blob from upstream on behalf of the whole cluster."""
 
     FETCH_UNLEASED = "fetch unleased"
-    """Respond 404: containerd fetches the blob from the registry without a lease."""
+    """Respond 404, so that containerd fetches the blob from upstream, uncoordinated with other nodes."""
 
     YIELD_SLOT = "yield slot"
     """End the response early, so that containerd frees the download slot and retries."""
@@ -76,11 +76,11 @@ class Source:
     stamp: int
     """The reader's sequence number among the nodes that receive the blob."""
     patience: float | None
-    """The stall timeout in seconds; None for a complete copy."""
+    """Seconds without data before the peer counts as stalled; None if the peer has the whole blob."""
 
 
 class SwarmRequest:
-    """The state of one blob request from containerd. See `FetchNeed` for the fields of the same name."""
+    """The state of one blob request from containerd: its progress, its source and the peers that failed."""
 
     def __init__(
         self, digest: Digest, *, offset: int = 0, total: int = 0, can_serve_partial: bool = True
@@ -108,7 +108,7 @@ class SwarmRequest:
         self.awaits_speed_test = False
         self.has_bytes = False
         self.registry: str | None = None
-        """The registry that confirmed the pull, if it may replace slow sources."""
+        """The upstream registry to fall back to if peers are slow; None if falling back is not allowed."""
 
         self.interrupt: Callable[[], None] = lambda: None
         """A callback, set by the I/O layer, that stops reading from the source and requests another."""
@@ -159,7 +159,7 @@ class TrickleDetector:
         self._waited = 0.0
         self._received = 0
         self._lag = 0.0
-        """Seconds by which the source has fallen behind."""
+        """The accumulated delay, in seconds, of the sending peer against the lowest acceptable rate."""
 
     def begin(self) -> None:
         """Reset the measurement for a new source, keeping the best rate seen so far."""

@@ -21,28 +21,31 @@ NOBODY: Final = ""
 
 @dataclass(frozen=True, slots=True)
 class BlobRecord:
-    """What the directory knows about a blob."""
+    """A blob's entry in the cluster's content directory: its size and the nodes that have it."""
 
     holders: tuple[str, ...] = ()
     """Live members with a complete copy, excluding the requester."""
     size: int = 0
     is_young: bool = False
-    """Whether some holders may not have advertised to this owner yet."""
+    """Whether `holders` may be incomplete, because some nodes may not have announced their copies yet."""
     is_first: bool = True
-    """Whether this node is the blob's first live owner."""
+    """Whether this node is first among the live nodes that own the blob's key on the hash ring."""
     is_former: bool = False
     """Whether this node was the blob's first owner before a recent ring change."""
 
 
 @dataclass(slots=True)
 class ReceivingNode:
-    """A node that downloads the blob or waits for a source."""
+    """The state of one node in a blob's distribution tree, as tracked by the node that coordinates the tree.
+
+    The tracked node is either downloading the blob or waiting to be told where to download it from.
+    """
 
     name: str
     stamp: int
     """A sequence number. Of two nodes with the same offset, the one with the lower number is ahead."""
     rank: int
-    """A tie-breaker that differs from blob to blob."""
+    """A number that orders otherwise equally good source nodes. It differs from blob to blob."""
     heard_at: float
     asked_at: float = -math.inf
     offset: int = 0
@@ -54,15 +57,18 @@ class ReceivingNode:
     role: Role = Role.ANY
     is_done: bool = False
     token: int = 0
-    """The lease token; 0 for none."""
+    """The id of the node's lease (permission to fetch the blob from upstream); 0 if it has none."""
     leased_at: float = 0.0
     leased_with: int = 0
-    """The offset when the lease was granted."""
+    """The number of bytes that the node already had when it was told to fetch the blob from upstream."""
     has_released_lease: bool = False
-    """Whether the node released its lease. If so, bytes that still arrive do not make it a source."""
+    """Whether the node gave up fetching the blob from upstream on behalf of the cluster.
+
+    If so, it is not offered to peers as a source merely because bytes still arrive.
+    """
     parent: str | None = None
     depth: int = 1
-    """Hops from the registry or a complete copy."""
+    """The number of hops to this node from the upstream registry or from a peer with the whole blob."""
     failed: dict[str, None] = field(default_factory=dict)
     """Sources that are never assigned to this node again."""
     slow: frozenset[str] = frozenset()
@@ -84,7 +90,7 @@ class Rollout:
     """The largest number of bytes of the image that any requester was missing."""
     last_stamp: int = 0
     bypasser: str = NOBODY
-    """The one node that got a lease because its sources were slow."""
+    """The one node that was allowed to fetch the blob from upstream because its peers were slow."""
     first_tester: str = NOBODY
     """The first node that was told to run a speed test."""
     others_test_at: float = 0.0
@@ -92,7 +98,7 @@ class Rollout:
     """How many registry fetches in a row failed without receiving a byte."""
     paused_until: float = 0.0
     turn_at: float = math.inf
-    """When pending requests are next reconsidered."""
+    """The time of the next attempt to assign sources to the nodes that are waiting for this blob."""
     next_turn_at: float = 0.0
     """The earliest time at which the rate limit allows pending requests to be reconsidered."""
 

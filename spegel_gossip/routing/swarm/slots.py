@@ -44,7 +44,7 @@ class EmptyAnswers:
         self._seen[digest] = (self.count(digest, now) + 1, now + EMPTY_ANSWERS_MEMORY)
 
     def forget(self, digest: Digest) -> None:
-        """Reset the count after a response with bytes."""
+        """Reset a blob's count of empty responses, after a response that contained data."""
         self._seen.pop(digest, None)
 
     def is_limit_reached(self, digest: Digest, now: float) -> bool:
@@ -67,9 +67,9 @@ class Slots:
         self.can_yield = can_yield
         self._yielded = EmptyAnswers()
         self._ended_at = -math.inf
-        """When a response that was already sending bytes was last ended early."""
+        """The time at which a partly sent response was last cut short to free a download slot."""
         self.yields = 0
-        """Responses that ended early, in total."""
+        """The total number of responses that were ended early to free a containerd download slot."""
 
     def is_lease_only(self, digest: Digest, now: float) -> bool:
         """Return whether a new request must free its download slot at once unless it gets a fetch lease.

@@ -89,7 +89,7 @@ class SpeedTests:
 
     def __init__(self) -> None:
         self.deadline = math.inf
-        """The time at which the current test fails."""
+        """The time at which the running speed test times out and counts as failed."""
         self._running: tuple[Check, SpeedTest, Callable[[float], None]] | None = None
         self._unstarted: list[SpeedTest] = []
 

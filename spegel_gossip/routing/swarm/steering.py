@@ -29,7 +29,7 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
 
 HEAD_START: Final = 0.3
-"""Seconds by which a slow node delays a request, so that faster nodes get the lease or source first."""
+"""Seconds by which a slow node delays asking for a blob, so that faster nodes are assigned a source first."""
 
 NOTICE_INTERVAL: Final = 0.25
 
@@ -125,7 +125,7 @@ class Steering:
             pull.upstream.start_sample(now)
 
     def received(self, digest: Digest, count: int, now: float, *, is_leased: bool) -> None:
-        """Count bytes that containerd wrote."""
+        """Update the measured download rates after containerd wrote `count` more bytes of a blob."""
         pull = self.pulls.of(digest)
         pull.received_bytes += count
         growing = sum(not download.has_no_bytes for download in self._downloads.leases()) + len(self._reading)

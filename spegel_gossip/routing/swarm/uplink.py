@@ -67,7 +67,7 @@ class Uplink:
         self._links: dict[str, deque[_Sample]] = {}
         self._unsampled: Counter[str] = Counter()
         self._saturated: dict[str, tuple[float, float]] = {}
-        """When each reader's link was last saturated, and at which rate."""
+        """For each downloading peer: the time at which its link was last saturated, and the bytes/s then."""
         self._sampled_at = -math.inf
         self._rounds = 0
         self._all: deque[_Sample] = deque(maxlen=SAMPLES)

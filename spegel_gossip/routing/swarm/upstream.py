@@ -43,7 +43,7 @@ class Upstream:
                 self.start_sample(now)
 
     def measured(self, rate: float, now: float) -> None:
-        """Record a rate that this node or a peer measured."""
+        """Record the upstream registry's download rate in bytes/s, as measured by this node or a peer."""
         self._rate, self._measured_at = rate, now
 
     def failed(self, now: float) -> None:
