@@ -21,7 +21,10 @@ from spegel_gossip.config.values import SeedAddress
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 
 QUIET_ROUNDS = 3
-"""Consecutive DNS responses that must list only finished nodes: more pods may still be starting."""
+"""Number of consecutive DNS responses that must list only cleaned nodes before the wait ends.
+
+One response is not enough, because more cleanup pods may still be starting.
+"""
 
 ROUND_INTERVAL = 2.0
 CONNECT_TIMEOUT = 1.0

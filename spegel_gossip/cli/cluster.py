@@ -27,7 +27,7 @@ from spegel_gossip.diagnostics.cluster.shapes import (
 from spegel_gossip.util.findings import some_of
 
 MAX_DETAILED = 4
-"""Maximum number of problems that are printed with their remedy."""
+"""Maximum number of problems for which `doctor --cluster` prints a remedy as well as a title."""
 
 MAX_LISTED = 10
 """Maximum number of problems that are printed, so that the output fits on a screen."""

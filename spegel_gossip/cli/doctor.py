@@ -26,7 +26,10 @@ _LOCATION_FLAGS = ("config", "admin_socket", "state_dir")
 """The flags that determine the path of the running node's admin socket."""
 
 FINDINGS_TIMEOUT = 15.0
-"""Seconds to wait for the node's check results. The node probes other members for up to 10 seconds."""
+"""Seconds to wait for the running node's `doctor` results.
+
+The node may spend up to 10 seconds probing other cluster members before it responds.
+"""
 
 _ROUTES = ("status", "members", "ring", "leases", "log")
 """The admin API routes whose responses go into a support bundle, in addition to the check results."""

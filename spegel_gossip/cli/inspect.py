@@ -42,7 +42,7 @@ from spegel_gossip.routing.interface import parse_key
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 SHOWN_CLOCK_OFFSET = 5.0
-"""The smallest clock offset that `members` reports, in seconds."""
+"""The smallest difference between a member's clock and this node's that `members` shows, in seconds."""
 
 _SIZE_ATTEMPTS = 3
 _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}

@@ -292,14 +292,14 @@ class BlobProgress:
     role: Role
     resumed_at: int = 0
     completed: int = 0
-    """Bytes present at the destination."""
+    """Number of bytes of this blob that the destination of the pull or push has so far."""
 
     transferred: int = 0
-    """Bytes transferred, including retries."""
+    """Number of bytes of this blob transferred so far, including bytes that a retry transferred again."""
 
     source: str = ""
     outcome: str | None = None
-    """The `Outcome` value, or None while the transfer is in progress."""
+    """How this blob reached its destination ("moved", "held" or "mounted"), or None while in progress."""
 
 
 class TransferProgress:
@@ -360,7 +360,7 @@ class TransferProgress:
         return sum(progress.completed for progress in self.blobs.values() if progress.outcome is None)
 
     def summary(self) -> str:
-        """Return a one-line summary of bytes, duration and servers."""
+        """Return one line with the bytes transferred, the time taken and each server's share of the bytes."""
         rate = self.transferred / max(self.seconds, 0.001)
         parts = [f"{human_bytes(self.transferred)} in {self.seconds:.1f} s ({human_bytes(int(rate))}/s)"]
         parts += [

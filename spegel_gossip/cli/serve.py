@@ -102,7 +102,7 @@ async def _drain(registry: RegistryServer, scope: trio.CancelScope) -> None:
 
 
 async def _ignore(event: ContentEvent) -> None:
-    """Discard a content event, since there is no cluster to advertise to."""
+    """Ignore a change to the layout's content, because `serve` has no cluster to notify."""
 
 
 def _health(store: ServedLayout) -> Health:
@@ -202,7 +202,7 @@ class ServedLayout(ImagesStore):
         return names.tags_of(registry, repository)
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Resolve a tag, provided that its manifest is present."""
+        """Look up the manifest that a tag points to. The manifest must be present in the layout."""
         names = await in_thread(self.names)
         for entry in names.find(name):
             try:

@@ -37,7 +37,7 @@ Raw = str | bool | Sequence[str]
 class _RawValue:
     raw: Raw
     where: str
-    """The setting's flag and source, for error messages."""
+    """The setting's flag name and where the value was read from, for error messages."""
 
 
 def setting_options(*names: str, in_help: Collection[str] = SETTINGS) -> Callable[[_Command], _Command]:

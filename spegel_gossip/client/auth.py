@@ -101,13 +101,13 @@ class Authenticator:
 
     endpoint: Endpoint
     credentials: Callable[[], Awaitable[Login | None]]
-    """Looks up the server's credentials. Not called until the first challenge."""
+    """A callback that looks up the server's credentials, once the server has asked for authentication."""
 
     _: KW_ONLY
     tell: Tell = tell_nobody
-    """Shows warnings to the user.
+    """A callback that warns the user if the configured credentials cannot be read.
 
-    Unreadable credentials cause only a warning, because most images are public.
+    This is a warning rather than an error, because most images are public.
     """
 
     _load_error: CredentialsError | None = field(default=None, init=False)

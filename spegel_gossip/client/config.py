@@ -21,10 +21,13 @@ class ClientConfig:
     """Number of consecutive attempts that may fail without progress before the client gives up."""
 
     attempts_to_connect: int = 3
-    """Replaces `attempts` when the server is unreachable, so that a mistyped port fails quickly."""
+    """Number of consecutive failed attempts after which the client gives up on an unreachable server.
+
+    The default is low, so that a mistyped port fails quickly.
+    """
 
     max_resumes: int = 100
-    """Total failures allowed per blob, including attempts that made progress."""
+    """Total failed attempts after which a blob transfer is abandoned, even if they made progress."""
 
     first_delay: float = 0.5
     """Seconds to wait before the first retry. The delay doubles with each further retry."""
@@ -55,7 +58,7 @@ class ClientConfig:
     """
 
     patient_for: float = 5.0
-    """Seconds after which a slow step prints a "still waiting" notice."""
+    """Seconds that an operation, such as a token request, may take before a "still waiting" notice."""
 
     chunk_bytes: int = 16 * MIB
     """Chunk size for chunked uploads, unless the registry announces a larger minimum."""

@@ -174,7 +174,10 @@ class DockerConfig(RepositoryCredentialSource):
         return None
 
     def _entries(self, section: str, registry: str, repository: str) -> list[tuple[str, str, object]]:
-        """Return (key, path, value) for the entries that match a repository, most specific first."""
+        """Return the entries of a config.json section that apply to a repository, most specific first.
+
+        Each entry is a tuple of the JSON key, the repository prefix in that key, and the JSON value.
+        """
         table = (self._content or {}).get(section)
         if not isinstance(table, dict):
             return []

@@ -34,7 +34,7 @@ class Endpoint:
     """
 
     is_chosen: bool = True
-    """Whether the user supplied this address, rather than a redirect or a descriptor."""
+    """True if the user specified this server, and False if its URL came from a redirect or a manifest."""
 
     @property
     def host(self) -> str:
@@ -43,7 +43,10 @@ class Endpoint:
 
     @property
     def credentials_name(self) -> str:
-        """The name to look up credentials under. A mirror never receives the upstream's credentials."""
+        """The name under which this server's credentials are looked up.
+
+        A mirror has its own name, so that it never receives the upstream registry's credentials.
+        """
         return self.host if self.is_mirror else self.registry
 
     @property
@@ -73,7 +76,7 @@ class ApiRoot:
     """The URL up to the repository name, with a trailing slash."""
 
     prefix: str = ""
-    """The part of `url` that token scopes treat as a prefix of the repository name."""
+    """The prefix to add to repository names in token scopes, such as `proxy/` for `https://host/v2/proxy/`."""
 
 
 def endpoints_of(
@@ -96,7 +99,9 @@ def endpoints_of(
 
 
 def endpoint_of_url(url: str) -> Endpoint:
-    """Return the endpoint for a URL from a redirect or a descriptor. It has its own credentials.
+    """Return an endpoint for the server that a redirect or a descriptor's download URL points to.
+
+    Credentials are looked up for that server, rather than inherited from the registry.
 
     Raises:
         RegistryProtocolError: the URL is not a valid HTTP URL.

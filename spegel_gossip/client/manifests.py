@@ -57,7 +57,7 @@ class ManifestDocument:
     parsed: Manifest
 
     source: str
-    """The host that sent the manifest. Empty if it came from the store."""
+    """The host that sent the manifest, or "" if the manifest was read from the local content store."""
 
     @property
     def role(self) -> Role:
@@ -173,7 +173,7 @@ class Tree:
         self.blobs: dict[Descriptor, Role] = {}
 
     async def visit(self, manifest: ManifestDocument, *, depth: int = 0) -> None:
-        """Add a manifest and everything that it references."""
+        """Add a manifest to this tree, along with the blobs and nested manifests that it references."""
         if manifest.descriptor.digest in self.manifests:
             return
         _check_size(len(self.manifests), depth)
@@ -207,10 +207,10 @@ class Selection:
     wanted: Platform
     _: KW_ONLY
     read: Callable[[IndexEntry], Awaitable[ManifestDocument | None]]
-    """Loads an entry's manifest, or returns None if it is unavailable."""
+    """A callback that loads the manifest of an index entry, or returns None if it cannot be loaded."""
 
     platform_of: Callable[[Descriptor], Awaitable[Platform | None]]
-    """Returns the platform in an image config, if any."""
+    """A callback that reads the platform from an image config, or returns None if the config names none."""
 
     _manifests_read: int = field(default=0, init=False)
 

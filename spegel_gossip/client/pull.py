@@ -118,13 +118,13 @@ def local_tag(reference: Reference, digest: Digest) -> TagName:
 
 @dataclass(slots=True)
 class _PulledImage:
-    """The state of one pull."""
+    """Fetches and stores the manifests and blobs of one image during a pull."""
 
     puller: Puller
     sources: Endpoints
     repository: str
     known: dict[Digest, ManifestDocument] = field(default_factory=dict)
-    """Cache of manifests, some of which were read only to select a platform."""
+    """The manifests loaded during this pull, by digest, including those read only to select a platform."""
 
     fetched: dict[Digest, None] = field(default_factory=dict)
     """Digests of the blobs already fetched, so that configs read to select a platform are fetched once."""
@@ -217,7 +217,7 @@ class _PulledImage:
 
 
 WRITE_BYTES = 512 * 1024
-"""Write buffer size. Each write may be dispatched to a worker thread."""
+"""Number of downloaded bytes to buffer before writing, since each write may need a worker thread."""
 
 SOURCE_HEADER = "Spegel-Gossip-Source"
 """The response header in which a spegel-gossip mirror names the node that supplied the bytes."""
@@ -240,9 +240,9 @@ class Download:
     role: Role
     repository: str
     ingest: Ingest | None
-    """The store's partial copy of the blob.
+    """The handle through which downloaded bytes are written to the content store.
 
-    None if it was discarded, or another process completed the blob.
+    None if the partial download was discarded, or if another process completed the blob.
     """
 
     @property

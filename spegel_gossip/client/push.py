@@ -64,7 +64,10 @@ from spegel_gossip.stores.content import BlobReader, ContentNotFoundError
 __all__ = ["MANIFESTS", "MAX_DEPTH", "MAX_ERROR_BYTES", "MAX_MANIFESTS", "Pusher", "Upload"]
 
 MAX_HEX = 64
-"""Maximum number of hex digits in a referrers tag."""
+"""Maximum number of a digest's hex digits in a referrers tag, `<algorithm>-<hex>`.
+
+On a registry without the referrers API, this tag lists an image's signatures and other attachments.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +271,7 @@ class Upload:
     _: KW_ONLY
     blob: Descriptor
     reader: BlobReader
-    """The open blob. The caller closes it."""
+    """The reader of the blob to upload. The code that creates the `Upload` must close the reader."""
 
     repository: str
     mount_from: Sequence[str] = ()

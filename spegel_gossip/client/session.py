@@ -316,7 +316,10 @@ def _origin(url: httpx.URL) -> tuple[str, bytes]:
 
 
 def _scopes_of(url: httpx.URL) -> Scopes:
-    """Infer token scopes from a URL. The server's challenge may add more."""
+    """Return the token scope for pulling from the repository in `url`, or () if `url` names none.
+
+    The server's authentication challenge may ask for further scopes.
+    """
     match = _CONTENT_PATH.fullmatch(url.path)
     return () if match is None else (f"repository:{match[1]}:pull",)
 

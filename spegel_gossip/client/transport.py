@@ -150,7 +150,7 @@ class Answer:
         return self._response.next_request
 
     async def read_some(self) -> bytes:
-        """Return the next chunk, or b"" at the end.
+        """Return the next chunk of the response body, or b"" at the end of the body.
 
         Chunks are not decoded, as the digest covers raw bytes.
 

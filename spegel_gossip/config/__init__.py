@@ -477,7 +477,7 @@ class NodeConfig:
 
     @property
     def peer_tls(self) -> TlsFiles | None:
-        """The peer TLS files, or None if TLS is off.
+        """The files for TLS between nodes (certificate, key and CA), or None if TLS is off.
 
         Raises:
             ConfigError: only some of the three files are set.
@@ -520,7 +520,7 @@ class NodeConfig:
 
     @property
     def seed_source(self) -> Discovery:
-        """The seed discovery method: `--discovery` if set, otherwise inferred from the other settings."""
+        """How this node finds nodes to join: `--discovery` if set, or else inferred from other settings."""
         if self.discovery is not None:
             return self.discovery
         if self.kubernetes_service is not None:

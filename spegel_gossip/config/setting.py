@@ -22,7 +22,10 @@ class Setting:
     """The flag name without its leading dashes, which is also the setting's key in the TOML file."""
 
     parse: Callable[[Any], object] | None
-    """Parses a string, or a list of strings if `is_many`. None for a boolean flag."""
+    """The function that parses the setting's text, or None for a boolean flag.
+
+    It receives a list of strings if `is_many` is set, and otherwise one string.
+    """
 
     metavar: str
     help: str

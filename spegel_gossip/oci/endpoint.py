@@ -16,4 +16,7 @@ class RegistryEndpoint:
     skip_verify: bool = False
 
     can_resolve_tags: bool = True
-    """Whether the host has the `resolve` capability. Without it, the host gets only requests by digest."""
+    """Whether this server may be asked to resolve tags (the `resolve` capability in hosts.toml).
+
+    If not, the server receives only requests by digest.
+    """

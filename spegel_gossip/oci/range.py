@@ -47,7 +47,10 @@ class RequestedRange:
     """The offset of the first byte, or None for a suffix range."""
 
     last: int | None
-    """The offset of the last byte, or None for an open range. For a suffix range, its length."""
+    """The offset of the last requested byte, or None to read to the end of the blob.
+
+    For a suffix range such as `bytes=-500`, this is the number of bytes requested instead.
+    """
 
     def within(self, size: int) -> ByteRange | None:
         """Resolve the range for a blob of `size` bytes. None means the whole blob.

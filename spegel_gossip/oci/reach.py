@@ -14,7 +14,10 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_DIGESTS: Final = 200_000
-"""The maximum number of digests to track, twice the advertisement limit. Eviction is LRU."""
+"""Maximum number of digests whose repositories are tracked. The least recently used are evicted.
+
+This is twice the number of digests that a node may advertise to the cluster.
+"""
 
 MAX_REPOSITORIES: Final = 64
 """Maximum repositories tracked per digest. A base layer can be in very many."""
@@ -29,7 +32,7 @@ class Reach:
     def __init__(self) -> None:
         self._repositories: BoundedTable[Digest, dict[Repository, None]] = BoundedTable(MAX_DIGESTS)
         self.on_reached: Callable[[Digest], None] = lambda _digest: None
-        """Called when a digest is first added."""
+        """Called with a digest the first time that any repository is recorded as referencing it."""
 
     def add(self, registry: str, repository: str, digests: Iterable[Digest]) -> None:
         """Record that an image or request in this repository references these digests."""

@@ -14,16 +14,19 @@ from spegel_gossip.oci.reference import Reference
 
 class ResolvePolicy(StrEnum):
     FALLBACK = "fallback"
-    """Use the registry while it responds.
+    """Resolve image names at the upstream registry, and fall back to the cluster during an outage.
 
-    The cluster resolves imported images, and all names in an outage.
+    Names of images that were imported rather than pulled are always resolved by the cluster.
     """
 
     REGISTRY = "registry"
-    """Only the registry resolves names, so every pull needs the registry's authorisation."""
+    """Resolve image names only at the upstream registry, which therefore authorises every pull."""
 
     CLUSTER = "cluster"
-    """The cluster resolves its stored images without contacting the registry, subject to the tag policies."""
+    """Resolve the names of images stored in the cluster without contacting the upstream registry.
+
+    `--tag-policy` still limits how long a resolved tag is reused.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +45,10 @@ class ResolvePolicies:
         return cls(tuple(_parse_rule(rule) for rule in rules))
 
     def policy_of(self, name: Reference) -> ResolvePolicy:
-        """Return the policy of the first rule that matches the repository or the full name."""
+        """Return the policy of the first rule that matches an image, or `FALLBACK` if no rule matches.
+
+        A rule may match either `registry/repository` or the full image reference.
+        """
         texts = f"{name.registry}/{name.repository}", str(name)
         matching = (policy for pattern, policy in self.rules if any(map(pattern.search, texts)))
         return next(matching, ResolvePolicy.FALLBACK)

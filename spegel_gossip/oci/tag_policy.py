@@ -32,7 +32,10 @@ class TagPolicy:
     """The maximum age at which a cached tag resolution may be served."""
 
     max_age: float | None
-    """Maximum seconds since the registry confirmed the tag. 0 disables caching, and None allows any age."""
+    """Seconds for which a tag's digest may be reused after the upstream registry last confirmed it.
+
+    0 disables caching, and None means no limit.
+    """
 
     def accepts(self, observed_at: float, now: float) -> bool:
         """Return whether a tag that was resolved at `observed_at` is still fresh enough to be served.
@@ -61,10 +64,10 @@ class TagPolicy:
 
 
 NEVER = TagPolicy(0.0)
-"""Only the registry resolves the tag."""
+"""The policy that never reuses a tag's cached digest, so every pull asks the upstream registry."""
 
 CLUSTER = TagPolicy(None)
-"""The cluster's most recent resolution of the tag is used, whatever its age."""
+"""The policy that reuses the latest digest that the cluster knows for a tag, however old it is."""
 
 
 DEFAULT_RULE = ":latest$=fresh:30s"

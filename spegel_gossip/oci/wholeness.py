@@ -31,7 +31,10 @@ class Wholeness:
     is_whole: bool
 
     looked_at: tuple[Digest, ...]
-    """The digests that the result depends on. Check again when one is added or removed."""
+    """The digests of the manifests and blobs that were checked to decide whether the image is complete.
+
+    Repeat the check when any of them is added to or removed from the content store.
+    """
 
 
 def wholeness(
