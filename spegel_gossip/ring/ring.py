@@ -18,10 +18,10 @@ OWNERS = 3
 """Number of members that are responsible for each key. Lookups still work if two of them fail at once."""
 
 ZONE_WALK = 16
-"""Maximum number of members examined when looking for owners in distinct zones.
+"""Maximum number of members examined when trying to assign a key to members in distinct zones.
 
-Without this limit, the only node in one of three zones would be an owner of every key. With it, that node has
-at most 16/3 of the usual share.
+Without this limit, the only node in one of three zones would be responsible for every key. With the limit,
+that node gets at most 16/3 times the usual share of keys.
 """
 
 MAX_MEMBERS = 0xFFFF
@@ -168,7 +168,7 @@ class Ring:
         return self._members_across_zones(token, wanted, distinct)
 
     def shares(self) -> dict[str, float]:
-        """Return the fraction of the token space for which each member is the first owner."""
+        """Return the fraction of ring positions for which each member is the first one clockwise."""
         lengths = dict.fromkeys(self._zones, 0)
         before = self._tokens[-1] if self._tokens else 0
         for token, slot in zip(self._tokens, self._slots, strict=True):
@@ -192,7 +192,7 @@ class Ring:
         return tuple([self._names[slot] for slot in found])
 
     def _members_across_zones(self, token: int, wanted: int, distinct: int) -> tuple[str, ...]:
-        """Like `_first_members`, but prefer members from zones not yet chosen."""
+        """Return `wanted` members clockwise from the ring position `token`, preferring distinct zones."""
         slots, size, zone_of = self._slots, len(self._slots), self._zones_by_slot()
         walk = min(ZONE_WALK, len(self._zones))
         at = bisect_left(self._tokens, token)

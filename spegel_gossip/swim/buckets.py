@@ -32,7 +32,10 @@ def bucket_of(name: str, count: int) -> int:
 
 
 def bucket_hashes(claims: Iterable[tuple[int, int]], count: int) -> tuple[int, ...]:
-    """Return the XOR of the claim hashes in each bucket. `claims` holds (name hash, claim hash) pairs."""
+    """Return one hash per bucket of the membership table: the XOR of the hashes of the bucket's entries.
+
+    `claims` holds a (hash of the name, hash of the state) pair per member. `count` is the number of buckets.
+    """
     hashes = [0] * count
     mask = count - 1
     for name, claim in claims:

@@ -29,16 +29,19 @@ MAX_AGE: Final = 1 << 32
 """Upper bound of a claim's age field, which is the number of seconds since the member died or left."""
 MAX_APPENDED_FIELDS: Final = 16
 MAX_APPENDED_BYTES: Final = 256
-"""Maximum size of the unknown trailing fields that are forwarded."""
+"""Maximum total size of the fields that a newer release may add to a member's record.
+
+Up to this size, the unknown fields are forwarded to other members. Above it, they are dropped.
+"""
 DECODE_FAILURES: Final = (ValueError, TypeError, msgpack.exceptions.UnpackException)
 MAX_ITEMS: Final = 64
 """Maximum length of an array or map in a message, including unknown fields."""
 
 CLAIM_FIELDS: Final = 11
 CACHED_CLAIMS: Final = 2048
-"""Size of the cache of decoded claims. Gossip delivers each claim about ten times."""
+"""Number of decoded membership updates to cache, because gossip delivers each about ten times."""
 CACHED_CLAIM_BYTES: Final = 512
-"""Maximum encoded size of a claim that is cached. A typical claim has 100 bytes."""
+"""Maximum encoded size of a membership update that the decoder caches. A typical update has 100 bytes."""
 CACHED_ADDRESSES: Final = 4096
 
 _PORT = struct.Struct("!H")
@@ -63,7 +66,10 @@ def check_record(record: MemberRecord) -> None:
 
 
 class PackedClaim:
-    """A claim that is already encoded, except for its age field, which changes over time."""
+    """A membership update (claim) that is encoded once and sent many times.
+
+    The age field (seconds since the member died or left) changes, so it is encoded on each send.
+    """
 
     __slots__ = ("count", "head", "tail")
 
@@ -71,7 +77,7 @@ class PackedClaim:
         self.head = head
         self.tail = tail
         self.count = count
-        """Number of fields, including the age."""
+        """Number of msgpack fields in the encoded membership update, including the age field."""
 
     def fields(self, age: float) -> bytes:
         """Return the claim's encoded fields with the given age, without the msgpack array header."""

@@ -70,7 +70,10 @@ def encode(message: Message) -> bytes:
 
 
 def encode_packed_claim(claim: PackedClaim, age: float) -> bytes:
-    """Encode a pre-encoded claim as a datagram message."""
+    """Build a datagram message from a pre-encoded membership update.
+
+    `age` is the number of seconds since the member died or left.
+    """
     return array_header(1 + claim.count) + _CLAIM_KIND + claim.fields(age)
 
 

@@ -53,13 +53,13 @@ class SwimConfig:
     """Seconds for which a member that was declared dead still receives gossip, so that it can refute."""
 
     transmit_multiplier: int = 4
-    """Each member sends a claim at most transmit_multiplier * ceil(log10(n + 1)) times."""
+    """Each member gossips an update at most transmit_multiplier * ceil(log10(members + 1)) times."""
 
     push_pull_interval: float = 30.0
     """Seconds between table exchanges with a random member. The interval grows above 32 members."""
 
     max_push_pulls: int = 4
-    """Maximum number of concurrent outgoing push-pulls."""
+    """Maximum number of concurrent outgoing membership table exchanges (push-pulls)."""
 
     ex_member_probe_interval: float = 30.0
     """Seconds between pings to members that were declared dead. These pings detect a healed partition."""
@@ -80,7 +80,7 @@ class SwimConfig:
     """Maximum number of seed addresses kept from a call to `join`."""
 
     max_relays: int = 256
-    """Maximum number of ping-reqs relayed concurrently."""
+    """Maximum number of indirect probes that this member runs at once on behalf of other members."""
 
     def __post_init__(self) -> None:
         for name in (

@@ -39,7 +39,7 @@ class Conflicts:
         return not is_known
 
     def ended(self, address: Address) -> None:
-        """Remove the conflict with a process that died or left."""
+        """Forget the name conflict with the process at `address`, because that process died or left."""
         self._by_address.pop(address, None)
 
     def next_timer_at(self) -> float | None:

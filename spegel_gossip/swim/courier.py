@@ -17,7 +17,7 @@ from spegel_gossip.swim.view import View
 
 
 class Courier:
-    """Sends messages and fills the rest of each datagram with piggybacked claims."""
+    """Sends SWIM messages, and fills the rest of each datagram with queued membership updates."""
 
     def __init__(self, view: View, config: SwimConfig, outbox: Outbox, counters: SwimCounters) -> None:
         self._view = view
@@ -26,7 +26,7 @@ class Courier:
         self._counters = counters
         self._seq = 0
         self.clock_ahead: float | None = None
-        """Unix time minus the monotonic `now`, in seconds. None until the clock is set."""
+        """Seconds to add to a monotonic time to get Unix time. None until `Swim.set_clock` is called."""
 
     def ping(self, target: str, *, to: Address, now: float) -> int:
         """Send a ping and return its sequence number."""
@@ -68,7 +68,7 @@ class Courier:
         self._outbox.send(Datagram(data, to, target))
 
     def correct(self, claims: Sequence[Claim], *, to: Address, target: str) -> None:
-        """Send a member the claims that it missed, as many as fit in one datagram."""
+        """Send newer membership updates to a member that gossiped outdated ones, in at most one datagram."""
         room = self._config.max_datagram_bytes
         parts: list[bytes] = []
         for claim in claims:

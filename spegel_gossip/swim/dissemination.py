@@ -8,11 +8,11 @@ SMALLEST_CLAIM_BYTES = 32
 """Lower bound of an encoded claim's size. A datagram with less free space counts as full."""
 
 MAX_MISFITS = 16
-"""Number of claims to skip for lack of space before a datagram counts as full."""
+"""Number of queued updates that may be skipped as too large before a datagram counts as full."""
 
 
 def transmit_limit(multiplier: int, n: int) -> int:
-    """Return how many times each member sends a claim in a cluster of `n` members."""
+    """Return how many times each member gossips a membership update in a cluster of `n` members."""
     return multiplier * math.ceil(math.log10(n + 1))
 
 
@@ -37,9 +37,9 @@ class DisseminationQueue:
         return name in self._transmits
 
     def add(self, name: str, data: bytes) -> None:
-        """Queue an encoded claim, replacing any queued claim about the same member.
+        """Queue an encoded update about the member `name`, replacing any queued update about that member.
 
-        A claim too large for a datagram spreads by push-pull only.
+        An update that is too large for a datagram spreads only through table exchanges over TCP.
         """
         self.discard(name)
         if len(data) <= self._max_claim_bytes:

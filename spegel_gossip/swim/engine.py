@@ -69,7 +69,7 @@ class Swim:
     # Commands. Wake the driver after each.
 
     def start(self, now: float) -> None:
-        """Start periodic probing and push-pull."""
+        """Start the periodic failure detection probes and membership table exchanges."""
         self._view.own.since_at = now
         self._prober.start(now)
         self._exchanges.start(now)
@@ -148,7 +148,7 @@ class Swim:
             self._gossiper.schedule(now)
 
     def push_pull_hashes(self, now: float) -> bytes:
-        """Return the body of the first request of a push-pull, which holds hashes of the local table."""
+        """Return the request body that starts a membership table exchange: hashes of the local table."""
         return self._exchanges.hashes(now)
 
     def answer_push_pull(self, body: bytes, sender_name: str, now: float) -> bytes:
@@ -249,12 +249,12 @@ class Swim:
 
     @property
     def has_left(self) -> bool:
-        """Whether the leave announcement has been fully sent."""
+        """Whether this member has finished announcing that it is leaving the cluster."""
         return self.is_leaving and len(self._view.queue) == 0
 
     @property
     def has_company(self) -> bool:
-        """Whether any other member is live, or a seed was ever reached."""
+        """Whether another member is live, or this member has ever reached a peer at a seed address."""
         return self._view.table.n > 1 or self._exchanges.seeds_reached > 0
 
     def is_own(self, seed: Address) -> bool:
@@ -273,7 +273,7 @@ class Swim:
 
     @property
     def queue_length(self) -> int:
-        """Number of claims waiting to be disseminated."""
+        """Number of membership updates that are waiting to be gossiped."""
         return len(self._view.queue)
 
     @property

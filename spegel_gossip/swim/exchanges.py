@@ -43,13 +43,13 @@ MAX_JOIN_BACKOFF = 15.0
 """Maximum delay in seconds before retrying a seed while this member is alone."""
 
 MEET_INTERVAL = 1.0
-"""Minimum seconds between push-pulls triggered by a message from an unknown or dead member."""
+"""Minimum seconds between table exchanges triggered by a message from an unknown or dead member."""
 
 FOLLOW_UP_INTERVAL = 2.0
 """Seconds until the next push-pull when the last push-pull found new members, with 50 % jitter."""
 
 STREAM_TIMEOUT = 60.0
-"""Seconds after which a push-pull is abandoned if the driver reports no result."""
+"""Seconds after which a table exchange is abandoned if the I/O layer has not reported its result."""
 
 CLAIMS_A_TURN = 32
 """Number of received claims to merge before yielding to the event loop.
@@ -79,7 +79,10 @@ def at_once(turns: Turns[T], now: float) -> T:
 
 
 def push_pull_scale(n: int) -> int:
-    """Return the factor for the push-pull interval: 1 + ceil(log2(n) - 5) above 32 members."""
+    """Return the factor that lengthens the interval between table exchanges in a cluster of `n` members.
+
+    The factor is 1 up to 32 members, and 1 + ceil(log2(n) - 5) above that.
+    """
     if n <= SCALE_THRESHOLD:
         return 1
     return 1 + math.ceil(math.log2(n) - math.log2(SCALE_THRESHOLD))
@@ -92,7 +95,7 @@ class _Seed:
 
 
 class Exchanges:
-    """Schedules push-pulls, builds their bodies and merges the claims received."""
+    """Schedules membership table exchanges (push-pulls), builds their messages and merges the results."""
 
     def __init__(
         self, view: View, config: SwimConfig, rng: random.Random, outbox: Outbox, counters: SwimCounters
@@ -110,7 +113,7 @@ class Exchanges:
         self.seeds_reached = 0
 
     def start(self, now: float) -> None:
-        """Start periodic push-pull at a random time within the first interval."""
+        """Schedule the first periodic table exchange at a random time within one exchange interval."""
         self._push_pull_at = now + self._rng.random() * self._config.push_pull_interval
 
     def stop(self) -> None:
@@ -118,7 +121,10 @@ class Exchanges:
         self._seeds.clear()
 
     def join(self, addresses: Sequence[Address], now: float) -> None:
-        """Replace the seed list. Addresses of live members are skipped."""
+        """Start joining the cluster through these seed addresses, which replace any earlier seeds.
+
+        Addresses of members that are already known to be live are skipped.
+        """
         wanted = [address for address in dict.fromkeys(addresses) if not self._is_known(address)]
         if len(wanted) > self._config.max_seeds:
             wanted = self._rng.sample(wanted, self._config.max_seeds)
@@ -128,7 +134,10 @@ class Exchanges:
         self._try_seeds(now)
 
     def meet(self, name: str, address: Address, now: float) -> None:
-        """Start a push-pull with a sender whose table entry is missing or out of date."""
+        """Start a table exchange with a member whose entry in the local table is missing or out of date.
+
+        At most one such exchange starts per `MEET_INTERVAL`.
+        """
         if self._push_pull_at is not None and now >= self._next_resync_at:
             self._next_resync_at = now + MEET_INTERVAL
             self._open(PushPull(name, (address,)), now)
@@ -157,7 +166,7 @@ class Exchanges:
         self._try_seeds(now)
 
     def hashes(self, now: float) -> bytes:
-        """Return the body of the first request of a push-pull, which holds hashes of the local table."""
+        """Return the request body that starts a membership table exchange: hashes of the local table."""
         entries = self._shared_entries(now)
         return encode_push_pull(BucketHashes(_hashes_of(entries, bucket_count(len(entries)))))
 

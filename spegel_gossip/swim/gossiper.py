@@ -1,4 +1,4 @@
-"""Gossip rounds, which send queued claims to a few random members."""
+"""Gossip rounds, which send queued membership updates to a few random members."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from spegel_gossip.swim.members import Entry
 from spegel_gossip.swim.view import View
 
 RECENTLY_DEAD = 16
-"""Number of most recently dead or departed members that are examined when choosing gossip targets."""
+"""Number of most recently dead or departed members that are examined when choosing gossip targets.
+
+A member that was just declared dead still receives gossip, so that it can object if it is alive.
+"""
 
 
 class Gossiper:

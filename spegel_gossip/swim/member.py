@@ -49,7 +49,7 @@ class MemberRecord:
     """The newest version of the peer protocol that the member understands."""
 
     appended: tuple[bytes, ...] = ()
-    """Encoded fields from a newer release, forwarded unchanged."""
+    """Encoded fields that a newer release added to the record. They are forwarded to peers unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class Member:
     record: MemberRecord
     state: MemberState
     incarnation: int
-    """Version number of claims about the member. Only the member itself raises it."""
+    """Version number of the member's state. Only the member raises it, for example to refute a suspicion."""
 
     @property
     def name(self) -> str:

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 
 MIN_LENGTH_TO_TIDY = 64
-"""Minimum length of the list at which an insertion first removes members that are no longer candidates."""
+"""Minimum length of the round-robin member list at which `insert` prunes it, for example of dead members."""
 
 
 class MemberOrder:
@@ -41,7 +41,7 @@ class MemberOrder:
             self._next += 1
 
     def next_member(self) -> str | None:
-        """Return the next member, or None if there are no candidates."""
+        """Return the name of the next member to contact, or None if no member passes `is_candidate`."""
         for _ in range(2):
             while self._next < len(self._names):
                 name = self._names[self._next]
@@ -54,7 +54,7 @@ class MemberOrder:
         return None
 
     def _prune(self) -> None:
-        """Remove the members that are no longer candidates, so that the list does not grow without bound."""
+        """Remove the members that fail `is_candidate`, so that the list does not grow without bound."""
         visited = [name for name in self._names[: self._next] if self._is_candidate(name)]
         remaining = [name for name in self._names[self._next :] if self._is_candidate(name)]
         self._names, self._next = visited + remaining, len(visited)

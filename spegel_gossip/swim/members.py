@@ -26,19 +26,25 @@ class Entry:
 
     member: Member
     since_at: float
-    """When the member entered its current state. For a reported death or departure, when that happened."""
+    """The monotonic time, in seconds, at which the member entered its current state.
+
+    If a peer reported that the member died or left, this is the time of the event and not of the report.
+    """
 
     address: Address
-    """The address used to reach the member. The advertised address that it last sent from is preferred."""
+    """The address used to reach the member.
+
+    If the member advertises several addresses, the source address of its latest datagram is preferred.
+    """
 
     packed: PackedClaim
-    """The entry, encoded as a claim. Caching it saves 20 ms per push-pull at 5,000 members."""
+    """This entry in wire format. Caching it saves 20 ms per table exchange at 5,000 members."""
 
     claim_hash: int
     """The hash of the entry's state, which peers compare to find differences between their tables."""
 
     name_hash: int
-    """The hash of the member's name, which selects the entry's bucket in a push-pull."""
+    """The hash of the member's name, which assigns the entry to a bucket when peers compare their tables."""
 
     accuser: str = ""
     note: bytes = b""
@@ -158,7 +164,7 @@ class MemberTable:
         return len(self._entries) >= self._max_members
 
     def put(self, claim: Claim, now: float) -> Entry:
-        """Store a claim unconditionally and return the member's entry."""
+        """Create or overwrite a member's entry from `claim`, even if outdated, and return the entry."""
         entry = self._entries.get(claim.name)
         member = Member(claim.record, claim.state, claim.incarnation)
         since_at = now if member.is_live else now - claim.age
@@ -248,7 +254,10 @@ class MemberTable:
 
 
 def _restarts_state_timer(old: Member, new: Member) -> bool:
-    """Return whether a change resets the entry's `since_at`, as a new state or a restart does."""
+    """Return whether the time that a member has spent in its state starts again with this update.
+
+    It does if the state changed, a live member restarted, or a dead or departed member has a new incarnation.
+    """
     if old.state is not new.state:
         return True
     return old.record.boot != new.record.boot if new.is_live else old.incarnation != new.incarnation

@@ -89,7 +89,10 @@ class BucketClaims:
     """The sender's name. This is how a joining member learns a seed's name."""
 
     bucket_count: int
-    """Number of buckets that the initiator split its table into. It is 0 in the second request."""
+    """Number of hash buckets into which the member that started the exchange split its membership table.
+
+    The value is 0 in the second request of the exchange.
+    """
 
     buckets: tuple[int, ...]
     """The indexes of the buckets whose hashes differ between the two members."""

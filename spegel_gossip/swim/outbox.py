@@ -53,7 +53,7 @@ Stream = PushPull | TcpPing
 
 @dataclass(slots=True)
 class Outbox:
-    """The engine's pending output, in order."""
+    """Queues the datagrams, TCP requests and events of the SWIM engine until the I/O layer takes them."""
 
     _datagrams: list[Datagram] = field(default_factory=list)
     _streams: list[Stream] = field(default_factory=list)
@@ -64,7 +64,7 @@ class Outbox:
             self._datagrams.append(datagram)
 
     def open(self, stream: Stream) -> None:
-        """Queue a TCP exchange for the driver to start. The engine limits their number, not this queue."""
+        """Queue a TCP exchange for the I/O layer to start. The caller must limit the number of exchanges."""
         self._streams.append(stream)
 
     def tell(self, event: MembershipEvent) -> None:

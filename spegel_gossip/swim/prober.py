@@ -20,9 +20,10 @@ from spegel_gossip.swim.outbox import Outbox, TcpPing
 from spegel_gossip.swim.view import View
 
 RECENT_EX_MEMBERS = 16
-"""Number of most recently dead members that receive half of all the pings sent to dead members.
+"""Number of dead members that count as recently dead.
 
-Favouring recent deaths lets a new network partition heal quickly.
+Dead members are pinged to detect a healed network partition. Half of these pings go to the recently dead, so
+that a new partition heals quickly.
 """
 
 EX_MEMBER_JITTER = 0.1
@@ -42,7 +43,7 @@ class _Probe:
     seq: int
     sent_at: float
     indirect_at: float | None
-    """When to ask other members to ping the target. None after they were asked or an ack arrived."""
+    """The time at which to ask other members to ping the target. None once asked, or after an ack."""
 
     relays: int = 0
     nacks: int = 0
@@ -122,7 +123,7 @@ class Prober:
             self._outbox.tell(ClockDiffers(entry.member, offset))
 
     def nacked(self, seq: int) -> None:
-        """Handle a nack: the relay is reachable, but the target has not acked."""
+        """Record that a member that was asked to ping the probe's target reported getting no ack."""
         if self._probe is not None and self._probe.seq == seq:
             self._probe.nacks += 1
 

@@ -79,7 +79,7 @@ class View:
         return None
 
     def hear_push_pull(self, claim: Claim, peer: str, now: float, *, spread: bool) -> None:
-        """Merge a claim from a push-pull, and disseminate it if `spread` is set.
+        """Merge an entry of `peer`'s membership table into the local table, and gossip it if `spread` is set.
 
         A joining member learns the whole table this way, and need not gossip it back to the cluster.
         """
@@ -117,7 +117,7 @@ class View:
         return min((at for at in times if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Declare members dead whose suspicion expired, and drop old tombstones and conflicts."""
+        """Declare timed-out suspects dead, and expire name conflicts and dead or departed members."""
         self._conflicts.handle_timer(now)
         for name in self.suspicions.ended(now):
             self._counters.deaths_declared += 1

@@ -91,7 +91,7 @@ class StateFile:
             return None
 
     def write(self, content: bytes) -> None:
-        """Replace the file. Only the first of consecutive failures is logged."""
+        """Replace the file's content. A failure is logged, unless the previous write failed too."""
         try:
             replace_file(self._path, content)
         except OSError as exc:

@@ -107,7 +107,7 @@ class Finding:
     """How to fix the problem, in the imperative. Required for warnings and failures."""
 
     age: float | None = None
-    """Seconds since the condition began, if known."""
+    """Seconds since the condition that this health check result describes began, or None if unknown."""
 
     cause: str = ""
     """The summary without node-specific details, used to group findings from several nodes.

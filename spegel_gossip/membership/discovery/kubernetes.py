@@ -55,7 +55,7 @@ FIRST_BACK_OFF: Final = 1.0
 LONGEST_BACK_OFF: Final = 60.0
 
 FIRST_LIST_TIMEOUT: Final = 1.5
-"""Seconds for which `find` waits for the initial list."""
+"""Seconds for which a seed lookup waits for the API server's first list of EndpointSlices."""
 
 MAX_LIST_BYTES: Final = 16 * 1024 * 1024
 
@@ -143,7 +143,7 @@ class KubernetesSeeds:
         return self._known
 
     def close(self) -> None:
-        """Stop the thread after its current request."""
+        """Make the thread that watches the EndpointSlices stop after its current request."""
         self._closing.set()
 
     def _run(self) -> None:

@@ -21,10 +21,10 @@ FAILURES = Counter("spegel_gossip_discovery_failures", "Failed queries to a seed
 log = structlog.get_logger(__name__)
 
 FIRST_TIMEOUT = 2.0
-"""Initial timeout per source. A hanging source must not delay the seeds of the others."""
+"""Initial timeout in seconds for querying a seed source, so that a hung source does not delay the rest."""
 
 LONGEST_TIMEOUT = 20.0
-"""Maximum timeout per source. A source's timeout doubles each time it expires.
+"""Maximum timeout in seconds for querying a seed source. The timeout doubles each time it expires.
 
 A DNS lookup takes 5 s if the first name server drops packets.
 """

@@ -129,7 +129,10 @@ class Gossip:
         server.route(PING_PATH, self._streams.serve_ping)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled. Reports as started once seed discovery has begun."""
+        """Run the membership protocol until cancelled.
+
+        `task_status` is signalled once seed discovery begins.
+        """
         with ExitStack() as stack:
             collector = GossipCollector(self.status)
             REGISTRY.register(collector)
@@ -183,7 +186,7 @@ class Gossip:
 
     @property
     def is_only_seed(self) -> bool:
-        """Whether the latest discovery returned only this node."""
+        """Whether the latest lookup of seed addresses, used to join the cluster, found only this node."""
         return bool(self._seeds) and all(map(self._engine.is_own, self._seeds))
 
     def seed_failures(self) -> list[SeedFailure]:

@@ -28,11 +28,14 @@ of the request.
 """
 
 JOIN_DELAY: Final = 2.0
-"""Seconds between joining and the first check, so that the other members can learn of this node."""
+"""Seconds between joining and first checking that peers can connect to this node.
+
+The delay lets the other members learn of this node.
+"""
 
 CHECK_INTERVAL: Final = 900.0
 RECHECK_INTERVAL: Final = 30.0
-"""Seconds between checks while they fail or are inconclusive."""
+"""Seconds before checking again that peers can connect to this node, after a failed or inconclusive check."""
 
 CONFIRMATIONS: Final = 2
 """Number of additional members that are asked to connect back after the first attempt fails."""
@@ -45,7 +48,7 @@ class ConnectBack:
     member: str
     fault: TcpFault | None
     source_host: str
-    """The address from which the member received our request."""
+    """This node's IP address, as seen by the member that was asked to connect back."""
 
 
 class InboundCheck:

@@ -85,7 +85,7 @@ class MemberCache:
         self._write()
 
     def changed(self) -> None:
-        """Schedule a write after a membership change."""
+        """Schedule saving the member addresses to the cache file, because the membership changed."""
         self._has_changed.set()
 
     async def run(self, addresses: Callable[[], Sequence[Address]], rng: random.Random) -> None:

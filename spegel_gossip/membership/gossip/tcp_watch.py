@@ -25,7 +25,7 @@ IDLE_INTERVAL = 600.0
 """Mean seconds between routine probes. Each routine probe checks one member."""
 
 SPACING = 1.0
-"""Seconds to pause after a failed probe."""
+"""Seconds to wait after a failed TCP probe before probing any member again."""
 
 RETRY_INTERVAL = 2.0
 """Seconds between probes of a failing member, until it recovers or is considered blocked."""
@@ -55,9 +55,10 @@ CHECK_TIMEOUT = 10.0
 """Timeout in seconds for an on-demand connectivity check."""
 
 MAX_SAMPLE = 30
-"""Maximum number of members probed by an on-demand check.
+"""Maximum number of members probed by an on-demand connectivity check.
 
-In a cluster larger than this, members are not probed when they join, because the probes would flood them.
+In a cluster larger than this, a new member is not probed when it joins, because probes from all the other
+members would flood it.
 """
 
 PING_PATH = "/gossip/ping"
@@ -135,7 +136,7 @@ class TcpWatch:
     """Looks up a member by name. Returns None unless the member is alive and not suspected."""
 
     on_blocked: Callable[[TcpFailure], None]
-    """Called when a member becomes unreachable, or its fault changes."""
+    """Called when a member becomes unreachable over TCP, or its probes start to fail in a different way."""
 
     on_recovered: Callable[[TcpFailure], None]
     """Called with the previous failure when a member recovers."""
