@@ -32,7 +32,7 @@ POOR_HEALTH = 3
 """Lifeguard score above which this node is considered overloaded."""
 
 STALL_WARNING_INTERVAL = 900.0
-"""Seconds for which a stall of this process is reported."""
+"""Seconds for which the health checks keep warning after this process has stalled."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -111,7 +111,7 @@ class Readiness:
 
 
 class NodeChecks:
-    """Checks of the process, its files and its content store."""
+    """Health checks of the node's process, files and content store."""
 
     def __init__(self, config: NodeConfig, store: ContentStore, local_health: Callable[[], int]) -> None:
         self._config = config

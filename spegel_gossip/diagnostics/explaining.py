@@ -319,7 +319,7 @@ class Explainer:
         return {"source": source, "members": list(advice.sources), "why": advice.why}
 
     def _exclusion(self, registry: str, repository: str, reference: Digest | TagName) -> DecisionShape | None:
-        """Return the decision for a request that a filter or the repository scope excludes."""
+        """Decide on the upstream registry if a filter or the repository scope excludes the request."""
         config = self._parts.config
         scope = self._parts.reach if config.repository_scope else None
         try:
@@ -415,7 +415,7 @@ def _children(manifest: Manifest) -> list[_ImagePart]:
 
 
 def images_for(machine: str, index: Manifest) -> list[IndexEntry]:
-    """Return the entry that a machine (`uname -m`) would pull, or the first few if none matches."""
+    """Return the index entry for the architecture `machine` (`uname -m`), or else the first few entries."""
     images = [entry for entry in index.manifests if not entry.is_attestation]
     try:
         chosen = choose(images, platform_of_machine(machine))

@@ -106,7 +106,10 @@ class Snapshots:
         }
 
     async def ring(self, query: Mapping[str, str]) -> RingShape:
-        """Return each member's share of the ring, and the owners of `key` if given."""
+        """Return each member's share of the consistent-hash ring.
+
+        If the query has a `key` (a digest or tag), also return the members that are responsible for that key.
+        """
         lookup, ring = self._parts.lookup, self._parts.lookup.ring
         tokens = virtual_nodes(len(ring.zones))
         shape: RingShape = {
@@ -152,7 +155,10 @@ class Snapshots:
         return shape
 
     async def leases(self, _query: Mapping[str, str]) -> LeasesShape:
-        """Return the fetch leases that this node has granted or holds."""
+        """Return the leases that this node has granted or holds.
+
+        A lease lets one node fetch a blob from the upstream registry for the whole cluster.
+        """
         fetches = self._parts.lookup.fetches
         leases = fetches.node.owner
         return {
@@ -252,7 +258,7 @@ class Snapshots:
         }
 
     async def activity(self, _query: Mapping[str, str]) -> ActivityShape:
-        """Return the transfers that this node takes part in or has granted a lease for."""
+        """Return this node's active blob transfers, and those that it coordinates for other nodes."""
         by_target = {(transfer["digest"], transfer["target"]): transfer for transfer in self._transfers()}
         transfers = sorted(by_target.values(), key=lambda transfer: transfer["digest"])
         upstream, peers = self._parts.reports.arrivals.upstream_and_peers()

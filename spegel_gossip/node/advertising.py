@@ -66,9 +66,10 @@ class Advertising:
         members: Callable[[], Sequence[Address]] = tuple,
         source_towards: Callable[[str], str | None] = source_address,
     ) -> None:
-        """After `start`, `on_change` is called whenever the addresses change.
+        """Set up the selection of this node's advertised addresses from its routes to the seeds.
 
-        A cluster's first node has no seeds, so it uses the routes to `members` instead.
+        A cluster's first node has no seeds, so it uses the routes to `members` instead. After `start`,
+        `on_change` is called whenever the addresses change.
         """
         self._given = config.advertise_address
         self._bound_host = config.peer_listen.host
@@ -81,7 +82,7 @@ class Advertising:
         self._problem = ""
 
     async def start(self) -> tuple[Address, ...]:
-        """Return the initial addresses, within `INITIAL_SEED_TIMEOUT` seconds."""
+        """Return the addresses to advertise at startup, taking at most `INITIAL_SEED_TIMEOUT` seconds."""
         given = self._given
         if given is not None and not ipaddress.ip_address(given).is_loopback:
             self._addresses = (Address.make(given, self._port),)

@@ -37,7 +37,7 @@ class KeyringControl:
     """Shows and changes the keyring of a running node."""
 
     def __init__(self, path: Path | None, credentials: Credentials) -> None:
-        """`path` is None in plaintext mode."""
+        """Manage the cluster key file at `path`, which is None if the node runs without a key."""
         self._file = None if path is None else KeyringFile(path)
         self._credentials = credentials
 
@@ -80,7 +80,7 @@ class KeyringControl:
 
 
 async def purge(lookup: Lookup, arguments: Mapping[str, str]) -> PurgeShape:
-    """Purge the tag in the `tag` argument from the whole cluster."""
+    """Make all nodes forget which digest the image tag in `arguments["tag"]` resolves to."""
     name = parse_key(arguments.get("tag", ""))
     if not isinstance(name, TagName):
         raise InvalidReferenceError(str(name), "only tags can be purged, because a digest is immutable")

@@ -35,7 +35,10 @@ log = structlog.get_logger(__name__)
 def start_spares(
     parts: Parts, retention: LayerRetention, inventory: ImageInventory, nursery: trio.Nursery
 ) -> list[Emit]:
-    """Start the tasks that maintain spare copies. Return the callbacks that need the store's events."""
+    """Start the tasks that maintain the extra image copies required by `--min-copies`.
+
+    Return the callbacks to which the caller must pass the content store's events.
+    """
     config, store = parts.config, retention.store
     if config.min_copies == 1:
         nursery.start_soon(_remove_leftovers, store)

@@ -149,7 +149,7 @@ class OwnerShape(TypedDict):
 
     name: str
     young: bool
-    """Whether the member's records may be incomplete after a recent join or ring change."""
+    """Whether the member may not know all holders of the content yet, after a recent join or ring change."""
 
 
 class KeyOwnersShape(TypedDict):
@@ -170,7 +170,7 @@ class RingShape(TypedDict):
 
 
 class HolderShape(TypedDict):
-    """A node that stores the content."""
+    """A node that stores all or part of the blob or image that was looked up."""
 
     name: str
     zone: str
@@ -215,7 +215,10 @@ class LeaseShape(ExplainedLeaseShape):
 
 
 class LeaseCountsShape(TypedDict):
-    """Counts of how this node has answered requests for fetch leases since it started."""
+    """Counts of how this node has answered lease requests since it started.
+
+    A lease lets one node fetch a blob from the upstream registry for the whole cluster.
+    """
 
     granted: int
     bypassed: int
@@ -322,7 +325,10 @@ class TransferShape(TypedDict):
 
 
 class SavedShape(TypedDict):
-    """Traffic received since this node started."""
+    """The bytes that this node has downloaded since it started, from upstream registries and from peers.
+
+    Bytes from peers are the registry traffic that the mirror saved.
+    """
 
     seconds: float
     """The node's uptime."""
@@ -352,7 +358,7 @@ class ImageShape(TypedDict):
     name: str
     digest: str
     size: int
-    """Bytes of its layers and config; 0 if unknown."""
+    """The total bytes of the image's layers and config; 0 if unknown."""
 
     nodes: int
     """Number of nodes with a complete copy, according to the directory."""
@@ -434,7 +440,7 @@ class NamingShape(TypedDict):
 
 
 class ExplainedOwnerShape(OwnerShape):
-    """A ring owner of a digest or tag, and how it responded to a lookup."""
+    """A member that tracks which nodes hold a digest or tag, and how that member responded to a lookup."""
 
     state: str
     """`alive`, `suspect`, `dead` or `left`."""
@@ -477,7 +483,7 @@ class ExplainedArrivalShape(TypedDict):
 
 
 class DecisionShape(TypedDict):
-    """What a pull on this node would do now."""
+    """The source that a pull on this node would now use for a blob or an image name, and the reason."""
 
     source: str
     """`local`, `peer`, `wait` or `upstream`."""

@@ -24,7 +24,7 @@ MAX_HOLDERS: Final = 3
 
 @dataclass(slots=True)
 class _Copies:
-    """The copies of one digest in one repository, under any tag."""
+    """The cluster's copies of one image, identified by repository and digest regardless of tag."""
 
     tags: set[str] = field(default_factory=set)
     size: int = 0
@@ -67,7 +67,7 @@ class Catalog:
         self.is_truncated = False
 
     def add(self, images: Iterable[HeldImage], *, node: str, zone: str) -> None:
-        """Add all the images of one member."""
+        """Add the images that the member `node` holds to the cluster-wide image list."""
         for image in images:
             key = image.repository, image.digest
             if key not in self._images:

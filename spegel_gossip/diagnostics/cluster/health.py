@@ -22,7 +22,7 @@ _QUANTITY = re.compile(r"(?<![^\s(])\d+(?:\.\d+)?(?= )")
 
 @dataclass(frozen=True, slots=True)
 class SeedCheck:
-    """The result of comparing the seed addresses with the members."""
+    """The result of checking that each seed (an address for joining the cluster) is a live member."""
 
     absent: Mapping[str, str] = field(default_factory=dict)
     """Why each seed is not a live member, keyed by its former member name or else its address."""

@@ -65,7 +65,7 @@ class ImageInventory:
         self._targets: dict[Reference, Digest] = {}
         self._contents: dict[Digest, _Contents] = {}
         self.other_versions: Callable[[], Iterable[tuple[Reference, Digest]]] = tuple
-        """Returns additional (name, digest) pairs to list, such as spare copies of a tag's other versions."""
+        """Returns more (name, digest) pairs to list, such as a tag's versions kept for `--min-copies`."""
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged | ImageRemoved) and event.name in self._targets:

@@ -90,7 +90,7 @@ class Jobs:
         await exchange.answer(200, body=encode_status(status), sealed=True)
 
     def poll(self, request: PrefetchRequest) -> PullStatus:
-        """Return a job's status, queuing the job if its id is new."""
+        """Return the progress of the requested image pull, queuing the pull if the request's id is new."""
         now = trio.current_time()
         job = self._jobs.get(request.id)
         if job is None:

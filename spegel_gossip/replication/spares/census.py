@@ -62,7 +62,7 @@ class Census:
         return True
 
     async def unused_for(self, image: Image, copies: Copies) -> float:
-        """Return the seconds for which the cluster has held only spare copies of an image.
+        """Return the seconds for which an image has existed only as spares (copies for `--min-copies`).
 
         Each node with a spare publishes the start of that period in the directory, so the start time is not
         lost when one of those nodes restarts or is replaced.

@@ -1,4 +1,4 @@
-"""Encodes and decodes an offer: the request that asks a peer to store a spare copy of an image.
+"""Encodes and decodes offers, which ask a peer to store an extra copy of an image for `--min-copies`.
 
 An offer is idempotent, and the sender repeats it until the copy appears in the directory. For compatibility
 between releases, fields may only be appended.
@@ -26,7 +26,7 @@ _MAX_NAME: Final = 1_024
 
 
 class Reply(IntEnum):
-    """A peer's response to a request to store a spare copy, as an HTTP status."""
+    """A peer's response, as an HTTP status, to a request to store an extra copy of an image."""
 
     ACCEPTED = 202
     DECLINED = 409

@@ -1,7 +1,8 @@
-"""Decides where an image's spare copies go. No I/O, clock or randomness.
+"""Decides which nodes store an image's spares (extra copies made for `--min-copies`).
 
 Every holder of an image evaluates the same rules, so there is no leader. Members are ranked per image by
-rendezvous hashing. Existing copies always take precedence, so a change of membership moves nothing.
+rendezvous hashing. Existing copies always take precedence, so a change of membership moves nothing. This
+module uses no I/O, clock or randomness.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ Zones = Mapping[str, str]
 """Maps each member's name to its zone, or to an empty string if the zone is unknown."""
 
 ABUNDANT: Final = 64
-"""The number of copies at which an image needs no spares, regardless of zones.
+"""Once this many nodes hold an image for their own use, `--min-copies` adds no copies in any zone.
 
 A directory lookup returns at most this many holders and prefers the caller's zone, so holders in other zones
 could be missing from the result.
@@ -31,7 +32,7 @@ class Copies:
     """The nodes that have an image, or part of it."""
 
     own: frozenset[str] = frozenset()
-    """Nodes that hold the complete image for their own use, rather than as a spare."""
+    """Nodes that hold the complete image for their own use, rather than to satisfy `--min-copies`."""
 
     spare: frozenset[str] = frozenset()
 
@@ -39,10 +40,10 @@ class Copies:
     """Nodes that pulled or imported the image, even if they lack layers."""
 
     related: frozenset[str] = frozenset()
-    """Nodes that store the manifest, under any name. A spare there costs little or nothing."""
+    """Nodes that store the image's manifest under any name, so copying the image to them costs little."""
 
     passive: frozenset[str] = frozenset()
-    """The nodes in `own` that never request spares: older releases, and nodes without `--min-copies`."""
+    """The nodes in `own` that never replicate images: older releases, and nodes without `--min-copies`."""
 
     @property
     def complete(self) -> frozenset[str]:
@@ -74,7 +75,7 @@ def choose(wanted: int, holders: Zones, candidates: Sequence[str], zones: Zones)
 
 @dataclass(slots=True, kw_only=True)
 class Placement:
-    """Tracks the copies of one image, and decides when this node should request or drop a spare.
+    """Decides when this node should request or delete an extra copy of one image for `--min-copies`.
 
     A copy must be missing or surplus for `delay` seconds first, so a brief restart changes nothing.
     """
@@ -93,7 +94,7 @@ class Placement:
     _surplus_since: float | None = field(default=None, init=False)
 
     def observe(self, copies: Copies, zones: Zones, now: float) -> None:
-        """Record the current copies. Holders that are not members are ignored."""
+        """Record which nodes now have a copy of the image, ignoring holders that are not in `zones`."""
         own, spare = (frozenset(zones.keys() & names) for names in (copies.own, copies.spare))
         self.copies = copies = replace(copies, own=own, spare=spare)
         missing = {
@@ -110,18 +111,23 @@ class Placement:
             self._surplus_since = now
 
     def is_settled(self, now: float) -> bool:
-        """Whether no decision to request or drop a spare is waiting for `delay` to pass."""
+        """Return whether the image's copies are stable, so that they can be checked less often.
+
+        This requires that the image has been tracked for `delay` seconds, that no copy vanished in the last
+        `delay` seconds, and that this node's copy is not surplus.
+        """
         return now - self.created_at >= self.delay and not self._missing_since and self._surplus_since is None
 
     def is_surplus(self, now: float) -> bool:
-        """Whether this node should drop its spare."""
+        """Return whether this node should delete the image copy that it keeps for `--min-copies`."""
         return self._surplus_since is not None and now - self._surplus_since >= self.delay
 
     def is_coordinator(self, now: float) -> bool:
-        """Whether this node is responsible for requesting and reporting the image's missing copies.
+        """Return whether this node is responsible for requesting and reporting the image's missing copies.
 
-        Nodes with their own copy come first. Otherwise a new spare's holder would take over without knowing
-        which other copies are in progress, and could request them again elsewhere.
+        Nodes that hold the image for their own use are preferred. Otherwise a node that just received a copy
+        would take over without knowing which other copies are in progress, and could request them again
+        elsewhere.
         """
         copies = self.copies
         eligible = (copies.own - copies.passive) or copies.spare or (copies.users - copies.passive)
@@ -136,7 +142,7 @@ class Placement:
         pending: Collection[str] = (),
         is_excluded: Callable[[str], bool] = lambda _name: False,
     ) -> list[str]:
-        """Return the members to which this node should offer a spare.
+        """Return the members that this node should ask to store a spare (an extra copy of the image).
 
         Args:
             zones: the live members

@@ -1,4 +1,7 @@
-"""Handles requests to store spare copies. Images are copied one at a time, and only from peers."""
+"""Handles requests to store extra image copies for `--min-copies`.
+
+Images are copied one at a time, and only from peers.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +36,13 @@ CHUNK_BYTES: Final = 4 * 1024 * 1024
 """Bytes per range request. A copy can pause between requests without occupying a peer's upload slot."""
 
 QUIET_INTERVAL: Final = 1.0
-"""Seconds for which this node's pulls must be idle before the copying of spares resumes."""
+"""Seconds for which this node's pulls must be idle before it resumes copying images for `--min-copies`."""
 
 OFFER_LIFETIME: Final = 30.0
-"""Seconds after which a queued offer is dropped, unless its sender repeats it."""
+"""Seconds after which a queued request to copy an image is dropped, unless the sender repeats it."""
 
 REMOVAL_BACKOFF: Final = 1_800.0
-"""Seconds for which a node declines an image that was removed from it to free space."""
+"""Seconds for which this node refuses to copy an image again after deleting it to free disk space."""
 
 READ_BYTES: Final = 512 * 1024
 MAX_QUEUED: Final = 256
@@ -79,7 +82,7 @@ class Receiver:
         return Reply.ACCEPTED
 
     def refuse(self, image: Image, seconds: float = REMOVAL_BACKOFF) -> None:
-        """Decline offers of this image, under any of its names, for the next `seconds`."""
+        """Decline requests to store a copy of this image, under any of its names, for the next `seconds`."""
         digest, until = image.manifest.digest, trio.current_time() + seconds
         self._refused_until[digest] = max(until, self._refused_until.get(digest, until))
 

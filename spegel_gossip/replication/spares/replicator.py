@@ -1,4 +1,4 @@
-"""Periodically checks each local image, asks peers to store missing copies, and drops unneeded spares."""
+"""Enforces `--min-copies` for local images: asks peers to store missing copies, and deletes surplus ones."""
 
 from __future__ import annotations
 
@@ -35,10 +35,13 @@ MAX_REVIEWS: Final = 16
 """Maximum number of images whose copies are looked up concurrently."""
 
 MAX_TARGETS: Final = 4
-"""Maximum number of peers that copy spares at this node's request at the same time."""
+"""Maximum number of peers that copy images at this node's request at the same time."""
 
 PROBE_INTERVAL: Final = 600.0
-"""Seconds between probes of a registry that is down. Expired spares are kept until the registry is back."""
+"""Seconds between probes of an upstream registry that is down.
+
+Expired copies made for `--min-copies` are kept until their registry is back.
+"""
 
 
 @dataclass(slots=True)
@@ -47,7 +50,7 @@ class _Tracked:
     placement: Placement
     review_at: float = -math.inf
     pending: set[str] = field(default_factory=set)
-    """Members that accepted an offer and are copying."""
+    """Members that agreed to store a copy of the image and are still copying it."""
 
     declined_until: dict[str, float] = field(default_factory=dict)
 
@@ -70,7 +73,7 @@ class Replicator:
     is_registry_up: Callable[[Reference], Awaitable[bool]]
 
     adopt_name: Callable[[Image], Awaitable[None]]
-    """Republishes the name resolution records of a spare, so that they outlive the original holder."""
+    """Republishes a copied image's name and digest, so that the name resolves without the original holder."""
 
     def __post_init__(self) -> None:
         self._tracked: dict[str, _Tracked] = {}
@@ -133,7 +136,10 @@ class Replicator:
         self.census.publish(tracked.local for tracked in self._tracked.values())
 
     async def _enforce_limits(self) -> None:
-        """Drop spares until the disk limits are met, starting with the images that have the most copies."""
+        """Delete copies made for `--min-copies` until this node is within its disk limits.
+
+        The images with the most copies in the cluster are deleted first.
+        """
         spares = [tracked for tracked in self._tracked.values() if tracked.local.is_spare]
         for tracked in sorted(spares, key=lambda tracked: -len(tracked.placement.copies.complete)):
             if self.store.headroom() >= 0:
