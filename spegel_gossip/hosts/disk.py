@@ -22,7 +22,10 @@ from spegel_gossip.util.durable import sync_directory
 HOSTS_FILE: Final = "hosts.toml"
 
 MAX_READ_BYTES: Final = 16 * MAX_FILE_BYTES
-"""The read limit for a hosts.toml. It is generous, so the mirror can be removed from a file that grew."""
+"""The maximum number of bytes read from a hosts.toml.
+
+This exceeds the size limit for adding the mirror, so the mirror can still be removed if the file grows.
+"""
 
 MAX_FOLDERS: Final = 65_536
 """The maximum number of registry folders. A directory with more is assumed to be the wrong path."""
@@ -56,7 +59,7 @@ def read_folders(hosts_dir: Path) -> dict[Path, Folder]:
 
 
 def recover(hosts_dir: Path) -> None:
-    """Remove temporary files left by a crash. The caller must hold the lock.
+    """Remove temporary files left by a crash. The caller must hold the lock on `hosts_dir`.
 
     Raises:
         OSError: a file cannot be removed.

@@ -52,10 +52,10 @@ class HostsConfig:
     """The registries to mirror; empty for all."""
 
     recheck_interval: float = 60.0
-    """Seconds between periodic checks. Other programs, such as k3s, rewrite the files."""
+    """Seconds between checks of the hosts.toml files, which other programs such as k3s may rewrite."""
 
     def repair_delay(self, repairs: int) -> float:
-        """Return the backoff in seconds before a running node repairs the files again."""
+        """Return the seconds to wait before restoring hosts.toml, after `repairs` consecutive repairs."""
         return backoff(repairs, first=MIN_REPAIR_DELAY, longest=self.recheck_interval)
 
     @property

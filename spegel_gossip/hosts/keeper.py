@@ -41,7 +41,7 @@ POLL_INTERVAL: Final = 1.0
 """Seconds between checks when inotify is unavailable."""
 
 CONFLICT_REPAIRS: Final = 5
-"""Consecutive repairs after which a conflict with another program is reported."""
+"""The number of consecutive hosts.toml repairs after which a conflict with another program is reported."""
 
 
 class HostsKeeper:
@@ -61,7 +61,7 @@ class HostsKeeper:
         self._changed: Change | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> NoReturn:
-        """Write the files and keep repairing them until cancelled.
+        """Add the mirror to the hosts.toml files, and restore it whenever it is removed, until cancelled.
 
         The task counts as started after the first attempt, even if it failed. A write error is logged once
         and retried.
@@ -119,7 +119,7 @@ class HostsKeeper:
         return [entry for entry in self._entries if entry.is_wanted and entry.state is HostsState.FOREIGN]
 
     def findings(self) -> Iterator[Finding]:
-        """Report whether the mirror is configured in every file."""
+        """Yield diagnostic results that say whether the hosts.toml files list the mirror."""
         blocked = self._blocked()
         if self._write_error:
             summary, _, remedy = self._write_error.rpartition(": ")

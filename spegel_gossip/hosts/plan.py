@@ -48,7 +48,10 @@ class Folder:
     """The content of the folder's `hosts.toml`, or None if the file is missing or cannot be edited."""
 
     certificates: Mapping[str, object] = field(default_factory=dict)
-    """`ca` and `client` for the folder's certificates, which containerd uses if there is no file."""
+    """The hosts.toml `ca` and `client` settings for the certificate files in this folder.
+
+    containerd uses these certificates automatically if the folder has no hosts.toml.
+    """
 
     skip_reason: str = ""
     """The reason why the folder's `hosts.toml` cannot be edited, or an empty string if it can."""
@@ -71,7 +74,7 @@ class RemoveFile:
     folder: Path
     previous: bytes
     with_folder: bool
-    """Also delete the folder if it is then empty, because we created it."""
+    """Whether to delete the folder too if it becomes empty. True if the mirror created the folder."""
 
 
 Step = WriteFile | RemoveFile
@@ -173,7 +176,10 @@ def is_registry_folder(name: str) -> bool:
 
 
 def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]) -> list[Step]:
-    """Return the steps to the desired state, additions first. Files that cannot be edited are skipped."""
+    """Return the file changes that make only the `wanted` folders list the mirror in hosts.toml.
+
+    Additions come first. Files that cannot be edited are skipped.
+    """
     steps: list[Step] = []
     for path, desired in wanted.items():
         folder = seen.get(path)
@@ -219,7 +225,7 @@ def unremovable_folders(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, 
 def describe(
     mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]
 ) -> list[HostsEntry]:
-    """Return the state of every folder, the mirrored ones first."""
+    """Return the hosts.toml state of each registry folder, with the mirrored registries first."""
     states = {path: (True, *_describe_wanted(desired, seen.get(path))) for path, desired in wanted.items()}
     for path, folder in seen.items():
         if path in wanted:
@@ -239,7 +245,7 @@ def describe(
 
 
 def _desired_content(desired: WantedMirror, folder: Folder | None) -> tuple[bytes | None, str]:
-    """Return the desired content, or None and the reason why the file cannot be edited."""
+    """Return the content that a folder's hosts.toml should have, or None and why it cannot be edited."""
     if folder is None:
         return add_mirror(None, desired, {}, is_new_folder=True), ""
     if folder.skip_reason:

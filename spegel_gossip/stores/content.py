@@ -97,7 +97,7 @@ class TagChanged:
     name: TagName
     target: Descriptor
     updated_at: float
-    """When the store last updated the tag, as a Unix timestamp."""
+    """The time at which the store last updated the tag, as a Unix timestamp."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,7 +311,7 @@ class Ingest(Protocol):
 
     @property
     def offset(self) -> int:
-        """Number of bytes written so far, including those of a resumed ingest."""
+        """The number of bytes of the blob written so far, including those from before a resume."""
 
     @property
     def total(self) -> int:
@@ -334,7 +334,7 @@ class Ingest(Protocol):
         """
 
     async def abort(self) -> None:
-        """Discard the ingest and its data."""
+        """Abandon the unfinished blob, and delete the bytes written so far."""
 
     async def keep(self) -> None:
         """Close the ingest but keep its data, so that a later download can resume at `offset`."""
@@ -344,7 +344,7 @@ class ContentWriter(Protocol):
     """Write access to a store. Only `LayoutWriter` implements it: containerd writes its own store."""
 
     async def open_ingest(self, ref: str, digest: Digest, total: int) -> Ingest | None:
-        """Start or resume an ingest. Return None if the blob is already stored and verified.
+        """Start or resume writing a blob. Return None if the blob is already stored and verified.
 
         Waits while any other task or process is writing the same blob. Call it for every blob of an image,
         since it also protects existing blobs from `gc` until the image is tagged.

@@ -31,7 +31,7 @@ those of a layout.
 """
 
 MAX_REF_BYTES = 4_096
-"""Maximum number of bytes read from an ingest's `ref` file."""
+"""The read limit in bytes for a `ref` file, which holds the name of a download in progress."""
 
 
 class ContentRoot:
@@ -131,7 +131,7 @@ class ContentRoot:
         return self._ingest_file(ingest_id, "ref") or None
 
     def ingest_total(self, ingest_id: str) -> int:
-        """Return an ingest's expected size, or 0 if it is missing or invalid."""
+        """Return a download's expected size in bytes, or 0 if its `total` file is missing or invalid."""
         text = self._ingest_file(ingest_id, "total")
         is_size = text.isascii() and text.isdigit() and len(text) < len(str(MAX_SIZE))
         return int(text) if is_size else 0

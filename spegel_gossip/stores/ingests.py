@@ -72,12 +72,12 @@ class Ingests:
         """The ingests indexed by digest, so that a lookup does not scan every abandoned ingest."""
 
         self._ignored: dict[str, None] = {}
-        """Ids of ignored ingests: those of other namespaces, and those whose ref contains no digest."""
+        """The ids of ignored downloads, which are in another containerd namespace or name no digest."""
 
         self._committing: dict[Digest, int] = {}
 
     def find(self, digest: Digest) -> IngestDirectory | None:
-        """Return the blob's ingest with the most bytes written, or None if none has a data file."""
+        """Return the download of `digest` with the most bytes written, or None if none has a data file."""
         candidates = [ingest for ingest in self._by_digest.get(digest, {}).values() if ingest.has_data]
         return max(candidates, key=lambda ingest: (ingest.offset, ingest.id), default=None)
 
@@ -171,7 +171,7 @@ class Ingests:
         self._publish(ingest.digest)
 
     def finish_commit(self, digest: Digest) -> None:
-        """Stop listing a blob as partial once the outcome of its commit is known."""
+        """Stop listing a blob as being downloaded, once its commit has been confirmed or has failed."""
         if self._committing.pop(digest, None) is not None:
             self._publish(digest)
 
@@ -186,7 +186,7 @@ class Ingests:
         return present
 
     def _refresh_blob(self, root: ContentRoot, digest: Digest) -> None:
-        """Refresh one blob's ingests, and any ingests not seen before."""
+        """Reread from disk the state of the downloads of `digest`, and of any new downloads."""
         present = dict.fromkeys(root.ingest_ids())
         for ingest_id in list(self._by_digest.get(digest, ())):
             if ingest_id not in present:
@@ -227,7 +227,7 @@ class Ingests:
             self._publish(digest)
 
     def clear(self) -> None:
-        """Drop all ingests, because their content root is no longer watched."""
+        """Forget all tracked downloads, because the content directory is no longer watched."""
         changed = [*(ingest.digest for ingest in self._ingests.values()), *self._committing]
         for ingest in self._ingests.values():
             if ingest.has_data and self._observer is not None:

@@ -1,4 +1,4 @@
-"""What replication needs from a store: its images, and a way to add and remove spare copies."""
+"""The store interface for replication: lists images, and manages extra copies made for `--min-copies`."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.reference import Reference
 
 ReadChunk = Callable[[Descriptor, int], Awaitable[bytes]]
-"""Returns at least one byte of a blob, starting at an offset."""
+"""An async function that takes a blob and an offset, and returns one or more bytes from that offset."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Image:
-    """One platform of an image under one name: the unit that is replicated."""
+    """A named image for a single platform. Replication copies images between nodes in this unit."""
 
     name: Reference
 
     manifests: tuple[Descriptor, ...]
-    """The path from what the name resolves to, often an index, down to the platform's manifest."""
+    """The chain of manifests, from the image's top-level manifest or index to the platform's manifest."""
 
     parts: tuple[Descriptor, ...]
-    """The config and the layers."""
+    """The descriptors of the image's config blob and layers."""
 
     updated_at: float
-    """When a node pulled or imported it, in Unix seconds."""
+    """The time at which a node pulled or imported the image, as a Unix timestamp."""
 
     @property
     def root(self) -> Descriptor:
@@ -42,7 +42,7 @@ class Image:
 
     @property
     def key(self) -> str:
-        """Identifies the image across the cluster."""
+        """A cluster-wide identifier, made of the image's name and manifest digests."""
         return f"{self.name} {self.root.digest} {self.manifest.digest}"
 
 
@@ -53,24 +53,33 @@ class LocalImage:
     is_spare: bool
 
     is_used: bool
-    """Pulled or imported on this node. It can also have a spare, which keeps discarded layers."""
+    """Whether the image was pulled or imported on this node.
+
+    Such an image can also have a `--min-copies` copy here, which keeps the layers that containerd discards.
+    """
 
 
 class SpareStore(Protocol):
-    """Implemented by `ContainerdSpares`. The async methods raise `ContentStoreError`."""
+    """Storage for spares, which are extra copies of images made for `--min-copies`.
+
+    Implemented by `ContainerdSpares`. The async methods raise `ContentStoreError`.
+    """
 
     @property
     def images(self) -> dict[str, LocalImage]:
         """This node's images by key, as of the last `refresh`."""
 
     def headroom(self, *added: Image) -> int:
-        """Return the bytes left for spares after adding these; negative if a limit is exceeded."""
+        """Return the bytes left for extra image copies if the `added` images were stored too.
+
+        The result is negative if a disk limit would be exceeded.
+        """
 
     async def refresh(self) -> None:
-        """Reload `images`."""
+        """Reload the `images` mapping from the content store."""
 
     async def add(self, image: Image, read: ReadChunk) -> None:
-        """Store a spare, completely or not at all. Only missing blobs are read."""
+        """Store an extra copy of an image atomically, calling `read` only for the missing blobs."""
 
     async def remove(self, image: Image) -> None:
-        """Delete a spare and free its space."""
+        """Delete this node's extra (`--min-copies`) copy of an image, and free its disk space."""

@@ -45,12 +45,15 @@ class ImageRecord:
     name: str
     target: Descriptor
     updated_at: float
-    """When the store last updated the record, as a Unix timestamp."""
+    """The time at which the store last updated the image record, as a Unix timestamp."""
 
     is_imported: bool = field(default=False, kw_only=True)
 
     spare_of: str | None = None
-    """For a spare copy, the original image's name. `target` and `updated_at` then describe the original."""
+    """The original image's name if this record is an extra copy made for `--min-copies`, or else None.
+
+    For such a copy, `target` and `updated_at` describe the original image.
+    """
 
     reference: Reference | None = field(init=False)
 

@@ -27,13 +27,13 @@ class PullProblem(IntEnum):
     """The registry requires credentials that are not configured on the node."""
 
     UNSUPPORTED = 4
-    """The node's store or release does not support pulling."""
+    """The node's content store, or its version of spegel-gossip, cannot pull images."""
 
     UNAVAILABLE = 5
     """The node's content store is unavailable."""
 
     FILTERED = 6
-    """A filter excludes the image, so every node would fetch it from the registry."""
+    """An image filter excludes the image from mirroring, so every node would download it from upstream."""
 
     BUSY = 7
     """The node's pull queue is full."""

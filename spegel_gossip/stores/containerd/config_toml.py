@@ -21,7 +21,7 @@ from spegel_gossip.util.textfiles import decode_text, parse_toml
 DEFAULT_FILE: Final = Path("/etc/containerd/config.toml")
 
 NODE_ROOT: Final = Path("/host")
-"""Prefix under which the chart mounts the node's configuration directory."""
+"""The directory in the pod under which the Helm chart mounts the node's containerd configuration."""
 
 MAX_FILES: Final = 64
 """The maximum number of configuration files to read, including imports."""
@@ -44,7 +44,7 @@ _DEFAULT_PATH: Final = "/etc/containerd/certs.d:/etc/docker/certs.d"
 _DEFAULT_DOWNLOADS: Final = 3
 
 _NAMES: Final = ("config.toml", "containerd.toml", "cri.toml")
-"""File names to try next to the hosts directory: the default, MicroK8s's and Talos's."""
+"""Names of containerd's configuration file (default, MicroK8s, Talos), tried next to the hosts directory."""
 
 _CREDENTIALS: Final = struct.Struct("3i")
 _CONFIG_FLAG: Final = re.compile(r"\0--?c(?:onfig)?[=\0]([^\0]+)")
@@ -75,7 +75,10 @@ class RegistrySettings:
     discards_layers: bool = False
 
     is_linked: bool = False
-    """Whether a symlink makes the whole `config_path` list resolve to its first entry (`hosts.link`)."""
+    """Whether a symlink works around containerd 2.x reading a `config_path` list as a single path.
+
+    The symlink is named after the whole list and points to the first directory. See `hosts.link`.
+    """
 
     @property
     def link_target(self) -> Path | None:
@@ -141,7 +144,10 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
 
 
 def node_root(path: Path) -> Path:
-    """Return the prefix for accessing a node's path: `/host` if its parent is mounted there, else `/`."""
+    """Return the directory under which this process sees `path`, a path on the Kubernetes node.
+
+    The result is `/host` if the directory containing `path` is mounted under `/host`, and otherwise `/`.
+    """
     return NODE_ROOT if os.access(_under_root(path.parent, NODE_ROOT), os.X_OK) else Path("/")
 
 
@@ -321,7 +327,10 @@ def redirect_to_template(target: PluginTable, root: Path) -> PluginTable:
 
 
 def default_table(release: Release) -> PluginTable:
-    """Return the release's default table for registry settings, for when its files cannot be read."""
+    """Return the TOML table in which a containerd release expects registry settings by default.
+
+    This is the fallback when containerd's configuration files cannot be read.
+    """
     file = "containerd's configuration"
     if release < _WITH_NEW_PLUGIN:
         return PluginTable(plugin=OLD_PLUGIN, file=file)

@@ -65,7 +65,10 @@ INGEST_POLL_INTERVAL = 2.0
 """Seconds between ingest listings when the content directory cannot be watched."""
 
 NAMESPACE_POLL_INTERVAL = 10.0
-"""Seconds between reconciliations until the first pull creates the namespace."""
+"""Seconds between full listings of containerd's content while the configured namespace does not exist.
+
+containerd creates the namespace on the first pull.
+"""
 
 
 class ContainerdFollower:
@@ -279,7 +282,10 @@ class ContainerdFollower:
         await self._add_and_evaluate(found, name)
 
     async def _add_and_evaluate(self, found: dict[Digest, int], *names: str) -> None:
-        """Add blobs to the inventory, then recheck the completeness of the named and the affected images."""
+        """Add the `found` blobs to the inventory, then recheck which images have all of their blobs.
+
+        The check covers the images in `names` and the images that use a new blob.
+        """
         root = self.disk.root
         # A file may have been deleted since containerd listed it.
         present = {
@@ -369,7 +375,10 @@ class WorkQueue:
 
     def __init__(self) -> None:
         self._pending: dict[Digest | str | None, tuple[float, int]] = {}
-        """Due time and attempt for each digest or image name. None stands for a reconciliation."""
+        """The due time and attempt count of each lookup, by digest or image name.
+
+        The key None stands for a full listing of containerd's content.
+        """
         self._wakeup = trio.Event()
 
     def add_blob(self, digest: Digest, *, attempt: int = 0) -> bool:

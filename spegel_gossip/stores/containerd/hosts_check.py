@@ -26,7 +26,7 @@ from spegel_gossip.util.textfiles import TextFileError
 log = structlog.get_logger(__name__)
 
 RELOAD_INTERVAL: Final = 60.0
-"""Seconds between checks. The files can change while containerd runs."""
+"""Seconds between reloads of containerd's configuration files, which can change while containerd runs."""
 
 RETRY_INTERVAL: Final = 1.0
 """Retry delay in seconds while containerd is starting."""
@@ -55,7 +55,7 @@ class Configuration:
     has_cri: bool = True
 
     text: str | None = field(default=None, repr=False)
-    """The content of `target.file`, if visible. It may hold passwords."""
+    """The text of the configuration file to edit, or None if unreadable. The text may hold passwords."""
 
     @property
     def known(self) -> RegistrySettings | None:

@@ -53,16 +53,22 @@ KEEP_LABEL: Final = f"{GC_REFERENCE}spegel-gossip."
 """The prefix of the manifest labels that retain layers. The suffix is the layer's index."""
 
 PROTECT_TIMEOUT: Final = 2.0
-"""Seconds that a blob request waits for its image to be labelled. Labelling continues afterwards."""
+"""Seconds that a blob request waits for the image's layers to be protected from garbage collection.
+
+After the timeout the request proceeds, and the protecting labels are set in the background.
+"""
 
 REVIEW_INTERVAL: Final = 2.0
-"""Seconds between free-space checks. The kubelet checks every 10 s, and we must act first."""
+"""Seconds between free-space checks. The mirror must free space before the kubelet's check, every 10 s."""
 
 REFRESH_INTERVAL: Final = 60.0
 """Seconds between reloads of labels and image names, which can change without a content event."""
 
 HOLDERS_TIMEOUT: Final = 3.0
-"""Seconds allowed for finding peers that hold the retained layers. On timeout, no peer is assumed."""
+"""Seconds allowed for finding peers that hold the retained layers.
+
+After the timeout, the layers are assumed to exist only on this node.
+"""
 
 MAX_HANDLED: Final = 4_096
 
@@ -132,7 +138,7 @@ class LayerRetention:
     store: ContainerdStore
     node: str
     is_enabled: bool
-    """If false, layers kept by an earlier run are released."""
+    """Whether to retain layers. If false, layers retained by an earlier run are garbage-collected."""
 
     limits: SpaceLimits
     filters: ContentFilter
@@ -149,7 +155,7 @@ class LayerRetention:
         self._refresh_at = 0.0
         self._requested: set[Digest] = set()
         self._handled: BoundedTable[Digest, None] = BoundedTable(MAX_HANDLED)
-        """Layers of images that are already handled, so their requests need not wait for labelling.
+        """Layers whose image was already processed, so requests for them need not wait for GC labels.
 
         Configs are never listed here, so each new pull of an image waits at its config request.
         """
@@ -168,7 +174,10 @@ class LayerRetention:
                 await self._labelled.wait()
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Handle a store event. A new download triggers labelling, even if its pull bypasses the mirror."""
+        """Handle a store event: when a download starts, protect its image's layers from garbage collection.
+
+        This also covers pulls that bypass the mirror.
+        """
         if isinstance(event, PartialChanged) and event.status.offset == 0:
             self._request(event.digest)
         elif isinstance(event, BlobAdded | BlobRemoved | TagChanged | ImageChanged | AvailabilityChanged):
@@ -190,7 +199,7 @@ class LayerRetention:
             self._is_running = False
 
     def kept(self) -> dict[Digest, int]:
-        """Return the sizes of the layers that would be released if space ran short."""
+        """Return the size of each layer that the mirror retains, and would delete if the disk filled up."""
         return {layer.digest: layer.size for layer in self._kept}
 
     def findings(self) -> Iterator[Finding]:
@@ -257,7 +266,7 @@ class LayerRetention:
         return self.limits.headroom(self.store.disk_space(), used=sum(layer.size for layer in self._kept))
 
     def _has_room_for(self, manifest: Manifest) -> bool:
-        """Return whether an image's layers fit within the disk limits, if older layers are released."""
+        """Return whether an image's layers would fit the disk limits after deleting older retained layers."""
         kept = sum(layer.size for layer in self._kept)
         added = sum(layer.size for layer in manifest.layers if layer.digest not in self.store.blobs())
         headroom = self._headroom()
@@ -279,9 +288,9 @@ class LayerRetention:
             await self._release(lambda manifest, _layer: manifest in unwanted)
 
     async def _filtered_manifests(self) -> set[Digest]:
-        """Return the manifests that the filters exclude under all of their names.
+        """Return the manifests of images whose every name is excluded by the operator's image filters.
 
-        An image has no name until its pull ends, so filtered images are labelled first and released here.
+        An image has no name until its pull ends, so its layers are retained first and released later.
         """
         if not self.filters.is_set:
             return set()

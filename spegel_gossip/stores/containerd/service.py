@@ -71,7 +71,10 @@ GC_REFERENCE = "containerd.io/gc.ref.content."
 """The prefix of containerd's reference labels, which protect the named blob from garbage collection."""
 
 LEASE_LIFETIME = timedelta(hours=6)
-"""The expiry time of containerd leases, so that a lease is cleaned up if the mirror crashes."""
+"""The lifetime of a containerd lease, which protects content from garbage collection.
+
+Leases expire so that they are cleaned up if the mirror crashes.
+"""
 
 _ARCHIVE_NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 """Annotations that name an image in an archive. Imported images have them, and pulled images do not."""
@@ -211,7 +214,7 @@ class ContainerdService:
         return [IngestRecord(str(s.ref), int(s.offset), int(s.total)) for s in response.statuses]
 
     def abort(self, ref: str) -> None:
-        """Abort an ingest and discard its data."""
+        """Abort the unfinished download named `ref` in containerd, and discard its data."""
         self._find(self._content.Abort, content_pb2.AbortRequest(ref=ref))
 
     def manifests(self) -> list[ManifestRecord]:

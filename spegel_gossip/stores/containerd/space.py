@@ -35,13 +35,13 @@ class FreeSpaceFloor:
 
 @dataclass(frozen=True, slots=True)
 class SpaceLimits:
-    """Disk limits for retained layers or spare copies: a minimum of free space and an optional size cap."""
+    """Limits on extra layers and images that the mirror stores: minimum free space and an optional cap."""
 
     floor: FreeSpaceFloor
     budget: int | None = None
 
     def headroom(self, disk: DiskSpace | None, *, used: int) -> int:
-        """Return how many bytes may be added; if negative, how many must be released.
+        """Return how many more bytes fit within the limits. A negative result is the amount to delete.
 
         Nothing may be added to a disk that cannot be measured.
         """

@@ -1,4 +1,4 @@
-"""Encodes and decodes the label that marks a containerd image record as a spare copy.
+"""Encodes and decodes the label that marks a containerd image as an extra copy made for `--min-copies`.
 
 The label outlives upgrades, so fields may only be appended.
 """
@@ -23,7 +23,10 @@ def encode_spare(name: Reference, root: Descriptor, updated_at: float) -> str:
 
 
 def decode_spare(record_name: str, label: str) -> ImageRecord | None:
-    """Return the original image that a spare's label describes, or None if the record is not a spare."""
+    """Decode the label of an image copy made for `--min-copies` into a record of the original image.
+
+    Returns None if `record_name` is not the name of such a copy, or if the label is invalid.
+    """
     # `ctr images tag` copies labels, so the label alone is not enough.
     if not record_name.startswith(SPARE_PREFIX):
         return None

@@ -1,4 +1,4 @@
-"""Stores spare copies in containerd, as image records that are not unpacked.
+"""Stores spares (extra image copies made for `--min-copies`) in containerd, without unpacking them.
 
 The kubelet sees a spare as an unused image and may remove it. The record is named `spare.invalid/...`,
 because under the real name a pod would start without a pull, and so without the registry's checks. The
@@ -32,20 +32,23 @@ from spegel_gossip.stores.inventory import ImageRecord
 SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Size of the spare copies on this node.")
 
 LEASE: Final = "spegel-gossip-spare"
-"""The containerd lease that protects an unfinished copy from garbage collection.
+"""The name of the containerd lease that protects an image from garbage collection while it is copied.
 
 The name is fixed, so that the next copy cleans up after a crash.
 """
 
 CLEANUP_TIMEOUT: Final = 2.0
-"""Seconds to wait for the lease's deletion, even when cancelled."""
+"""Seconds to wait for containerd to delete the lease of an image copy, even if the copy was cancelled."""
 
 _CRI_MANAGED: Final = {"io.cri-containerd.image": "managed"}
-"""A label that stops the CRI plugin from adding a record by image ID, which would outlive the spare."""
+"""A label that stops containerd's CRI plugin from adding a second image record, named by image ID.
+
+The second record would remain after the mirror deletes its copy of the image.
+"""
 
 
 def remove_all(service: ContainerdService) -> int:
-    """Delete all spare copies from containerd, and return how many there were. This call blocks."""
+    """Delete all image copies made for `--min-copies`, and return their number. This call blocks."""
     names = [record.name for record in service.images() if record.name.startswith(SPARE_PREFIX)]
     for name in names:
         service.delete_image(name)
@@ -54,7 +57,7 @@ def remove_all(service: ContainerdService) -> int:
 
 
 class ContainerdSpares:
-    """Lists, adds and removes spare copies in containerd. Implements `SpareStore`."""
+    """A `SpareStore` that keeps the extra image copies made for `--min-copies` in containerd."""
 
     def __init__(
         self,
@@ -139,7 +142,10 @@ class ContainerdSpares:
         await self._store.link.call(lambda service: service.delete_image(_record_name(image)))
 
     async def _write(self, blob: Descriptor, read: ReadChunk) -> None:
-        """Write a blob to containerd under `LEASE`. A blob that already exists is only added to the lease."""
+        """Write a blob to containerd, under a lease that protects the blob from garbage collection.
+
+        A blob that already exists is only added to the lease.
+        """
         link = self._store.link
         with closing(await link.call(lambda service: service.writer(blob, lease=LEASE))) as writer:
             await link.run(writer.open)
@@ -194,9 +200,9 @@ class ContainerdSpares:
 
 
 def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
-    """Return the records without the `repository@digest` alias that CRI adds for each tag.
+    """Return the image records without the `repository@digest` alias that CRI adds for each tag.
 
-    The spare of a tag also serves pulls by digest, so the alias needs no spare of its own.
+    A copy of the tagged image also serves pulls by digest, so the alias need not be replicated.
     """
     aliases = {
         replace(record.reference, tag=None, digest=record.target.digest)
@@ -207,7 +213,7 @@ def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
 
 
 def _record_name(image: Image) -> str:
-    """Return the name of a spare's record in containerd.
+    """Return the containerd image name under which a `--min-copies` copy of `image` is stored.
 
     The name includes the repository for readers of `crictl images`, truncated to fit 255 characters.
     """

@@ -33,19 +33,25 @@ from spegel_gossip.stores.inventory import digest_of_ref
 log = structlog.get_logger(__name__)
 
 CHECK_INTERVAL: Final = 1.0
-"""Seconds between checks, which cost one fstat per ingest."""
+"""Seconds between checks for complete but uncommitted downloads. A check costs one fstat per download."""
 
 COMMIT_TIMEOUT: Final = 5.0
-"""Seconds that an ingest may stay uncommitted at full size before it is hashed."""
+"""Seconds to wait for containerd to commit a fully downloaded blob before the mirror checks its digest."""
 
 HASH_CHUNK_BYTES: Final = 4 << 20
 """Bytes hashed between cancellation checks."""
 
 MAX_OPEN: Final = 256
-"""The maximum number of ingest files kept open. The oldest, probably abandoned, is closed first."""
+"""The maximum number of download files kept open for verification.
+
+The oldest file, whose download was probably abandoned, is closed first.
+"""
 
 MAX_WAITING: Final = 64
-"""Limit on deleted ingests waiting to be hashed. Any beyond it are not checked."""
+"""The maximum number of downloads queued for a digest check after containerd deleted them uncommitted.
+
+Downloads that do not fit in the queue are not checked.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -72,7 +78,7 @@ class IngestVerifier:
     """Verifies the digest of fully downloaded blobs that containerd does not commit."""
 
     def __init__(self, link: Link, on_wrong_blob: Callable[[Digest], None]) -> None:
-        """`on_wrong_blob` is called for a corrupt blob before its ingest is aborted."""
+        """Create a verifier that calls `on_wrong_blob` for each corrupt download before aborting it."""
         self._link = link
         self._on_wrong_blob = on_wrong_blob
         self._watched: dict[str, _Watched] = {}
@@ -87,7 +93,10 @@ class IngestVerifier:
             os.close(self._watched.pop(next(iter(self._watched))).file)
 
     def on_data_removed(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
-        """Close a removed ingest's file, or queue it for hashing if it was complete but not committed."""
+        """Handle the end of a download by closing its data file.
+
+        A download that was complete but not committed is queued for a digest check instead.
+        """
         watched = self._watched.pop(ingest.id, None)
         if watched is None:
             return
@@ -98,7 +107,7 @@ class IngestVerifier:
         os.close(watched.file)
 
     async def run(self) -> None:
-        """Verify stalled and deleted ingests until cancelled."""
+        """Check the digests of complete downloads that containerd has not committed, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._verify_deleted)

@@ -32,7 +32,7 @@ DEFAULT_GRACE = 3_600.0
 
 @dataclass(frozen=True, slots=True)
 class CollectionResult:
-    """The blobs and ingests that garbage collection removed."""
+    """The blobs and abandoned downloads that garbage collection removed."""
 
     blobs: tuple[Digest, ...]
     bytes: int

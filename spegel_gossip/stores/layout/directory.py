@@ -181,7 +181,7 @@ class LayoutDirectory:
         ]
 
     def recorded_at(self, entry: NamedEntry) -> float:
-        """Return when an entry was tagged, in Unix seconds."""
+        """Return the time at which an `index.json` entry was tagged, as a Unix timestamp."""
         if entry.updated_at is not None:
             return entry.updated_at
         # Other programs record no time. The manifest's mtime is a lower bound.
@@ -307,7 +307,7 @@ def locked(path: Path, *, is_shared: bool = False) -> Iterator[None]:
 
 
 def remove_ingest(path: Path) -> None:
-    """Remove an ingest directory, starting with its data. The caller must hold its lock."""
+    """Delete a download's directory, data file first. The caller must hold the directory's lock."""
     for name in INGEST_FILES:
         (path / name).unlink(missing_ok=True)
     path.rmdir()

@@ -43,7 +43,7 @@ class LayoutConfig:
     """The directory with `oci-layout` and `index.json`."""
 
     poll_interval: float = 1.0
-    """Seconds between polls of `index.json`. inotify does not report a vanished mount."""
+    """Seconds between polls of `index.json`, needed because inotify does not report a vanished mount."""
 
     reconcile_interval: float = 300.0
     """Seconds between full rescans, which catch changes that produced no event."""

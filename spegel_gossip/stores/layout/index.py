@@ -52,7 +52,7 @@ class NamedEntry:
     """Names from the annotations, containerd's first. Empty for an unnamed image."""
 
     updated_at: float | None
-    """When the image was tagged, as a Unix timestamp. None if another program wrote the entry."""
+    """The Unix time at which the image was tagged, or None if another program wrote the entry."""
 
     @property
     def tag(self) -> TagName | None:

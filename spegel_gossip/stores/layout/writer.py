@@ -67,11 +67,11 @@ class LayoutIngest:
         await in_thread(self._file.commit)
 
     async def abort(self) -> None:
-        """Discard the ingest and its data."""
+        """Abandon the unfinished blob, and delete the bytes written so far."""
         await in_thread(self._file.abort)
 
     async def keep(self) -> None:
-        """Close the ingest, keeping its data for a later resume."""
+        """Stop writing the blob, but keep the partial file so that a later download can resume."""
         await in_thread(self._file.keep)
 
 
@@ -92,7 +92,7 @@ class LayoutWriter:
         await self._run(self._layout.create)
 
     async def open_ingest(self, ref: str, digest: Digest, total: int) -> LayoutIngest | None:
-        """Start or resume an ingest. Return None if the blob is already stored."""
+        """Start or resume writing a blob to the layout. Return None if the blob is already stored."""
         if digest_of_ref(ref) != digest:
             raise ValueError(f"the ingest name {ref!r} does not end with the blob's digest {digest}")
         file = await self._run(partial(open_ingest_file, self._layout, ref, digest, total))
@@ -229,7 +229,7 @@ class IngestFile:
         self._end()
 
     def keep(self) -> None:
-        """Close and unlock the ingest, keeping its data."""
+        """Close and unlock the partial file, leaving it on disk so that a later download can resume."""
         if self._is_open:
             self._is_open = False
             self._close_data()
@@ -261,7 +261,7 @@ class IngestFile:
 
 
 def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: int) -> IngestFile | None:
-    """Open or resume an ingest. Return None if the blob is already stored.
+    """Create or reopen the file that receives a blob's download. Return None if the blob is stored.
 
     Raises:
         LockedError: another writer has the ingest. Retry.
