@@ -67,7 +67,7 @@ REFRESH_INTERVAL: Final = 60.0
 HOLDERS_TIMEOUT: Final = 3.0
 """Seconds allowed for finding peers that hold the retained layers.
 
-After the timeout, the layers are assumed to exist only on this node.
+After the timeout, layers not yet looked up are assumed to exist only on this node.
 """
 
 MAX_HANDLED: Final = 4_096
