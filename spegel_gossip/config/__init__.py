@@ -247,7 +247,7 @@ class NodeConfig:
         "min-copies-match",
         values.parse_image_patterns,
         "REGEX",
-        "Apply `--min-copies` only to images whose repository or full name matches.",
+        "Apply `--min-copies` only to images whose repository or full name matches this regular expression.",
         default=(),
         is_many=True,
         default_text="none: all images",

@@ -185,7 +185,10 @@ def _withdraw_if_port_taken(config: NodeConfig) -> None:
     try:
         changes, _ = remove_hosts(_hosts_config(config))
     except ConfigError as exc:
-        log.warning("registry port is in use, and hosts.toml cannot be updated", reason=str(exc))
+        log.warning(
+            "another program has the registry port, but removing the mirror from hosts.toml failed",
+            reason=str(exc),
+        )
         return
     if changes:
         log.warning("registry port is in use; removed the mirror from hosts.toml", files=len(changes))

@@ -54,7 +54,11 @@ FALLBACKS = Counter(
 for _reason in ("outage", "rate_limit", "import", "policy"):
     FALLBACKS.labels(_reason)
 
-PROBES = Counter("spegel_gossip_registry_probes", "Anonymous registry probes, by outcome.", ["outcome"])
+PROBES = Counter(
+    "spegel_gossip_registry_probes",
+    "Requests sent to check whether an upstream registry is up, by outcome.",
+    ["outcome"],
+)
 
 STORE_FAILURES = Counter(
     "spegel_gossip_registry_store_failures",

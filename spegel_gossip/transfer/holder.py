@@ -247,7 +247,9 @@ def _check(response: PeerResponse, wanted: Wanted) -> Opened:
                 Reason.WRONG_ANSWER, f"Content-Length {response.content_length} does not fit {value[:80]}"
             )
     if wanted.size is not None and opened.size != wanted.size:
-        raise HolderFailedError(Reason.WRONG_ANSWER, f"its blob has {opened.size} bytes, not {wanted.size}")
+        raise HolderFailedError(
+            Reason.WRONG_ANSWER, f"the peer's copy has {opened.size} bytes, not {wanted.size}"
+        )
     return opened
 
 

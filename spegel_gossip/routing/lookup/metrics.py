@@ -18,7 +18,7 @@ LOOKUP_SECONDS = Histogram(
 )
 HEDGES = Counter(
     "spegel_gossip_lookup_hedges",
-    "Extra owners queried because the first was slow or not authoritative.",
+    "Extra ring owners queried because the first was slow or its records may be incomplete.",
 )
 RECORDS = Gauge(
     "spegel_gossip_directory_records",
