@@ -11,6 +11,7 @@ from typing import Final
 from spegel_gossip.diagnostics.admin.shapes import (
     DecisionShape,
     ExplainedHolderShape,
+    ExplainedPartShape,
     ExplainShape,
     PullShape,
 )
@@ -63,8 +64,7 @@ def summarize(explained: ExplainShape) -> str:
         return "a pull goes to the registry" + (f": {name['why']}" if name else "")
     if parts[0]["role"] == "blob" and parts[0]["decision"]["source"] == "upstream":
         return f"a pull goes to the registry: {parts[0]['decision']['why']}"
-    counts = Counter(part["decision"]["source"] for part in parts)
-    peers = dict.fromkeys(member for part in parts for member in part["decision"]["members"][:1])
+    counts = Counter(map(_source, parts))
     if counts["local"] == len(parts):
         plan = f"all {len(parts)} blobs are on this node" if parts[1:] else "the blob is on this node"
     elif explained.get("stored"):
@@ -72,8 +72,9 @@ def summarize(explained: ExplainShape) -> str:
     else:
         sources = {
             "local": "this node",
-            "peer": some_of(list(peers)),
+            "peer": _senders(parts, "peer"),
             "wait": "a peer that is still downloading",
+            "relayed": f"the registry via {_senders(parts, 'relayed') or 'a peer'}",
             "upstream": "the registry",
         }
         plan = "a pull gets " + ", ".join(
@@ -86,6 +87,21 @@ def summarize(explained: ExplainShape) -> str:
     if name["source"] == "upstream":
         return f"{plan}; the registry resolves the name"
     return f"{plan}; the cluster resolves the name ({name['why']})"
+
+
+def _source(part: ExplainedPartShape) -> str:
+    """Return the blob's source, or `relayed` if the source is a peer but no node has a complete copy.
+
+    That peer depends on the registry. Its pull may even have failed: a fetch lease takes seconds to expire.
+    """
+    source = part["decision"]["source"]
+    has_complete_copy = any(holder["kind"] == "complete" for holder in part["holders"])
+    return "relayed" if source in {"peer", "wait"} and not has_complete_copy else source
+
+
+def _senders(parts: list[ExplainedPartShape], source: str) -> str:
+    names = (name for part in parts if _source(part) == source for name in part["decision"]["members"][:1])
+    return some_of(list(dict.fromkeys(names)))
 
 
 def image_findings(
@@ -230,8 +246,10 @@ def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Findin
 
 
 def _needs_registry(explained: ExplainShape) -> bool:
+    """Return whether a pull depends on the registry for any blob, directly or through a peer."""
     parts = explained["parts"]
-    return not parts or any(part["decision"]["source"] == "upstream" for part in parts)
+    has_manifest = any(part["role"] in {"config", "layer"} for part in parts)
+    return not has_manifest or any(_source(part) in {"upstream", "relayed"} for part in parts)
 
 
 def _complete_holders(explained: ExplainShape) -> list[ExplainedHolderShape]:

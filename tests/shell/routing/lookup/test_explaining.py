@@ -76,6 +76,15 @@ async def test_the_owner_previews_the_source_of_a_pull(nodes: Nodes, name: str) 
     assert (await explained(made[name], swarm=False))["members"] == ["a"]
 
 
+async def test_the_summary_does_not_mistake_a_fetch_lease_for_a_copy(nodes: Nodes) -> None:
+    a, b = await cluster(nodes, "a", "b")
+    assert await find(a) is None
+
+    shape = await explain(b, BLOB, store=MemoryStore())
+
+    assert shape["summary"] == "a pull gets 1 blob from the registry via a"
+
+
 async def test_an_unreachable_holder_prompts_advice_to_open_ports(nodes: Nodes) -> None:
     a, b = await cluster(nodes, "a", "b")
     await a.lookup.on_content(BlobAdded(BLOB, MIB))

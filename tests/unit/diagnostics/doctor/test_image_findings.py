@@ -29,8 +29,13 @@ def part(decision: DecisionShape, *holders: ExplainedHolderShape) -> ExplainedPa
     }
 
 
+def holder(name, kind="complete"):
+    return {"name": name, "zone": "", "kind": kind, "state": "alive"}
+
+
 def explained(*decisions: DecisionShape) -> ExplainShape:
-    return {"image": "nginx", "node": "a", "parts": [part(decision) for decision in decisions]}
+    parts = [part(decision, *map(holder, decision["members"])) for decision in decisions]
+    return {"image": "nginx", "node": "a", "parts": parts}
 
 
 def test_an_excluding_filter_is_reported_once_with_its_flag() -> None:
@@ -229,3 +234,26 @@ def test_the_registry_is_checked_for_what_the_next_pull_needs_from_it(source, me
     (finding,) = image_findings(shape, check_registry=reports.pop)
 
     assert (finding.level, reports) == (level, {})
+
+
+@pytest.mark.parametrize(
+    ("source", "role", "holders"),
+    [
+        pytest.param("peer", "layer", [], id="the lease holder has no data"),
+        pytest.param("peer", "layer", [holder("c", "partial")], id="the only copy is partial"),
+        pytest.param("wait", "layer", [], id="the pull would wait for another download"),
+        pytest.param("peer", "blob", [holder("c")], id="the listed holder did not send the manifest"),
+    ],
+)
+def test_a_rate_limit_is_reported_unless_the_cluster_has_the_complete_image(source, role, holders):
+    shape = explained({"source": source, "members": ["c"], "why": ""})
+    shape["parts"][0].update(role=role, holders=holders)
+    shape["resolution"] = from_registry("it is up")
+    reports = {
+        "HEAD": RegistryReport(),
+        "GET": RegistryReport(RegistryStatus.FAILING, "rate limited", "wait"),
+    }
+
+    (finding,) = image_findings(shape, check_registry=reports.pop)
+
+    assert (finding.level, finding.remedy) == (Level.WARN, "wait")
