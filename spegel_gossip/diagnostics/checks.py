@@ -29,10 +29,10 @@ MAX_REMEDIES = 3
 """Maximum number of failed seeds for which a suggested fix is shown."""
 
 POOR_HEALTH = 3
-"""Lifeguard score above which this node is considered overloaded."""
+"""The node is reported as overloaded above this local health score, which rises as it misses acks."""
 
 STALL_WARNING_INTERVAL = 900.0
-"""Seconds for which the health checks keep warning after this process has stalled."""
+"""Seconds for which `doctor` keeps warning after the event loop was blocked or the process was paused."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -47,11 +47,11 @@ class Readiness:
     """Returns whether this node has reached a seed or knows another member."""
 
     remembered: Sequence[str]
-    """Member addresses from before the restart. Empty if discovery lists all nodes."""
+    """Peer addresses saved by the previous run. Empty if DNS or Kubernetes discovery lists all nodes."""
 
     seed_failures: Callable[[], Sequence[SeedFailure]]
     concerns: Sequence[str]
-    """Permanent warnings, determined at startup."""
+    """Warnings added to every readiness response, such as that plaintext mode is enabled."""
 
     _listening_at: float | None = field(default=None, init=False)
     _is_stopping: bool = field(default=False, init=False)
@@ -121,7 +121,7 @@ class NodeChecks:
         self._stall_seconds = 0.0
 
     def record_stall(self, seconds: float) -> None:
-        """Record that this process stalled."""
+        """Record that the event loop did not run for `seconds`, so that `doctor` warns about it."""
         self._stalled_at, self._stall_seconds = trio.current_time(), seconds
 
     def findings(self) -> Iterator[Finding]:
@@ -169,7 +169,7 @@ class NodeChecks:
             )
         if self._local_health() > POOR_HEALTH:
             return Check.NODE.warn(
-                "this node misses acks that other members receive",
+                "this node often gets no timely reply to its gossip probes, so it may be overloaded",
                 f"give the mirror more CPU (the machine has {os.cpu_count()} cores), or check this node's "
                 "network",
             )

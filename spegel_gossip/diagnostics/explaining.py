@@ -1,6 +1,6 @@
-"""Explains what a pull of an image on this node would do, and how the last one went.
+"""Implements `explain IMAGE`: where a pull on this node would get each blob, and how the last pull went.
 
-The decisions come from the components that make them during a pull. Nothing here contacts a registry.
+The prediction uses the same routing and tag resolution code as a real pull, but contacts no registry.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ _PULLED: Final = ("config", "layer")
 
 
 def from_registry(why: str, remedy: str = "") -> DecisionShape:
-    """Build a decision that a pull would use the registry. `remedy` says how to avoid that, if possible."""
+    """Build the `explain` result for content that a pull would get from the upstream registry.
+
+    `remedy` tells the operator how to make the pull use the cluster instead.
+    """
     decision: DecisionShape = {"source": "upstream", "members": [], "why": why}
     if remedy:
         decision["remedy"] = remedy
@@ -200,7 +203,10 @@ class Explainer:
     async def _decide_tag(
         self, name: TagName, view: KeyView, bypass: DecisionShape | None
     ) -> tuple[DecisionShape, Observation | None]:
-        """Return whether the registry or the cluster would resolve a tag, and the cluster's digest for it."""
+        """Predict whether the upstream registry or the cluster would resolve a tag.
+
+        Also return the digest to which the cluster could resolve the tag, or None.
+        """
         excluded = self._exclusion(name.registry, name.repository, name) or bypass
         if excluded is not None:
             return excluded.copy(), None
@@ -319,7 +325,7 @@ class Explainer:
         return {"source": source, "members": list(advice.sources), "why": advice.why}
 
     def _exclusion(self, registry: str, repository: str, reference: Digest | TagName) -> DecisionShape | None:
-        """Decide on the upstream registry if a filter or the repository scope excludes the request."""
+        """Return why the mirror's settings forbid serving this blob or tag, or None if they allow it."""
         config = self._parts.config
         scope = self._parts.reach if config.repository_scope else None
         try:
@@ -415,7 +421,10 @@ def _children(manifest: Manifest) -> list[_ImagePart]:
 
 
 def images_for(machine: str, index: Manifest) -> list[IndexEntry]:
-    """Return the index entry for the architecture `machine` (`uname -m`), or else the first few entries."""
+    """Return the entries of a multi-platform index to show for the architecture `machine` (`uname -m`).
+
+    This is the matching entry, or the first `MAX_PLATFORMS` entries if none matches.
+    """
     images = [entry for entry in index.manifests if not entry.is_attestation]
     try:
         chosen = choose(images, platform_of_machine(machine))

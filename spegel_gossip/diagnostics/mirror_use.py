@@ -1,7 +1,8 @@
 """Checks that the container runtime uses the mirror.
 
-Finished pulls show whether it does. The runtime's configuration, the hosts.toml files and a connection to
-the mirror's port supply the cause, and catch the common faults before the first pull.
+An image that was pulled without any request to the mirror proves a bypass. To find the cause, this module
+inspects the runtime's configuration and hosts.toml files, and connects to the mirror's port. These checks
+also catch common faults before the first pull.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from spegel_gossip.util.findings import Check, Finding, Level, some_of
 CHECK_INTERVAL: Final = 30.0
 
 RECHECK_INTERVAL: Final = 5.0
-"""Seconds until the first check, and between checks while one fails."""
+"""Seconds before the first check that the runtime uses the mirror, and between checks after a failure."""
 
 CONNECT_TIMEOUT: Final = 1.2
 """Seconds allowed for a test connection to the mirror's port, enough for one retransmitted SYN."""
@@ -43,7 +44,10 @@ class MirrorUse:
         self._runtime = "Docker" if self._is_docker else "containerd"
         self._problems: list[Finding] = []
         self._explained: set[Bypass] = set()
-        """Pulls that bypassed the mirror for a known cause. Only the cause is reported, until it is fixed."""
+        """Pulls that bypassed the mirror because of a detected fault.
+
+        `doctor` reports the fault, not these pulls.
+        """
 
         self._limiter = trio.CapacityLimiter(1)
 
@@ -168,7 +172,7 @@ class MirrorUse:
         return found
 
     def _directories(self) -> Sequence[Path]:
-        """Return where the runtime looks for hosts.toml, if that is known."""
+        """Return the directories in which the runtime looks for hosts.toml. Empty if they are unknown."""
         if self._is_docker:
             return [docker.HOSTS_DIR]
         return self._configuration.directories if self._is_cri else ()

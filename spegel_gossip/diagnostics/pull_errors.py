@@ -16,7 +16,7 @@ from spegel_gossip.stores.pulling import ImagePuller, PullFailedError, PullProbl
 
 @dataclass(frozen=True, slots=True)
 class DiagnosingPuller:
-    """An `ImagePuller` that probes the registry after an ambiguous failure."""
+    """Wraps an `ImagePuller`. If an image cannot be resolved, queries the registry to report the cause."""
 
     puller: ImagePuller
     probe: Callable[[Reference], Awaitable[ProbeResult]]

@@ -29,7 +29,7 @@ from spegel_gossip.stores.content import (
 from spegel_gossip.util.bounded import BoundedTable
 
 RESPONSE_TIMEOUT: Final = 10.0
-"""Seconds within which a registry is expected to resolve a name or send a manifest."""
+"""Seconds that a pull may wait for its tag or manifest before it is reported as stalled."""
 
 STALL_TIMEOUT: Final = 30.0
 """Seconds without progress before a download counts as stalled. containerd writes 1 MiB at a time."""
@@ -60,7 +60,7 @@ class Attempt:
     name: Reference
     started_at: float
     digest: Digest | None
-    """For a tag, the first manifest that the runtime requested after resolving it."""
+    """The digest being pulled. In a pull by tag, it is None until the runtime requests the manifest."""
 
     is_stored: bool = False
     samples: int = 0
@@ -74,11 +74,14 @@ class Bypass:
 
 @dataclass(slots=True)
 class _Repository:
-    """The combined progress of all pulls from one repository. Blob requests do not name their image."""
+    """The combined progress of all pulls from one repository.
+
+    Progress cannot be tracked per image, because a blob request names only the repository.
+    """
 
     latest: Attempt | None = None
     pending: BoundedTable[Digest, float] = field(default_factory=lambda: BoundedTable(MAX_PULLS))
-    """Content that was requested and has not arrived, with the time of its latest request."""
+    """Maps each digest that was requested, but is not stored yet, to the time of its latest request."""
 
     active_at: float = -math.inf
     blob_requested_at: float = -math.inf
@@ -97,7 +100,7 @@ class PullLog:
 
     def __post_init__(self) -> None:
         self.images: dict[Reference, Digest] = {}
-        """The store's image records, including those that lack layers."""
+        """Maps each image name in the local store to its digest, even if some layers are missing."""
 
         self.has_requests = False
         self._attempts: BoundedTable[Reference, Attempt] = BoundedTable(MAX_PULLS)
@@ -176,9 +179,10 @@ class PullLog:
             self._bypasses[image.name.registry] = Bypass(image.name, trio.current_time())
 
     async def run(self) -> None:
-        """During long downloads, periodically check whether any node has the blob being downloaded.
+        """During long pulls, periodically record whether the cluster has a complete copy of the awaited blob.
 
-        If none has, the pull is limited by the registry. This cannot be determined after the pull.
+        Without such a copy, the upstream registry limits the pull's speed. The check cannot wait until the
+        pull ends, because this node has a copy by then.
         """
         while True:
             await self._has_downloads.wait()
@@ -203,7 +207,10 @@ class PullLog:
         return self._attempts.get(name)
 
     def pending(self, attempt: Attempt) -> list[Digest]:
-        """Return the content that the pull may be waiting for, oldest request first."""
+        """Return the digests requested from the image's repository since the pull began, and not yet stored.
+
+        The oldest request comes first.
+        """
         pending = {} if attempt.is_stored else self._repository(attempt.name).pending
         return [digest for digest, requested_at in pending.items() if requested_at >= attempt.started_at]
 
@@ -228,7 +235,10 @@ class PullLog:
                 yield attempt
 
     def bypasses(self) -> list[Bypass]:
-        """Return, per registry, the latest pull that bypassed the mirror, unless a later pull used it."""
+        """Return the recent pulls that bypassed the mirror, at most one per registry.
+
+        A registry's entry is cleared when the mirror next receives a request for that registry.
+        """
         return [
             bypass
             for bypass in self._bypasses.values()

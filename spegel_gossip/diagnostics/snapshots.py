@@ -155,10 +155,7 @@ class Snapshots:
         return shape
 
     async def leases(self, _query: Mapping[str, str]) -> LeasesShape:
-        """Return the leases that this node has granted or holds.
-
-        A lease lets one node fetch a blob from the upstream registry for the whole cluster.
-        """
+        """Return the registry fetch leases that this node has granted or holds, with lease statistics."""
         fetches = self._parts.lookup.fetches
         leases = fetches.node.owner
         return {
@@ -258,7 +255,7 @@ class Snapshots:
         }
 
     async def activity(self, _query: Mapping[str, str]) -> ActivityShape:
-        """Return this node's active blob transfers, and those that it coordinates for other nodes."""
+        """Return this node's traffic totals and active transfers, plus the fetches that it coordinates."""
         by_target = {(transfer["digest"], transfer["target"]): transfer for transfer in self._transfers()}
         transfers = sorted(by_target.values(), key=lambda transfer: transfer["digest"])
         upstream, peers = self._parts.reports.arrivals.upstream_and_peers()

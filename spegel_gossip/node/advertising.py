@@ -1,10 +1,7 @@
-"""Chooses the addresses and the zone that this node advertises.
+"""Chooses the IP addresses and the zone that this node advertises to the cluster.
 
-Unless configured, the addresses are derived from the routes to the seeds. They are checked again on every
-seed lookup, because DNS can be slow while a cluster starts and a machine can boot before its network.
-
-Connecting a UDP socket sends nothing, but makes the kernel choose the source address for that destination.
-Without a default route, the directly connected networks are used.
+By default, the node advertises the source addresses of its routes to the seeds. The choice is repeated after
+every seed lookup, because DNS or the network may not be ready at startup.
 """
 
 from __future__ import annotations
@@ -42,7 +39,10 @@ _INTERFACES = Path("/sys/class/net")
 
 
 def source_address(destination: str) -> str | None:
-    """Return the address that packets to `destination` would carry, or None without a route."""
+    """Return the local IP address used to reach `destination`, or None if there is no route.
+
+    Connecting a UDP socket sends nothing, but makes the kernel choose the source address.
+    """
     family = socket.AF_INET6 if ":" in destination else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -54,7 +54,7 @@ def source_address(destination: str) -> str | None:
 
 
 class Advertising:
-    """Resolves seeds, and updates the advertised addresses after each lookup."""
+    """Looks up the seed nodes, and derives this node's advertised addresses from the routes to them."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class Advertising:
         ]
 
     def findings(self) -> Iterator[Finding]:
-        """Yield a `doctor` warning for each failing seed source. Used once the node has joined a cluster."""
+        """Yield a `doctor` warning for each DNS or Kubernetes seed lookup that currently fails."""
         for source, problem in self._seeds.failures.items():
             check = Check.API_SERVER if _is_kubernetes_source(source) else Check.SEEDS
             yield check.warn(
@@ -106,7 +106,7 @@ class Advertising:
             )
 
     async def find_seeds(self) -> Sequence[Address]:
-        """Resolve the seeds, and report any change of this node's addresses."""
+        """Look up the seeds, and call `on_change` if this node's own addresses have changed."""
         seeds = await self._seeds()
         try:
             addresses = self._choose(seeds or self._members())
@@ -177,7 +177,7 @@ def connected_networks(routes: str, routes_v6: str, interfaces: Path = _INTERFAC
 
 
 def _rank(interface: Path) -> int:
-    """Rank physical interfaces first and bridges last, since bridges lead to local containers."""
+    """Return a sort key that puts physical interfaces first, and bridges (to local containers) last."""
     return 0 if (interface / "device").exists() else 2 if (interface / "bridge").exists() else 1
 
 
@@ -198,12 +198,12 @@ def own_addresses(
 ) -> tuple[Address, ...]:
     """Return the addresses at which other members can reach this node.
 
-    A socket bound to a specific address uses that address. Otherwise the order of preference is: routes to
-    the seeds, previously advertised addresses that are still local, default routes, connected networks, and
-    finally loopback, which makes a node without a network a cluster of one.
+    If `bound_host` is a specific address, it is used. Otherwise the order of preference is: routes to the
+    seeds, previously advertised addresses that are still local, default routes, directly connected networks,
+    and finally loopback, so that a node without a network can run alone.
 
-    `held` are the addresses advertised so far. They win ties, and are kept for a family that has no seed, so
-    that a partial or reordered DNS response changes nothing.
+    `previous` lists the addresses advertised so far. They are kept where possible, so that a partial or
+    reordered DNS response does not change the result.
 
     Raises:
         ConfigError: only loopback is available, but the seeds are not on loopback.
@@ -241,7 +241,7 @@ def own_addresses(
 
 
 def check_reachable(host: str, seeds: Sequence[Address], *, why: str) -> None:
-    """Reject a loopback address, unless the seeds are on loopback too."""
+    """Raise `ConfigError` if `host` is a loopback address but a seed is not. `why` starts the message."""
     if ipaddress.ip_address(host).is_loopback and any(
         not ipaddress.ip_address(seed.host).is_loopback for seed in seeds
     ):
@@ -251,7 +251,7 @@ def check_reachable(host: str, seeds: Sequence[Address], *, why: str) -> None:
 
 
 def _usable(hosts: Iterable[str | None]) -> list[str]:
-    """Return the distinct routable or loopback addresses, in order."""
+    """Return `hosts` in order, without duplicates, link-local addresses and None."""
     known = dict.fromkeys(host for host in hosts if host is not None)
     return [host for host in known if not ipaddress.ip_address(host).is_link_local]
 

@@ -275,7 +275,7 @@ def _discovers_all_nodes(config: NodeConfig) -> bool:
 
 
 def _needs_seed(config: NodeConfig, gossip: Gossip, advertising: Advertising) -> bool:
-    """Return whether the seeds include another node. A cluster's first node may be its own seed."""
+    """Return whether this node must contact a seed to join. False if it has no seed other than itself."""
     if gossip.is_only_seed and not advertising.seed_failures():
         return False
     return _discovers_all_nodes(config) or bool(config.seeds)

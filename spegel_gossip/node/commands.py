@@ -89,7 +89,7 @@ async def purge(lookup: Lookup, arguments: Mapping[str, str]) -> PurgeShape:
 
 
 class PrefetchControl:
-    """Coordinates the prefetches started on this node, and pulls images for those started on other nodes."""
+    """Implements `prefetch`: asks members to pull an image, and serves such requests from other nodes."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
@@ -115,11 +115,14 @@ class PrefetchControl:
             nursery.start_soon(self._campaigns.run)
 
     async def begin(self, arguments: Mapping[str, str]) -> PrefetchShape:
-        """Start pulling `image` on `nodes`, on at most `at_once` of them at a time."""
+        """Start a prefetch.
+
+        The arguments are `image`, `nodes` (a selector) and `at_once` (a concurrency limit).
+        """
         image = Reference.parse(arguments.get("image", ""))
         at_once = arguments.get("at_once", str(MAX_AT_ONCE))
         if not (at_once.isascii() and at_once.isdigit()) or int(at_once) < 1:
-            raise ArgumentError(f"at_once {at_once[:40]!r}: must be a positive integer")
+            raise ArgumentError(f"at_once must be a positive integer, not {at_once[:40]!r}")
         members = [
             Peer(member.name, member.record.zone, member.record.addresses)
             for member in self._parts.gossip.members()
@@ -130,11 +133,11 @@ class PrefetchControl:
         return _campaign_shape(self._require(id_.hex()))
 
     async def show(self, query: Mapping[str, str]) -> PrefetchShape:
-        """Return the status of prefetch `id`. A prefetch is cancelled if it is not polled."""
+        """Return the progress of prefetch `query["id"]`. A prefetch that is not polled gets cancelled."""
         return _campaign_shape(self._require(query.get("id", "")))
 
     async def stop(self, arguments: Mapping[str, str]) -> PrefetchShape:
-        """Cancel prefetch `id`."""
+        """Cancel the prefetch `arguments["id"]` and return its state."""
         campaign = self._require(arguments.get("id", ""))
         self._campaigns.stop(campaign.request.id)
         await trio.lowlevel.checkpoint()

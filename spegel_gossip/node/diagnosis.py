@@ -1,4 +1,4 @@
-"""Connects the checks that observe the container runtime to the node's components."""
+"""Builds the pull log and the containerd configuration watcher, which the `doctor` checks read."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ DRAIN_TIMEOUT = 25.0
 
 
 async def run_node(config: NodeConfig) -> None:
-    """Run a node until SIGTERM or SIGINT. A second signal skips draining.
+    """Run a node until SIGTERM or SIGINT. A second signal exits without waiting for active transfers.
 
     Raises:
         ConfigError: an address, socket or file is unusable.
@@ -197,9 +197,9 @@ def _withdraw_if_port_taken(config: NodeConfig) -> None:
 async def _keep_hosts(
     keeper: HostsKeeper, stopping: trio.Event, *, task_status: trio.TaskStatus[None]
 ) -> None:
-    """Keep the mirror in hosts.toml until shutdown begins.
+    """Keep the mirror listed in hosts.toml until shutdown begins.
 
-    An uninstall removes the entry while transfers drain, and it must not be restored then.
+    Stopping this early lets an uninstall remove the entry while the node is still finishing its transfers.
     """
     async with trio.open_nursery() as nursery:
         await nursery.start(keeper.run)

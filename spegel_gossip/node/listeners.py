@@ -51,7 +51,7 @@ def listen(flag: str, address: Address) -> socket.socket:
 
 
 def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
-    """Yield the socket for `--status-listen`, and a second one if `--status-loopback` requires it."""
+    """Yield the status port's listening sockets: `--status-listen`, and 127.0.0.1 for `--status-loopback`."""
     address = config.status_listen
     yield listen("--status-listen", address)
     loopback = Address("127.0.0.1", address.port)
@@ -65,7 +65,7 @@ def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
 
 
 def allow_many_connections() -> None:
-    """Raise the open-file limit, since the ports together allow more than 1,024 connections."""
+    """Raise the open-file limit, because the node may hold more connections than the usual limit of 1,024."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_FILES)
     if soft != resource.RLIM_INFINITY and soft < wanted:

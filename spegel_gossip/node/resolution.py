@@ -1,4 +1,4 @@
-"""Connects the resolver to this node's store, membership and containerd configuration."""
+"""Builds the resolver that maps image names to digests, and the prober that checks upstream registries."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def make_prober(config: NodeConfig) -> Prober:
 
 
 def _proxies(config: NodeConfig) -> Proxies:
-    """Use containerd's proxy settings where its process is visible, and otherwise this process's."""
+    """Return containerd's proxy settings, or the mirror's own if containerd's environment is unreadable."""
     environment = environment_of(config.containerd_address)
     if environment is None:
         return Proxies()

@@ -1,4 +1,4 @@
-"""Connects `--min-copies` to this node's store, membership, transfers and name resolution."""
+"""Sets up image replication, which keeps `--min-copies` copies of each image in the cluster."""
 
 from __future__ import annotations
 
@@ -130,6 +130,6 @@ async def _remove_leftovers(store: ContainerdStore) -> None:
         reconnected = store.link.connected
         with suppress(ContentStoreUnavailableError):
             if count := await store.link.call(remove_all):
-                log.info("spares dropped because --min-copies is 1", count=count)
+                log.info("removed the spare image copies, because --min-copies is 1", count=count)
             return
         await reconnected.wait()

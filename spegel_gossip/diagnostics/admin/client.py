@@ -27,7 +27,7 @@ class AdminError(SpegelGossipError):
 
 
 class NodeNotRunningError(AdminError):
-    """The node is not running, or uses another admin socket."""
+    """No process listens on the admin socket: the node is stopped, or uses a different path."""
 
 
 def has_listener(path: Path) -> bool:
@@ -111,7 +111,8 @@ def _value(path: Path, status: int, body: bytes) -> Any:  # noqa: ANN401 - JSON
         value = json.loads(body[:MAX_RESPONSE_BYTES])
     except ValueError as exc:
         raise AdminError(
-            f"the server at {path} is not a spegel-gossip node: its response is not JSON"
+            f"the server at {path} is not a spegel-gossip node: its response is not JSON; check "
+            "--admin-socket"
         ) from exc
     if status == http.client.OK:
         return value

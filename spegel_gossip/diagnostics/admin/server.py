@@ -1,7 +1,6 @@
 """The admin API for the CLI: HTTP/1.1 on a Unix socket.
 
-The socket's file mode is the only access control, which is why this is not a TCP port. A running node's
-socket is never replaced.
+The API has no authentication. It uses a Unix socket so that file permissions restrict access.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ REQUESTS = Counter(
 )
 
 Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
-"""Handles a GET: takes the query parameters and returns a JSON-serializable value."""
+"""A GET handler, which takes the query parameters and returns a JSON-serializable value."""
 
 Command = Callable[[Mapping[str, str]], Awaitable[object]]
-"""Handles a POST: takes the request's JSON object and returns a JSON-serializable result."""
+"""A POST handler, which takes the request's JSON object and returns a JSON-serializable result."""
 
 LIMITS = Limits(max_connections=32)
 MAX_BODY_BYTES = 64 * 1024
@@ -109,7 +108,7 @@ def _error(message: str) -> dict[str, str]:
 
 
 def _arguments_untrusted(body: bytes) -> dict[str, str]:
-    """Return a command's arguments.
+    """Parse a POST request's JSON body into the command's arguments.
 
     Raises:
         ArgumentError: the body is not a JSON object of strings.
@@ -128,7 +127,7 @@ _BACKLOG = 16
 
 
 def listen_at(path: Path) -> socket.socket:
-    """Return a non-blocking listener at `path`, replacing a stale socket file.
+    """Return a non-blocking listener at `path`. An existing socket file is replaced only if it is stale.
 
     Raises:
         ConfigError: the path is in use, is not a socket, or cannot be created.

@@ -102,7 +102,7 @@ class MemberShape(TypedDict):
 
 
 class ConflictShape(TypedDict):
-    """Another process that uses this node's name."""
+    """Another running mirror that was configured with the same node name as this one."""
 
     address: str
     boot: int
@@ -114,7 +114,7 @@ class MembersShape(TypedDict):
     cluster: str
     self: str
     local_health: int
-    """This node's Lifeguard score, from 0 (healthy) to 7 (overloaded)."""
+    """This node's SWIM local health score, from 0 (healthy) to 7. It rises when the node misses acks."""
 
     conflicts: list[ConflictShape]
     members: list[MemberShape]
@@ -139,7 +139,7 @@ class ShareShape(TypedDict):
 
     name: str
     share: float
-    """The fraction of all keys that the ring assigns to this member first."""
+    """The fraction of the hash ring for which this member is the primary owner."""
 
     tokens: int
 
@@ -149,7 +149,7 @@ class OwnerShape(TypedDict):
 
     name: str
     young: bool
-    """Whether the member may not know all holders of the content yet, after a recent join or ring change."""
+    """Whether the member became a ring owner so recently that its list of holders may be incomplete."""
 
 
 class KeyOwnersShape(TypedDict):
@@ -203,7 +203,7 @@ class ExplainedLeaseShape(TypedDict):
     offset: int
     total: int
     age: float
-    """Seconds since the lease was granted or first reported."""
+    """Seconds since the ring owner granted the fetch lease or first learned of it."""
 
 
 class LeaseShape(ExplainedLeaseShape):
@@ -223,7 +223,7 @@ class LeaseCountsShape(TypedDict):
     granted: int
     bypassed: int
     stood_in: int
-    """Number of leases that this node granted because the blob's first ring owner did not respond."""
+    """Number of fetch leases that this node granted as a backup for an unresponsive primary ring owner."""
 
     attached: int
     """Number of lease requests that were directed to a peer with a partial or complete copy."""
@@ -282,7 +282,7 @@ class PrefetchNodeShape(TypedDict):
 
     here: int
     total: int
-    """Total bytes to download; `here` counts those received. 0 if unknown or if nothing was missing."""
+    """Total bytes that the node must download. 0 if unknown, or if the node already had the image."""
 
     upstream: int
     peers: int
@@ -309,7 +309,7 @@ class TransferShape(TypedDict):
 
     digest: str
     origin: str
-    """`registry`, `node`, or `waiting` if the transfer has no source yet."""
+    """The kind of source: `registry`, `node` (a cluster member), or `waiting` if none is assigned yet."""
 
     source: str
     """The sending node, if any."""
@@ -321,7 +321,7 @@ class TransferShape(TypedDict):
     """Bytes received; None for an upload."""
 
     total: int
-    """The blob's size; 0 if unknown."""
+    """The blob's size in bytes; 0 if unknown."""
 
 
 class SavedShape(TypedDict):
@@ -331,7 +331,7 @@ class SavedShape(TypedDict):
     """
 
     seconds: float
-    """The node's uptime."""
+    """The node's uptime in seconds, which is the period that the byte counts cover."""
 
     upstream: int
     """Bytes from registries."""
@@ -403,7 +403,10 @@ class StatusShape(TypedDict):
     """Member counts by state."""
 
     records: dict[str, int]
-    """Number of directory records stored on this node, by kind, and the number that it advertises."""
+    """Counts of the content-location records on this node, by kind.
+
+    The `advertised` entry counts the blobs and tags that this node itself offers to the cluster.
+    """
 
     listen: dict[str, str]
     """Address of each endpoint: registry, peers, status."""
@@ -421,7 +424,7 @@ class PurgeShape(TypedDict):
 
     tag: str
     at: float
-    """The Unix time of the purge. Digests learned for the tag until then are discarded."""
+    """The Unix time of the purge. Tag-to-digest mappings recorded up to this time are discarded."""
 
     members: int
     told: int
@@ -433,24 +436,24 @@ class NamingShape(TypedDict):
 
     digest: str
     observed_at: float
-    """When the registry last returned this digest for the tag, in Unix seconds. 0 if unknown."""
+    """The Unix time at which the registry last resolved the tag to this digest; 0 if unknown."""
 
     holders: list[str]
     """Some of the nodes that advertise this digest."""
 
 
 class ExplainedOwnerShape(OwnerShape):
-    """A member that tracks which nodes hold a digest or tag, and how that member responded to a lookup."""
+    """A ring owner's state, and its response to the lookup that `explain` made for a digest or tag."""
 
     state: str
     """`alive`, `suspect`, `dead` or `left`."""
 
     answered: bool
     agrees: bool
-    """Whether the member and this node agree on the key's ring owners."""
+    """Whether this ring owner and the local node compute the same list of owners for the digest or tag."""
 
     hidden: list[str]
-    """Nodes that the member temporarily omits from lookups, because they returned 404 for the key."""
+    """Holders that this ring owner temporarily omits from lookups, because they returned 404 for the blob."""
 
 
 class ExplainedHolderShape(TypedDict):
@@ -486,7 +489,7 @@ class DecisionShape(TypedDict):
     """The source that a pull on this node would now use for a blob or an image name, and the reason."""
 
     source: str
-    """`local`, `peer`, `wait` or `upstream`."""
+    """`local` (this node), `peer`, `upstream` (the registry), or `wait` if no source is available yet."""
 
     members: list[str]
     """If `source` is `peer`, the nodes to download from, in the order in which they would be tried."""
@@ -496,11 +499,14 @@ class DecisionShape(TypedDict):
     """What the operator can change so that the pull uses the cluster. Absent if nothing would help."""
 
     unanswered: NotRequired[float]
-    """Seconds since containerd began to resolve the tag, if it has not requested a manifest since."""
+    """Seconds for which containerd has been waiting to resolve the tag.
+
+    Absent once it requests the manifest.
+    """
 
 
 class ExplainedTagShape(TypedDict):
-    """The directory's records for a tag."""
+    """What the cluster knows about a tag: its digests, the nodes that hold it, and who would resolve it."""
 
     name: str
     policy: str
@@ -509,7 +515,7 @@ class ExplainedTagShape(TypedDict):
 
     observed_at: float
     purged_at: float
-    """When the tag was purged, in Unix seconds; 0 if never."""
+    """The Unix time of the last `purge` command for this tag; 0 if there was none."""
 
     namings: list[NamingShape]
     """The digests that nodes advertise for the tag, newest first. Several mean that the nodes disagree."""
@@ -523,7 +529,7 @@ class ExplainedPartShape(TypedDict):
     """One blob of an image."""
 
     role: str
-    """`index`, `manifest`, `config`, `layer`, or `blob` where its manifest could not be read."""
+    """`index`, `manifest`, `config` or `layer`; `blob` if the requested digest is not a readable manifest."""
 
     digest: str
     size: int
@@ -550,7 +556,7 @@ class PullShape(TypedDict):
     """The download time: from the first request to the last byte, or until now if it is unfinished."""
 
     unpacking: float
-    """Seconds from the last byte until the image was unpacked, or until now."""
+    """Seconds spent unpacking the image after the download finished, so far or in total."""
 
     age: float
     """Seconds since the download finished."""
@@ -560,7 +566,7 @@ class PullShape(TypedDict):
 
     peers: int
     registry_bound: NotRequired[bool]
-    """Whether the pull waited for a blob that no node had yet, so that the registry limited its speed."""
+    """Whether the registry limited the pull's speed, because no node had a complete copy of a blob."""
 
     senders: list[str]
     """The peers that sent data for this pull."""
@@ -576,7 +582,7 @@ class ExplainShape(TypedDict):
     """Whether the local store has a record of the image, even if some layers are missing."""
 
     unfinished: NotRequired[float]
-    """Seconds since the start of a pull that has not produced the image."""
+    """Seconds since the latest pull began. Present only if that pull is still running or has failed."""
 
     resolution: NotRequired[DecisionShape]
     """For an image named by digest, whether the registry or the cluster would resolve the name."""

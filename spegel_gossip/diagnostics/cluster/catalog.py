@@ -80,7 +80,7 @@ class Catalog:
     def rows(
         self, filters: ContentFilter, copies_wanted: Callable[[Reference], int]
     ) -> Iterator[ClusterImageShape]:
-        """Yield a row for each tag and digest, and for each digest that has no tag on any node."""
+        """Yield the rows of the `images` table: one per (tag, digest) pair, and one per untagged digest."""
         for (repository, digest), copies in self._images.items():
             for name in [f"{repository}:{tag}" for tag in copies.tags if tag] or [f"{repository}@{digest}"]:
                 try:
@@ -103,7 +103,10 @@ class Catalog:
 
 
 def select(catalog: CatalogShape, pattern: str, *, only_at_risk: bool = False) -> CatalogShape:
-    """Keep the images whose `name@digest` contains `pattern`, which may have shell wildcards."""
+    """Filter the image list by `pattern`, a case-insensitive substring that may have shell wildcards.
+
+    Digests are searched only if `pattern` contains `sha256:` or `sha512:`.
+    """
     pattern = without_transport(pattern.strip()).lower()
     wildcard = re.compile(fnmatch.translate(f"*{pattern}*"))
     # Search digests only on request: "db" or "12" occurs in one digest out of five.

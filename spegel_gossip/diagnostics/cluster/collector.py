@@ -1,4 +1,4 @@
-"""Exchanges reports over the peer port: one direct request per member, with no leader or relay."""
+"""Requests status and image reports directly from each cluster member, and serves this node's reports."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ IMAGES_PATH: Final = "/report/images"
 IDENTIFY_PATH: Final = "/gossip/identify"
 """The path requested to learn which member listens at an address.
 
-It needs no handler. Under /gossip/, every release accepts a request that names no recipient, and signs the
-404 response with its own name.
+The path has no handler, because the signed 404 response already carries the member's name. It is under
+/gossip/ because every release accepts requests there that name no recipient.
 """
 
 REQUEST_TIMEOUT: Final = 3.0
@@ -39,11 +39,13 @@ PREPARATION_TIMEOUT: Final = 25.0
 RETRY_INTERVAL: Final = 0.05
 
 STARTS_PER_TURN: Final = 4
-"""Requests started per turn of the event loop. This keeps the loop responsive for pulls. Unlike a
-concurrency limit, it does not let unreachable members delay the others."""
+"""Number of requests to start before yielding to the event loop, so that pulls are not delayed.
+
+A concurrency limit would instead let unreachable members delay the requests to healthy ones.
+"""
 
 ReportSource = Callable[[], Awaitable[bytes | None]]
-"""Returns an encoded report, or None if it needs another call to finish."""
+"""Returns this node's encoded report, or None if the report is not ready and the caller should retry."""
 
 _Item = TypeVar("_Item")
 
@@ -74,7 +76,10 @@ class Collector:
     async def collect(
         self, peers: Sequence[Peer], path: str, accept: Callable[[Peer, bytes], None]
     ) -> MissingReports:
-        """Pass each member's report to `accept` as it arrives; `accept` may raise `DecodeError`."""
+        """Request the report at `path` from all `peers`, and return the peers that supplied none.
+
+        `accept` is called with each report as it arrives, and may reject it by raising `DecodeError`.
+        """
         gaps = MissingReports()
 
         async def collect_from(peer: Peer) -> None:
@@ -85,7 +90,7 @@ class Collector:
                 elif status == HTTPStatus.NOT_FOUND:
                     gaps.unsupported.append(peer.name)
                 else:
-                    gaps.failed[peer.name] = f"HTTP status {status}"
+                    gaps.failed[peer.name] = f"the report request failed with HTTP status {status}"
             except trio.TooSlowError:
                 gaps.failed[peer.name] = "the node is still preparing its report; try again"
             except WireError as exc:

@@ -25,7 +25,10 @@ class SeedCheck:
     """The result of checking that each seed (an address for joining the cluster) is a live member."""
 
     absent: Mapping[str, str] = field(default_factory=dict)
-    """Why each seed is not a live member, keyed by its former member name or else its address."""
+    """Maps each seed that is not a live member to the reason.
+
+    Keys are node names if known, else addresses.
+    """
 
     lists_all_nodes: bool = False
     """Whether the seeds come from DNS or Kubernetes, rather than from a static list that may be outdated."""
@@ -58,7 +61,7 @@ class HealthSummary:
         gaps: MissingReports,
         seed_check: SeedCheck,
     ) -> HealthShape:
-        """Return the cluster's health as seen from `node`.
+        """Add the cluster-wide checks and return the merged report. `node` is the node that collected it.
 
         `versions` maps each live member to its release.
         """

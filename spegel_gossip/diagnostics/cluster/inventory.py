@@ -45,7 +45,7 @@ IMAGES_PER_TURN: Final = 256
 
 @dataclass(slots=True)
 class _Contents:
-    """Which blobs of an image the store has and lacks. Valid until one of them is added or removed."""
+    """A cached summary of an image: its size, its platforms, and which of its blobs are stored locally."""
 
     size: int = 0
     is_complete: bool = False
@@ -65,7 +65,7 @@ class ImageInventory:
         self._targets: dict[Reference, Digest] = {}
         self._contents: dict[Digest, _Contents] = {}
         self.other_versions: Callable[[], Iterable[tuple[Reference, Digest]]] = tuple
-        """Returns more (name, digest) pairs to list, such as a tag's versions kept for `--min-copies`."""
+        """Returns additional (name, digest) pairs to list: the image versions stored for `--min-copies`."""
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged | ImageRemoved) and event.name in self._targets:
@@ -74,7 +74,11 @@ class ImageInventory:
             self._targets[event.name] = event.digest
 
     async def images(self) -> list[HeldImage] | None:
-        """Return the images that the filters allow, or None if more manifests remain to be read."""
+        """Return the local images that the registry filters allow.
+
+        Return None if reading their manifests takes more than `READ_TIMEOUT`. The next call continues the
+        work.
+        """
         listed = self._listed()
         known, unread = {}, []
         for number, digest in enumerate({digest for _, digest in listed}):

@@ -1,8 +1,8 @@
 """Tracks the progress, sources and transfer rates of the image pulls on this node.
 
-The runtime's requests supply the name and the blobs. The store's events supply the progress, also for blobs
-that come from the registry. A blob request names only its repository, so concurrent pulls from one
-repository count as one.
+The container runtime's requests identify the image and its blobs. Progress comes from content store events,
+which also cover downloads from the upstream registry. A blob request names only its repository, so concurrent
+pulls from one repository are tracked as a single pull.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ RATE_WINDOW: Final = 3.0
 """The time constant, in seconds, of the moving average of a transfer rate."""
 
 RESOLVE_WINDOW: Final = 2.0
-"""Two names of one repository that are resolved within this many seconds count as concurrent pulls."""
+"""Images of one repository that are requested within this many seconds are tracked as a single pull."""
 
 STALL_TIMEOUT: Final = 15.0
 
@@ -48,7 +48,7 @@ RETENTION: Final = 300.0
 
 @dataclass(slots=True)
 class _Meter:
-    """Measures the transfer rate from one source, excluding the time in which no download used it."""
+    """Measures the download rate from one peer or the registry, excluding idle time between downloads."""
 
     received: int = 0
     recent_bytes: float = 0.0
@@ -100,7 +100,10 @@ class _Pull:
 
 class PullTracker:
     def __init__(self, store: ContentStore, source_of: Callable[[Digest, int], str]) -> None:
-        """`source_of(digest, offset)` names the peer that sent the bytes before `offset`, or `REGISTRY`."""
+        """Track the pulls into `store`.
+
+        `source_of(digest, offset)` returns the peer that sent the blob's bytes up to `offset`, or `REGISTRY`.
+        """
         self._store = store
         self._source_of = source_of
         self._latest: BoundedTable[str, _Pull] = BoundedTable(MAX_PULLS)
@@ -135,7 +138,7 @@ class PullTracker:
                 pass
 
     async def pulls(self) -> tuple[PullProgress, ...]:
-        """Return the current and recent pulls, the latest one of each image."""
+        """Return the progress of each image's latest pull, if active in the last `RETENTION` seconds."""
         now = trio.current_time()
         self._reported = [pull for pull in self._reported if now - pull.updated_at < RETENTION]
         latest = {pull.image: pull for pull in self._reported if pull.meters or self._unfinished(pull)}

@@ -13,13 +13,13 @@ import msgpack
 from spegel_gossip.errors import DecodeError
 
 REGISTRY: Final = ""
-"""The `Link.source` that stands for the registry. No member has an empty name."""
+"""The value of `Link.source` for the upstream registry. It cannot clash with a node name."""
 
 
 class ReportedFinding(NamedTuple):
-    """A health check result from a member, which may run a newer release with additional checks.
+    """A health check result received from another member. The three text fields are empty if it passed.
 
-    The text fields are empty if the check passed.
+    `check` is a plain string because a newer release may report checks that this one does not know.
     """
 
     check: str
@@ -142,5 +142,5 @@ def _image(value: object) -> HeldImage:
 def _strings(values: Sequence[object]) -> tuple[str, ...]:
     strings = tuple(value for value in values if isinstance(value, str))
     if len(strings) != len(values):
-        raise DecodeError("expected a list of strings")
+        raise DecodeError("malformed list of strings in a member's report")
     return strings

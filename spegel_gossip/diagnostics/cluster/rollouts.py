@@ -1,7 +1,7 @@
-"""Merges the members' pulls of one image into a tree from the registry to the nodes.
+"""Builds the status page's tree of how an image spreads from the registry through the nodes.
 
-Each layer takes its own route, so the links of a whole image form a graph with cycles. The tree spans that
-graph, preferring active links and then those with the most bytes. A node's other links are listed with it.
+Each layer can take a different route, so an image's transfers form a graph that may have cycles. The page
+shows a spanning tree of that graph, which prefers active transfers and then the largest ones.
 """
 
 from __future__ import annotations
@@ -19,10 +19,13 @@ MAX_ROWS: Final = 40
 """Maximum number of nodes shown per roll-out tree. The path to the slowest transfer is always added."""
 
 MIN_SHARE: Final = 0.02
-"""Finished transfers below this fraction of a pull are omitted, because their rate is not meaningful."""
+"""A finished transfer is hidden if it carried less than this fraction of the pull's bytes.
+
+Such a transfer is too short for a meaningful rate.
+"""
 
 RATE_TOLERANCE: Final = 1.25
-"""Rates within this factor of each other count as equal."""
+"""Transfers whose rate is within this factor of the lowest rate are tied for slowest."""
 
 _Links = Mapping[str, list[Link]]
 """Maps each node's name to its incoming transfers."""
@@ -77,7 +80,10 @@ def rollout(image: str, pulls: Mapping[str, PullProgress]) -> RolloutShape:
 
 
 def _spanning_tree(links: _Links) -> dict[str, str | None]:
-    """Return each node's parent (Prim's algorithm). The registry and members that only send are roots."""
+    """Return each node's parent in a spanning tree of the transfers (Prim's algorithm).
+
+    Roots have the parent None. They include the registry and the nodes that only upload.
+    """
     outbound = defaultdict(list)
     for node, inbound in links.items():
         for link in inbound:

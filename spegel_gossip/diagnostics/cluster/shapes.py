@@ -6,7 +6,7 @@ from typing import TypedDict
 
 
 class ProblemShape(TypedDict):
-    """A problem reported by one or more nodes. `summary` and `remedy` come from the first of them."""
+    """A failed health check and the nodes that report it. `summary` and `remedy` are those of `nodes[0]`."""
 
     check: str
     level: str
@@ -71,7 +71,7 @@ class LinkShape(TypedDict):
 
 
 class TreeNodeShape(TypedDict):
-    """One node in an image's distribution tree. The first of its `links`, if any, comes from its parent."""
+    """One node in an image's distribution tree. `links` lists its download sources, its tree parent first."""
 
     name: str
     depth: int

@@ -41,12 +41,12 @@ POLL_RATE: Final = 200
 """Maximum requests per second to members on behalf of the status page. Large clusters refresh less often."""
 
 SLOW_POLL_FACTOR: Final = 10
-"""Images and seeds are polled this many times less often than the status."""
+"""The status page refreshes the image list and the seed check at this multiple of its normal interval."""
 
 DISCOVERY_TIMEOUT: Final = 1.5
 
 DEPARTURE_GRACE: Final = 60.0
-"""Seconds for which DNS may still list a member that has left."""
+"""Seconds before a member that left the cluster is reported as missing. DNS may list it until then."""
 
 MAX_ROLLOUTS: Final = 6
 MAX_PAGE_IMAGES: Final = 25
@@ -57,9 +57,9 @@ _Value = TypeVar("_Value")
 
 
 class SharedPoll(Generic[_Value]):
-    """A value that is refreshed on demand, at most once per interval.
+    """Caches the result of polling the cluster, and refreshes it on demand at most once per interval.
 
-    The poll runs in its own task, so a viewer that disconnects neither aborts nor repeats it.
+    The poll runs in its own task, so it completes even if the browser that triggered it disconnects.
     """
 
     def __init__(self, poll: Callable[[], Awaitable[_Value]], interval: Callable[[], float]) -> None:
@@ -119,7 +119,7 @@ class ClusterView:
         return health
 
     async def images(self, query: Mapping[str, str]) -> CatalogShape:
-        """List the images that the members hold now, or only those of the member `node`."""
+        """List the cluster's images, filtered by the query parameters `node`, `pattern` and `at_risk`."""
         catalog = await self._poll_images(query.get("node"))
         return select(catalog, query.get("pattern", ""), only_at_risk="at_risk" in query)
 
@@ -127,7 +127,7 @@ class ClusterView:
         return await self._overview.get()
 
     async def page_images(self, query: Mapping[str, str]) -> CatalogShape:
-        """Return one screen of images, those with too few copies first."""
+        """Return up to `MAX_PAGE_IMAGES` images for the status page, those with too few copies first."""
         catalog = select(await self._catalog.get(), query.get("pattern", "")[:MAX_PATTERN_LENGTH])
         catalog["images"] = heapq.nsmallest(
             MAX_PAGE_IMAGES,

@@ -1,1 +1,1 @@
-"""Checks that the `doctor` command runs in its own process. The node also runs some from `machine.py`."""
+"""The `doctor` command's checks of the host, an image and its registry, and the support bundle."""

@@ -40,7 +40,7 @@ class BundleError(SpegelGossipError):
 
 
 def write_bundle(path: Path, files: Mapping[str, str]) -> None:
-    """Redact the texts and write them to a new archive that only its owner can read.
+    """Write `files` (name to text) to a new tar.gz archive with mode 0600, redacting any secrets.
 
     Raises:
         BundleError: the file exists or cannot be created.

@@ -23,7 +23,7 @@ MB: Final = 1_000_000
 
 SLOW_SECONDS: Final = 10.0
 SLOW_RATE: Final = 2 * MB
-"""A pull is slow if it takes `SLOW_SECONDS` or more, at fewer bytes per second than this."""
+"""Bytes per second below which a pull is reported as slow, if it also took at least `SLOW_SECONDS`."""
 
 
 class RegistryStatus(Enum):
@@ -90,9 +90,10 @@ def summarize(explained: ExplainShape) -> str:
 
 
 def _source(part: ExplainedPartShape) -> str:
-    """Return the blob's source, or `relayed` if the source is a peer but no node has a complete copy.
+    """Classify where a pull would get a blob: `local`, `peer`, `wait`, `upstream` or `relayed`.
 
-    That peer depends on the registry. Its pull may even have failed: a fetch lease takes seconds to expire.
+    `relayed` means that no node has a complete copy, so the sending peer itself depends on the registry. That
+    peer's pull may even have failed already, because its fetch lease takes seconds to expire.
     """
     source = part["decision"]["source"]
     has_complete_copy = any(holder["kind"] == "complete" for holder in part["holders"])
@@ -171,7 +172,9 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
     age = pull["age"] if state == "whole" else None
     is_slow = seconds >= SLOW_SECONDS and pull["upstream"] + pull["peers"] < SLOW_RATE * seconds
     if pull["unpacking"] >= (seconds if is_slow else SLOW_SECONDS):
-        return Check.IMAGE.warn(f"unpacking is slow: {summary}", "check this node's disk and CPU", age=age)
+        return Check.IMAGE.warn(
+            f"unpacking is slow: {summary}", "check the load on this node's disk and CPU", age=age
+        )
     if any("trouble" in holder for holder in _complete_holders(explained)):
         is_slow = False  # the unreachable holder is the cause, and has its own finding
     is_incomplete = state in {"arriving", "stopped"}

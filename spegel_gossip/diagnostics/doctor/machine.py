@@ -69,7 +69,10 @@ def full_disk(root: Path, needed: int = MIN_FREE_FOR_IMAGES) -> Finding | None:
 
 
 def ports(listeners: Sequence[tuple[str, Address]]) -> Finding:
-    """Check that each `(flag, address)` can be bound."""
+    """Check that each listen address can be bound.
+
+    `listeners` pairs each command-line flag with its address.
+    """
     for flag, address in listeners:
         error = bind_error(address)
         if error is None:
@@ -103,7 +106,7 @@ def bind_error(address: Address) -> int | None:
 
 
 def _listening_at(port: int) -> str:
-    """Return the program that listens on a TCP port; empty if it is not visible."""
+    """Return the name and PID of the process that listens on a TCP port, or "" if none is found."""
     sockets = set()
     for table in (Path("/proc/net/tcp"), Path("/proc/net/tcp6")):
         with suppress(OSError):

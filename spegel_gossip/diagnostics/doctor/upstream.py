@@ -1,7 +1,7 @@
-"""Requests an image from its registry anonymously, along the route that containerd takes.
+"""Tests an anonymous pull from the upstream registry, using containerd's hosts.toml and proxy settings.
 
-containerd 2.x reports the mirror's `not found` whatever the registry responded, so the pod's event does not
-show the cause. This module changes the process's environment, so only the `doctor` command may use it.
+When a pull fails, containerd 2.x reports the mirror's `not found` and hides the registry's error. This module
+recovers that error. It changes the process's environment, so only the `doctor` command may use it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ CONNECT_TIMEOUT: Final = 5.0
 ENDPOINT_TIMEOUT: Final = 10.0
 
 SLOW_RESPONSE: Final = 2.0
-"""A registry is reported as slow if one response takes this many seconds. A pull needs five in sequence."""
+"""Response time in seconds at which a registry is reported as slow. A pull makes five requests in a row."""
 
 _PROXY_VARIABLES: Final = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")
 
@@ -80,7 +80,11 @@ async def _try_in_order(
                 return await _start_pull(endpoint, name, method)
         except trio.TooSlowError:
             summary = f"{urlsplit(endpoint.url).netloc} does not respond"
-            failures.append(RegistryReport(RegistryStatus.FAILING, summary, f"check the network{caveat}"))
+            failures.append(
+                RegistryReport(
+                    RegistryStatus.FAILING, summary, f"check the network path to the registry{caveat}"
+                )
+            )
         except SpegelGossipError as exc:
             failures.append(_report(exc, caveat))
     if not failures:
@@ -97,7 +101,7 @@ async def _try_in_order(
 def _report(error: SpegelGossipError, caveat: str) -> RegistryReport:
     summary, _, remedy = str(error).rpartition(": ")
     if not summary:
-        summary, remedy = remedy, "check the registry"
+        summary, remedy = remedy, "check that the registry is running and reachable"
     if isinstance(error, DeniedError):
         return RegistryReport(
             RegistryStatus.DENIED, summary, "check the image name and the pod's imagePullSecrets"
@@ -108,7 +112,11 @@ def _report(error: SpegelGossipError, caveat: str) -> RegistryReport:
 
 
 async def _start_pull(server: RegistryEndpoint, name: Reference, method: str) -> RegistryReport:
-    """Request the manifest. `GET` also fetches the config, because blobs may be on another server."""
+    """Send the first requests of a pull to one registry endpoint, and report if they are slow.
+
+    `HEAD` only checks the manifest. `GET` also downloads the config blob, because a different server may
+    serve blobs.
+    """
     endpoint = Endpoint(server.url, name.registry, is_mirror=True)
     if (seconds := await _dns_seconds(server.url)) >= SLOW_RESPONSE:
         summary = f"the DNS lookup of {endpoint.host} takes {seconds:.0f} s"

@@ -35,7 +35,10 @@ BUILD_INFO.labels(__version__).set(1)
 _VALUES = {Level.OK: 0, Level.WARN: 1, Level.FAIL: 2}
 
 INTERVALS: Final = {"status": 1.0, "activity": 1.0, "members": 3.0, "images": 10.0}
-"""Seconds between updates of each server-sent event. `status` always changes, so it is the heartbeat."""
+"""Seconds between updates of each type of server-sent event.
+
+Unchanged data is not resent. `status` includes the uptime, so it also serves as a heartbeat.
+"""
 
 MAX_VIEWERS: Final = 16
 """Maximum number of concurrent event streams. Further browsers get an empty stream and retry."""
@@ -47,13 +50,19 @@ class EventStreams:
     """Streams changes in the node's state to open status pages as server-sent events."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], stopping: trio.Event) -> None:
-        """`stopping` ends all streams, so that an open page does not delay shutdown."""
+        """Create an event source for `snapshots`.
+
+        Setting `stopping` ends all streams, so that shutdown can proceed.
+        """
         self._snapshots = {name: snapshots[name] for name in INTERVALS if name in snapshots}
         self._stopping = stopping
         self._viewers = 0
 
     async def events(self, names: Container[str] = INTERVALS) -> AsyncGenerator[bytes]:
-        """Yield the named events for one viewer, or nothing if the viewer limit is reached."""
+        """Yield the server-sent events of the types in `names` for one browser.
+
+        The stream ends immediately if `MAX_VIEWERS` streams are already open.
+        """
         if self._viewers >= MAX_VIEWERS:
             return
         self._viewers += 1
@@ -89,10 +98,10 @@ def page() -> str:
 
 @cache
 def content_security_policy() -> str:
-    """Return a policy that allows only the page's own script and style.
+    """Return a Content-Security-Policy that allows only the status page's inline script and stylesheet.
 
-    The page inserts names from other nodes as text; this is a second line of defence. Styles that the script
-    sets need no permission.
+    This is a second defence against script injection: the page already inserts data from other nodes as plain
+    text. The policy does not restrict styles that the script sets through the DOM.
     """
     sources: dict[str, list[str]] = {"script": [], "style": []}
     for kind, text in _INLINE.findall(page()):
@@ -118,9 +127,9 @@ def create_status_app(
     registry: CollectorRegistry = REGISTRY,
     stopping: trio.Event | None = None,
 ) -> QuartTrio:
-    """Create the application, which serves each snapshot at `/api/<name>.json`.
+    """Create the status port's web application.
 
-    Setting `stopping` ends the event streams.
+    Each handler in `snapshots` is served at `/api/<name>.json`. Setting `stopping` ends the event streams.
     """
     streams = EventStreams(snapshots, trio.Event() if stopping is None else stopping)
     app = QuartTrio(__name__, static_folder=None)
