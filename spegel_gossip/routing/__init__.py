@@ -1,7 +1,7 @@
 """Decides which node to fetch content from.
 
-interface  what other packages may ask of routing
-directory  pure engine: which nodes hold a blob or tag
-swarm      pure engine: which node fetches a new blob from upstream, and where the others read it
-lookup     runs both engines over the network and implements the interface
+interface  the types and protocols that other packages use
+directory  tracks which nodes have each blob or tag, without I/O
+swarm      picks one node to fetch a new blob from upstream and a peer for every other node, without I/O
+lookup     connects `directory` and `swarm` to the network, and implements `interface`
 """

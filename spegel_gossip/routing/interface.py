@@ -15,18 +15,18 @@ from spegel_gossip.routing.directory.facts import Fact, FactKey
 from spegel_gossip.routing.directory.keys import Key
 from spegel_gossip.swim.address import Address
 
-if TYPE_CHECKING:  # commands parse keys here, and need no engine
+if TYPE_CHECKING:  # the CLI imports this module for `parse_key`, and should not load the swarm
     from spegel_gossip.routing.swarm.node import SwarmNode
     from spegel_gossip.routing.swarm.request import Fault, Source, SwarmRequest, TrickleDetector
     from spegel_gossip.routing.swarm.speed_tests import SpeedTest
 
-OPEN_PORTS = "see `spegel-gossip members`, and open the peer port for UDP and TCP to those that do not answer"
+OPEN_PORTS = "run `spegel-gossip members`, and open the peer port (UDP and TCP) on the unreachable nodes"
 
 _DIGEST_PREFIXES = ("sha256:", "sha512:")
 
 
 def parse_key(text: str) -> Key:
-    """Parse a digest or an image reference into a directory key.
+    """Parse a digest or an image reference into the digest or tag to look up.
 
     Docker's short names are accepted, and a digest takes precedence over a tag.
 
@@ -41,7 +41,7 @@ def parse_key(text: str) -> Key:
     # Prefer the digest, because the tag may have moved.
     key = reference.digest or reference.tag_name
     if key is None:
-        raise InvalidReferenceError(text, "it names neither a tag nor a digest")
+        raise InvalidReferenceError(text, "the reference has neither a tag nor a digest")
     return key
 
 
@@ -49,7 +49,7 @@ class RoutingError(SpegelGossipError):
     """No peer is available to serve the requested blob or tag."""
 
     remedy = ""
-    """Advice for the operator."""
+    """The next step that `explain` and `doctor` suggest to the operator, or an empty string."""
 
 
 class NoHolderError(RoutingError):
@@ -57,7 +57,7 @@ class NoHolderError(RoutingError):
 
     def __init__(self, key: Key) -> None:
         self.key = key
-        super().__init__(f"no node of the cluster has {key}")
+        super().__init__(f"no node in the cluster has {key}")
 
 
 class HoldersSkippedError(NoHolderError):
@@ -66,7 +66,7 @@ class HoldersSkippedError(NoHolderError):
     remedy = OPEN_PORTS
 
     def __str__(self) -> str:
-        return f"recent connections to all holders of {self.key} failed"
+        return f"recent connections to all nodes that have {self.key} failed"
 
 
 class FetchLeasedError(NoHolderError):
@@ -80,41 +80,44 @@ class OwnersUnreachableError(RoutingError):
 
     def __init__(self, key: Key) -> None:
         self.key = key
-        super().__init__(f"no owner of {key} answered")
+        super().__init__(f"cannot look up {key}: its directory nodes (ring owners) did not respond")
 
 
 class AllHoldersFailedError(RoutingError):
     """The transfer failed from every peer that was tried for a blob or tag."""
 
     def __init__(self, key: Key, attempts: Sequence[str]) -> None:
-        """Each attempt has the form `name: reason`."""
+        """`attempts` describes each failed transfer, in the form `peer name: reason`."""
         self.key = key
         self.attempts = tuple(attempts)
-        count = "1 holder" if len(self.attempts) == 1 else f"{len(self.attempts)} holders"
-        super().__init__(f"{key}: {count} failed: {'; '.join(self.attempts) or 'none tried'}")
+        count = "1 peer" if len(self.attempts) == 1 else f"{len(self.attempts)} peers"
+        super().__init__(f"cannot fetch {key}: {count} failed: {'; '.join(self.attempts) or 'none tried'}")
 
 
 class Purpose(Enum):
-    """The reason for a lookup, which determines how it is cached."""
+    """The kind of request that a lookup serves, which determines how the lookup uses the cache."""
 
     READ = "read"
-    """For HEAD requests and tags: the result is cached for a second."""
+    """A lookup for a HEAD request or a tag. A successful result is cached for one second."""
 
     FETCH = "fetch"
-    """For a GET: a cached result is used once, since a repeated GET means that its holders failed."""
+    """A lookup for a GET request.
+
+    A cached result is used only once, because a repeated GET suggests that the listed peers failed.
+    """
 
     SEARCH = "search"
-    """For a GET after the nodes listed by one ring owner were unusable: all of the key's owners are asked."""
+    """An uncached lookup that queries all of the blob's ring owners, to find as many peers as possible."""
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A live member and its addresses."""
+    """Another live node in the cluster, with its zone and addresses."""
 
     name: str
     zone: str
     addresses: tuple[Address, ...]
-    """The member's peer addresses, in order of preference."""
+    """The addresses on which the node accepts peer traffic, in order of preference."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +126,7 @@ class Holders:
 
     key: Key
     holders: tuple[Peer, ...]
-    """The peers that have the whole blob. The tuple is never empty and never includes this node."""
+    """The peers to download the blob from, best first. The local node is never included."""
 
     size: int
     """The blob's size in bytes, or 0 if no holder reported it."""
@@ -136,7 +139,7 @@ class TagHolders:
     name: TagName
     digest: Digest
     observed_at: float
-    """When the registry last confirmed the digest, in Unix seconds, or 0 if unknown."""
+    """The Unix time at which the upstream registry last resolved the tag to `digest`, or 0 if unknown."""
 
     holders: tuple[Peer, ...]
 
@@ -148,40 +151,42 @@ class Router(Protocol):
     """
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
-        """Return the live holders of a blob, best first.
+        """Return the live peers that have a blob, best first.
 
         Raises:
-            NoHolderError: the owners know of no holder.
-            OwnersUnreachableError: no owner could be reached.
+            NoHolderError: no peer has the blob, or all that do are being skipped as unreachable.
+            OwnersUnreachableError: the blob's ring owners did not respond.
         """
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        """Resolve a tag from the cluster's records.
+        """Return the newest digest that the cluster knows for a tag, and the peers that have the image.
+
+        The list of peers is empty if only the local node can serve the manifest.
 
         Raises:
-            NoHolderError: no node has a complete image with that tag.
-            OwnersUnreachableError: no owner could be reached.
+            NoHolderError: no reachable node has a complete image with the tag.
+            OwnersUnreachableError: the tag's ring owners did not respond.
         """
 
     def pull_started(self, parts: Mapping[Digest, int]) -> None:
-        """Record the sizes of the blobs that a starting pull needs."""
+        """Record which blobs a new image pull will download. `parts` maps digests to sizes in bytes."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record the mirror's response to containerd's request for a tag.
+        """Record how the mirror responded to a tag request, so that the pulled image can be timestamped.
 
-        `observed_at` is when the registry confirmed the digest that was served. It is None for a 404, in
-        which case the next image event reflects the registry's own response.
+        If the mirror served a digest, `observed_at` is the Unix time at which the upstream registry last
+        returned that digest. Pass None if the mirror left the request to the registry.
         """
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
-        """Return when the registry confirmed this digest for the tag, in Unix seconds.
+        """Return the Unix time at which the upstream registry last resolved the tag to `digest`.
 
-        Return 0 if the time is unknown. Return None if the observation was purged, in which case the local
-        image must not be used to resolve the tag.
+        Return 0 if the time is unknown. Return None if an operator has purged the tag since then, in which
+        case the local image must not be used to resolve the tag.
         """
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Notify a blob's ring owners that a node which advertises the blob responded with 404."""
+        """Report to the directory that the peer `holder` returned 404 for a blob that it advertises."""
 
     def report_unreachable(self, holder: str) -> None:
         """Record a failed connection to the peer `holder`, so that this node skips the peer temporarily."""
@@ -191,15 +196,15 @@ class Router(Protocol):
 
 
 class Facts(Protocol):
-    """Versioned values shared through the directory. Implemented by `FactTable`."""
+    """A cluster-wide key-value store for image and registry metadata. Implemented by `FactTable`."""
 
     def own(self, key: FactKey) -> Fact | None:
         """Return the value that this node publishes under `key`, if any."""
 
     def publish(self, key: FactKey, fact: Fact) -> None:
-        """Publish this node's value for `key`.
+        """Publish this node's value for `key` to the cluster.
 
-        A value about a tag is dropped if it predates the tag's purge.
+        If the key refers to a tag that an operator has purged, a value older than the purge is discarded.
         """
 
     def withdraw(self, key: FactKey) -> None:
@@ -213,30 +218,33 @@ class Facts(Protocol):
 
 
 class SpeedTester(Protocol):
-    """Performs the transfers of speed tests. Implemented by `PeerSpeedTester`."""
+    """Tests whether the link to a peer reaches a given bandwidth. Implemented by `PeerSpeedTester`."""
 
     def can_test_with(self, name: str) -> bool:
         """Return whether a member runs a release that supports speed tests."""
 
     async def passes(self, test: SpeedTest) -> bool:
-        """Run a test, and return whether both of its transfers completed in time."""
+        """Run a bandwidth test with a peer, and return whether the link reached the required rate."""
 
 
 class FetchRouter(Protocol):
-    """Finds sources for downloads through the swarm engine. Implemented by `FetchDriver`."""
+    """Chooses where containerd downloads each blob from: a peer or the upstream registry.
+
+    Implemented by `FetchDriver`.
+    """
 
     @property
     def node(self) -> SwarmNode:
-        """This node's swarm engine."""
+        """The state machine that coordinates the local node's blob downloads with other nodes."""
 
     async def find(self, request: SwarmRequest) -> Holders:
-        """Wait until the blob's ring owner assigns a source to the request, and return that peer.
+        """Ask the blob's ring owner which peer to download from, and wait for the decision.
 
         Raises:
-            FetchLeasedError: this node must fetch the blob from the registry.
-            SlotYieldedError: the download slot is needed; containerd will retry.
-            NoHolderError: there is neither a source nor a lease.
-            OwnersUnreachableError: no owner responded; `Router.lookup` may still succeed.
+            FetchLeasedError: this node was chosen to fetch the blob from the upstream registry.
+            SlotYieldedError: the request must end, so that containerd can start a more urgent download.
+            NoHolderError: no peer can serve the blob.
+            OwnersUnreachableError: no ring owner responded. `Router.lookup` may still succeed.
         """
 
     def left(self, digest: Digest) -> None:
@@ -245,7 +253,7 @@ class FetchRouter(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlobQuery:
-    """The blob that a `SourceSession` finds sources for, and the limits on those sources."""
+    """The parameters of a search for peers from which to download one blob."""
 
     digest: Digest
     purpose: Purpose
@@ -260,27 +268,27 @@ class Assignment:
 
     peer: Peer
     partial: Source | None = None
-    """The details of the assignment, such as its stall timeout, if the peer is still downloading the blob."""
+    """The stall timeout and other download parameters, or None if the peer has the whole blob."""
     drip: TrickleDetector | None = None
     """Detects that the peer's own download has almost stopped. None if the peer has the whole blob."""
 
 
 class SourceSession(Protocol):
-    """Yields the sources of one blob for one request, and records the result of each attempt."""
+    """Selects the peers to try for one blob download, and records the result of each attempt."""
 
     size: int
-    """The blob's size according to the directory; 0 if unknown."""
+    """The blob's size in bytes as reported by the lookup, or 0 if unknown."""
 
     async def next(self, offset: int) -> Assignment | None:
-        """Return a source for the bytes from `offset` on, or None if all have been tried.
+        """Return the next peer to download from, starting at byte `offset`, or None if none is left.
 
         Raises:
-            RoutingError: there is no first source.
-            SlotYieldedError: the download slot is needed; containerd will retry.
+            RoutingError: the lookup failed before any peer was tried.
+            SlotYieldedError: the request must end, so that containerd can start a more urgent download.
         """
 
     def failed(self, source: Assignment, fault: Fault) -> None:
-        """Record why a source was abandoned."""
+        """Record that the download from `source` failed, with `fault` as the reason."""
 
     def clear_failure(self, peer: Peer) -> None:
         """Clear a peer's recorded failure, so that it stays usable when there is no better source."""
@@ -292,30 +300,31 @@ class SourceSession(Protocol):
         """Put a peer that was already tried at the front of the queue, so that it is retried next."""
 
     def on_interrupt(self, interrupt: Callable[[], None]) -> None:
-        """Set the callback that stops the current transfer when the swarm engine wants a faster source."""
+        """Register the callback that aborts the current transfer in order to switch to a faster source."""
 
     def report_waiting(self, *, for_client: bool) -> None:
-        """Record whether the transfer has recently waited mostly for the client, or mostly for the source."""
+        """Report whether the transfer's bottleneck is the receiving client (True) or the peer (False)."""
 
     async def begin(self, fetch_first_byte: Callable[[], Awaitable[None]]) -> None:
-        """Run `fetch_first_byte`, unless the request must first make room for another download.
+        """Start the download by awaiting `fetch_first_byte`.
 
         Raises:
-            SlotYieldedError: containerd's download slot is needed to fetch a blob from the registry.
+            SlotYieldedError: the wait was cancelled, because containerd limits its concurrent downloads and
+                has a more urgent blob to fetch from the upstream registry.
         """
 
     def must_end_midway(self) -> bool:
-        """Return whether the response must end early to free a download slot for a registry fetch."""
+        """Return whether to cut the response short, so that containerd can start a more urgent download."""
 
     def timed_out(self) -> None:
-        """Handle a timeout of the search for a source.
+        """Report that no peer was found in time, and make the client retry if it has retries left.
 
         Raises:
-            SlotYieldedError: the client will retry after another empty response, so one should be sent.
+            SlotYieldedError: the caller should send an empty response, which makes containerd retry.
         """
 
     def close(self, *, is_abandoned: bool) -> None:
-        """End the search for sources of this session's blob.
+        """Close the session when the blob download ends.
 
         Pass `is_abandoned=True` if the client's request ended before the last byte, so that other nodes stop
         relying on this download.
@@ -323,7 +332,7 @@ class SourceSession(Protocol):
 
 
 class SourceRouter(Protocol):
-    """Finds blob sources for `transfer`. Implemented by `HolderSessions` and `SwarmSessions`."""
+    """Opens a `SourceSession` per blob download. Implemented by `HolderSessions` and `SwarmSessions`."""
 
     async def open(self, query: BlobQuery) -> SourceSession:
         """Return a session that finds peers from which to download the queried blob. The caller closes it."""

@@ -1,15 +1,15 @@
-"""Runs the directory and swarm engines over the peer sockets.
+"""Connects the `directory` and `swarm` state machines to the network, the clock and the local store.
 
-router        implements `Router`; feeds membership and content events to the engines
-sessions      yields the sources of one blob to `transfer`
-queries       looks up the holders of a key
-choice        orders holders
-pending       the requests that wait for an owner
-fetch_driver  the timer loop and message dispatch of both engines
+router        the entry point: implements `Router`, and applies membership and content events
+sessions      selects the peers to try for one blob download
+queries       looks up which nodes have a blob or tag
+choice        ranks peers by zone and load
+pending       tracks the requests that are waiting for a response
+fetch_driver  runs the timers and dispatches incoming messages
 transport     sends messages over UDP or HTTP
-facts         versioned values shared through the directory
-tags          tag observations and purges
-reaching      which blobs the local images reference, for filters and scopes
-views         diagnostic views of the ring and the directory
+facts         a cluster-wide key-value store for image and registry metadata
+tags          advertises, timestamps and purges tags
+indexer       records which digests each repository references
+views         collects data for diagnostic commands
 metrics       Prometheus metrics
 """

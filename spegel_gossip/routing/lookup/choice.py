@@ -1,7 +1,7 @@
-"""Orders the nodes that have a blob: same zone first, then by load. Unreachable nodes are skipped.
+"""Ranks the peers that have a blob: same zone first, then by load. Unreachable peers are skipped.
 
-Each position goes to the less loaded of two random candidates. This spreads load almost as well as global
-knowledge would, and keeps all nodes from choosing a holder that was fast once.
+The ranking repeatedly picks the less loaded of two random peers ("power of two choices"). This spreads load
+almost as well as global knowledge would, and keeps all nodes from choosing the same fast peer.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
 MIN_SKIP: Final = 10.0
-"""Seconds for which a holder is skipped after a failed connection; it doubles with each failure."""
+"""Seconds for which a peer is skipped after a failed connection. Doubles per failure, up to `MAX_SKIP`."""
 
 MAX_SKIP: Final = 30.0
 
 BUSY_AFTER: Final = 1.0
-"""Seconds after a completed transfer during which a holder that times out is considered merely busy."""
+"""Seconds after a successful transfer during which a peer's timeouts are ignored, as it is only busy."""
 
 ASSUMED_TRANSFER: Final = 10.0
 """Seconds after which a transfer without a reported end is assumed to be over."""
 
 MAX_REMEMBERED: Final = 4_096
-"""Maximum number of holders with statistics. The least recently used holder is evicted."""
+"""Maximum number of peers whose transfer statistics are kept. The least recently used is evicted."""
 
 _RATE_WEIGHT = 0.3
-"""Weight of the latest transfer in a holder's rate."""
+"""Weight of the latest transfer in the moving average of a peer's throughput."""
 
 _MAX_IN_FLIGHT = 256
 
@@ -61,7 +61,7 @@ class HolderChoice:
         self._seen: BoundedTable[str, _HolderStats] = BoundedTable(MAX_REMEMBERED)
 
     def order(self, peers: Sequence[Peer], now: float) -> list[Peer]:
-        """Return the holders that are not being skipped, best first."""
+        """Return `peers` ranked best first, omitting the peers that were recently unreachable."""
         usable = [
             peer
             for peer in peers
@@ -72,11 +72,11 @@ class HolderChoice:
         return self._better_of_two(near, now) + self._better_of_two(far, now)
 
     def started(self, name: str, now: float) -> None:
-        """Record the start of a transfer from a holder."""
+        """Record the start of a download from the peer `name`."""
         self._experience(name).started_at.append(now)
 
     def transferred(self, name: str, now: float, *, moved_bytes: int, seconds: float) -> None:
-        """Record the end of a transfer, and its throughput."""
+        """Record a finished download from the peer `name`, and update the peer's average throughput."""
         seen = self._ended(name)
         seen.failures, seen.skipped_until, seen.transferred_at = 0, 0.0, now
         if seconds > 0 and moved_bytes > 0:
@@ -84,11 +84,11 @@ class HolderChoice:
             seen.rate = rate if seen.rate is None else seen.rate + _RATE_WEIGHT * (rate - seen.rate)
 
     def missed(self, name: str) -> None:
-        """Record that a holder responded 404."""
+        """Record that a download from the peer `name` ended with a 404."""
         self._ended(name)
 
     def failed(self, name: str, now: float) -> None:
-        """Skip a holder after a failed connection, unless it has just completed a transfer."""
+        """Skip a peer for a while after a failed connection, unless the peer just completed a transfer."""
         seen = self._ended(name)
         if now < max(seen.skipped_until, seen.transferred_at + BUSY_AFTER):
             return
@@ -96,7 +96,7 @@ class HolderChoice:
         seen.failures += 1
 
     def forget(self, name: str) -> None:
-        """Forget a holder that restarted, possibly at another address."""
+        """Discard the statistics of a peer that has restarted, possibly at another address."""
         self._seen.pop(name, None)
 
     def _better_of_two(self, peers: list[Peer], now: float) -> list[Peer]:
@@ -111,7 +111,10 @@ class HolderChoice:
         return ordered
 
     def _load(self, peer: Peer, now: float) -> tuple[int, float]:
-        """Return a sort key: active transfers, then slowness. An untried holder counts as fast."""
+        """Return a sort key that prefers peers with fewer active transfers, then higher throughput.
+
+        A peer whose throughput has not been measured counts as the fastest.
+        """
         seen = self._of(peer.name)
         while seen.started_at and seen.started_at[0] + ASSUMED_TRANSFER <= now:
             seen.started_at.popleft()

@@ -23,14 +23,11 @@ from spegel_gossip.util.durable import StateFile
 FILE_NAME: Final = "facts.json"
 
 MAX_DURABLE_FACTS: Final = 4_096
-"""Limit on the published values (facts) of each `FactKind` that is saved to disk.
-
-The least recently updated value is evicted.
-"""
+"""Maximum number of entries of each kind in `facts.json`. The least recently updated is evicted."""
 
 
 class FactTable:
-    """Shares small versioned values (facts) with other nodes through the directory. Implements `Facts`."""
+    """A cluster-wide key-value store for image and registry metadata. Implements `Facts`."""
 
     def __init__(
         self,
@@ -50,7 +47,7 @@ class FactTable:
             self._file = StateFile(
                 state_dir / FILE_NAME,
                 max_bytes=MAX_FILE_BYTES,
-                loss="after a restart this node relies on its peers to know which tags were confirmed",
+                loss="after a restart, this node must ask its peers which digest each tag last resolved to",
             )
             for key, fact in self._file.read(_parse_untrusted) or ():
                 self.publish(key, fact)
@@ -90,7 +87,7 @@ class FactTable:
         return max(known, key=lambda fact: fact.version, default=None)
 
     async def advertisers(self, key: PackedKey) -> frozenset[str]:
-        """Return the names of the live nodes that advertise `key` in the directory. This node counts too."""
+        """Return the names of all live nodes that advertise `key`, including the local node."""
         names = [self._directory.name_of(hashed) for hashed in (await self._query(key)).holders]
         if self._directory.has_advertised(key):
             names.append(self._directory.name)
@@ -103,7 +100,7 @@ class FactTable:
                 self.withdraw(key)
 
     async def run(self) -> None:
-        """Save the published values that must survive a restart, after changes and on shutdown."""
+        """Write the persistent entries to `facts.json` after each batch of changes, and on shutdown."""
         if self._file is None:
             return
         try:
@@ -139,7 +136,7 @@ def _write(file: StateFile, facts: Sequence[tuple[FactKey, Fact]]) -> None:
 
 
 def _parse_untrusted(data: bytes) -> list[tuple[FactKey, Fact]]:
-    """Parse `facts.json`, skipping the kinds and fields of later releases.
+    """Parse `facts.json`, ignoring entry kinds and fields that newer releases have added.
 
     Raises:
         ValueError: the file is damaged.

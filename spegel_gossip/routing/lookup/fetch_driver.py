@@ -1,7 +1,7 @@
-"""Drives the directory and swarm engines.
+"""Runs the timers and network I/O of the two routing state machines, `Directory` and `SwarmNode`.
 
-One task (`run`) owns all timers. Handlers and requests call the engines synchronously, never across an
-await, and wake that task when a deadline may have moved.
+One task, `FetchDriver.run`, owns all timers. Other tasks call the state machines synchronously, and wake the
+timer task when a deadline may have changed.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from spegel_gossip.transfer.interface import SlotYieldedError
 log = structlog.get_logger(__name__)
 
 COUNT_INTERVAL: Final = 1.0
-"""Seconds between metric updates. Updating them after each lookup would add a third to its cost."""
+"""Seconds between metric updates. An update after every lookup would make lookups a third slower."""
 
 
 class FetchDriver:
-    """Runs the timers and network I/O of the directory and swarm engines. Implements `FetchRouter`."""
+    """Runs the timers and network I/O of `Directory` and `SwarmNode`. Implements `FetchRouter`."""
 
     def __init__(
         self,
@@ -67,14 +67,14 @@ class FetchDriver:
         """Create the driver. Nothing is sent before `run` or the first request.
 
         Args:
-            directory: this node's directory engine
-            transport: sends messages to members
-            choice: tracks unreachable holders
-            has: checks the content store directly
-            set_note: sets the note that gossip's pings to a member carry
-            on_purged: called for each purge
-            first_id: passed to `SwarmNode`
-            can_yield: passed to `SwarmNode`
+            directory: the state machine that tracks which nodes have which content
+            transport: sends messages to peers
+            choice: tracks which peers are unreachable
+            has: returns whether the local content store has a blob
+            set_note: sets the payload that is piggybacked on SWIM pings to a member
+            on_purged: called when an operator has purged a tag on any node
+            first_id: the initial value of the swarm's message ID counter
+            can_yield: whether the container runtime retries after an empty response
         """
         self._directory = directory
         self._transport = transport
@@ -104,7 +104,7 @@ class FetchDriver:
         self._yields = 0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Drive the engines until cancelled."""
+        """Fire due timers and send queued messages in a loop, until cancelled."""
         self._directory.start(trio.current_time())
         async with trio.open_nursery() as nursery:
             task_status.started()
@@ -125,13 +125,13 @@ class FetchDriver:
                     await self._wakeup.wait()
 
     def wake(self) -> None:
-        """Make `run` recompute its deadline and start queued work."""
+        """Wake the timer loop, so that it starts queued work and recomputes its deadline."""
         self._wakeup.set()
 
     def wake_if_due(self) -> None:
-        """Wake `run` only if work is queued or a timer is due earlier than planned.
+        """Wake the timer loop only if work is queued or the next deadline has moved earlier.
 
-        Use for frequent events.
+        Prefer this to `wake` for frequent events.
         """
         has_work = self._transport.streams or self._rechecks or self.node.speed_tests.has_unstarted
         if has_work or self._next_timer_at() < self._sleeps_until:
@@ -140,10 +140,6 @@ class FetchDriver:
     # -- swarm requests -------------------------------------------------------------------------
 
     async def find(self, request: SwarmRequest) -> Holders:
-        """Wait for the next peer from which to download the requested blob.
-
-        Raises like `FetchRouter.find`.
-        """
         try:
             self.node.ask(request, trio.current_time(), unix_ms())
             self._flush_swarm()
@@ -167,7 +163,6 @@ class FetchDriver:
                 raise NoHolderError(digest)
 
     def left(self, digest: Digest) -> None:
-        """Report that a blob request ended early, so that the ring owners stop counting on this download."""
         self.node.downloads.left(digest)
         self.wake()
 
@@ -183,12 +178,12 @@ class FetchDriver:
             uplink.closed(upload, delivered=upload.poll()[0])
 
     def can_reach(self, name: str) -> bool:
-        """Return whether a member can be read from, as far as this node knows."""
+        """Return whether the named peer is alive and has no recent connection failures."""
         peer = self._transport.peer(name)
         return peer is not None and bool(self._choice.order([peer], trio.current_time()))
 
     def on_content(self, event: ContentEvent) -> None:
-        """Pass the progress and the end of local blob downloads to the swarm engine."""
+        """Notify `SwarmNode` when a local blob download progresses, completes or is abandoned."""
         now = trio.current_time()
         match event:
             case PartialChanged(digest, status):
@@ -205,10 +200,10 @@ class FetchDriver:
     # -- messages -----------------------------------------------------------------------------
 
     def receive_datagram(self, body: bytes, sender: Sender) -> None:
-        """Handle a directory or swarm datagram.
+        """Process a routing message received over UDP, and send the reply, if any.
 
         Raises:
-            DecodeError: for every malformed input.
+            DecodeError: the message is malformed.
         """
         self._transport.heard(sender.name, sender.address)
         reply = self._receive(body, sender.name)
@@ -217,10 +212,10 @@ class FetchDriver:
         self.wake_if_due()
 
     async def serve_batch(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Handle a message that arrived over HTTP.
+        """Process a routing message received by HTTP POST, and send the reply as the response body.
 
         Raises:
-            DecodeError: for every malformed input.
+            DecodeError: the message is malformed.
         """
         if request.method != "POST":
             await exchange.answer(405, headers={"Allow": "POST"})
@@ -242,7 +237,7 @@ class FetchDriver:
         self.wake()
 
     def _receive(self, body: bytes, sender: str) -> bytes | None:
-        """Handle a message, and return the response if there is one."""
+        """Dispatch a message to `SwarmNode` or `Directory`, and return the encoded reply, if any."""
         now = trio.current_time()
         if is_fetch_message(body):  # the directory is not involved
             response = self.node.receive(decode_fetch_untrusted(body), sender, now, unix_ms())
@@ -259,12 +254,12 @@ class FetchDriver:
             if reply:
                 self._receive(reply, sender)
         except DecodeError as exc:
-            log.debug("directory request failed", to=sender, reason=str(exc))
+            log.debug("peer sent a malformed response to a directory request", to=sender, reason=str(exc))
             return False
         return True
 
     def _flush(self) -> None:
-        """Perform the I/O that the engines requested."""
+        """Send the messages and dispatch the events that `Directory` and `SwarmNode` have queued."""
         now = trio.current_time()
         for message in self._directory.messages_to_send():
             self._transport.send(message, now)
@@ -294,7 +289,7 @@ class FetchDriver:
         return min(at for at in (*engines, self._ring_change_at(), self._count_at) if at is not None)
 
     async def _change_ring(self) -> None:
-        """Switch to the ring of the current members without blocking the engines."""
+        """Rebuild the hash ring from the current members, without blocking the event loop."""
         members = dict(self._directory.members)
         if self._directory.ring.changes_to(members) > REBUILD_CHANGES:
             # Building a ring of 1,000 members takes 0.3 s of CPU time.
@@ -309,7 +304,7 @@ class FetchDriver:
         self.wake()
         metrics.RING_CHANGES.inc()
         metrics.RING_MEMBERS.set(len(members))
-        log.info("ring changed", members=len(members), epoch=f"{ring.epoch:016x}")
+        log.info("hash ring updated", members=len(members), epoch=f"{ring.epoch:016x}")
 
     def _start_waiting(self, nursery: trio.Nursery) -> None:
         # Tasks start only when they can send: waiting tasks would escape the queue's bound.
@@ -326,7 +321,12 @@ class FetchDriver:
 
     async def _run_speed_test(self, test: SpeedTest) -> None:
         has_passed = self.speed_tester is not None and await self.speed_tester.passes(test)
-        log.debug("speed test ended", peer=test.peer, bytes_per_second=round(test.rate), passed=has_passed)
+        log.debug(
+            "peer bandwidth test finished",
+            peer=test.peer,
+            bytes_per_second=round(test.rate),
+            passed=has_passed,
+        )
         if has_passed:
             self.node.speed_tests.completed(test, trio.current_time())
             self.wake()

@@ -1,4 +1,4 @@
-"""Metrics of the directory and the swarm."""
+"""Prometheus metrics for content lookups and download coordination."""
 
 from __future__ import annotations
 
@@ -6,87 +6,89 @@ from prometheus_client import Counter, Gauge, Histogram
 
 LOOKUPS = Counter(
     "spegel_gossip_lookups",
-    "Lookups by key type and outcome.",
+    "Lookups of which nodes have a digest or tag, by key type and outcome.",
     ["kind", "outcome"],
 )
 LOOKUP_SECONDS = Histogram(
     "spegel_gossip_lookup_seconds",
-    "Duration of uncached lookups.",
+    "Seconds taken to look up which nodes have a digest or tag, excluding cache hits.",
     ["outcome"],
     # Buckets start at 0.25 ms, because an owner in the same rack responds in 0.5 ms.
     buckets=(0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0),
 )
 HEDGES = Counter(
     "spegel_gossip_lookup_hedges",
-    "Extra ring owners queried because the first was slow or its records may be incomplete.",
+    "Extra lookup requests sent because the first node queried was slow or gave an inconclusive response.",
 )
 RECORDS = Gauge(
     "spegel_gossip_directory_records",
-    "Directory records that this node stores as an owner, by kind.",
+    "Directory records stored on this node, by kind. Each record maps a digest or tag to one node.",
     ["kind"],
 )
 ADVERTISED = Gauge(
     "spegel_gossip_directory_advertised",
-    "Keys that this node advertises as a holder.",
+    "Digests, tags and metadata entries that this node advertises to the cluster.",
 )
 RING_MEMBERS = Gauge(
     "spegel_gossip_ring_members",
-    "Members on the ring.",
+    "Cluster members in this node's consistent-hash ring.",
 )
 RING_CHANGES = Counter(
     "spegel_gossip_ring_changes",
-    "Ring updates. One update can add or remove many members.",
+    "Updates of the consistent-hash ring. One update can add or remove many members.",
 )
 MISSES = Counter(
     "spegel_gossip_directory_misses",
-    "Stale holder records that this node reported, or was reported for, by outcome.",
+    "Reports that a node returned 404 for a blob that it advertises. The outcome is `reported` for reports "
+    "sent, and `true` or `false` for reports received, depending on whether the blob was really missing.",
     ["outcome"],
 )
 RESYNCS = Counter(
     "spegel_gossip_directory_resyncs",
-    "Resyncs requested because a member's summary differed from its records here.",
+    "Times this node asked a peer to resend its directory records after a checksum mismatch.",
 )
 MOVED = Counter(
     "spegel_gossip_directory_records_moved",
-    "Records sent to new owners after a ring change.",
+    "Directory records that this node resent to other nodes because the hash ring changed.",
 )
 PURGES = Counter(
     "spegel_gossip_tag_purges",
-    "Tag purges seen, including this node's own.",
+    "Tag purges applied on this node, whichever node the purge command was run on.",
 )
 REFUSED = Counter(
     "spegel_gossip_directory_records_refused",
-    "Records or advertisements dropped because a table was full: lookups miss some holders.",
+    "Directory records dropped because a table was full. Lookups may then miss nodes that have the content.",
 )
 BATCHES = Counter(
     "spegel_gossip_directory_streams",
-    "Directory messages sent over TCP.",
+    "Directory messages sent to peers over TCP instead of UDP, by outcome.",
     ["outcome"],
 )
 
 FETCHES = Counter(
     "spegel_gossip_lookup_fetches",
-    "Owners' responses to this node's fetch requests, by verdict.",
+    "Responses to this node's requests for a blob download source, by verdict.",
     ["verdict"],
 )
 
 LEASES = Counter(
     "spegel_gossip_lookup_leases",
-    "Lease and source decisions made as an owner, by type.",
+    "Download coordination events on this node, by type, such as granting a lease to fetch a blob from the "
+    "upstream registry or assigning a peer as a source.",
     ["what"],
 )
 
 LEASES_HELD = Gauge(
     "spegel_gossip_lookup_leases_held",
-    "Active leases that this node tracks as an owner.",
+    "Blob downloads from upstream registries (fetch leases) that this node is currently coordinating.",
 )
 
 QUESTIONS_WAITING = Gauge(
     "spegel_gossip_lookup_fetches_waiting",
-    "Pending requests for a source at this owner.",
+    "Blob download requests that are waiting for this node to assign them a source.",
 )
 
 YIELDS = Counter(
     "spegel_gossip_transfer_yields",
-    "Responses ended early to free a containerd download slot for a registry fetch.",
+    "Blob responses ended early so that containerd could start a more urgent download from the registry.",
 )

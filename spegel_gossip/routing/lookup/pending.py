@@ -1,4 +1,4 @@
-"""Tracks the directory lookups and download requests that await a response from a key's ring owner."""
+"""Tracks the routing requests that are waiting for a response, and schedules their retries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import trio
 
 Step = Callable[[float], float | None]
-"""A retry policy. It sends what is due at the given time, and returns its next deadline or None when done."""
+"""A request's retry callback. It takes the current time, and returns its next deadline or None when done."""
 
 
 @dataclass(slots=True)
@@ -20,7 +20,7 @@ class _Entry:
 
 
 class PendingRequests:
-    """Suspends each requesting task until its request is done. `FetchDriver`'s timer loop runs retries."""
+    """The requests that are waiting for a response, each with a retry callback and a deadline."""
 
     def __init__(self, wake_driver: Callable[[], None]) -> None:
         self._wake_driver = wake_driver

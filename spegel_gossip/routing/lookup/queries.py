@@ -1,6 +1,7 @@
-"""Finds the holders of a key: in the cache, from its owners, or as a last resort from other members.
+"""Looks up which nodes have a blob or tag.
 
-`HolderFinder` is what the router asks. `DirectoryClient` sends its requests to the owners.
+`HolderFinder` tries its cache, then the key's ring owners, and as a last resort random other members.
+`DirectoryClient` sends the requests and matches the responses to them.
 """
 
 from __future__ import annotations
@@ -28,19 +29,19 @@ MAX_PENDING_LOOKUPS: Final = 4_096
 """Maximum number of lookup requests that await a response. Further requests are not sent."""
 
 FALLBACK_TIMEOUT: Final = 0.25
-"""Seconds to wait for other members after a key's ring owners failed. Live members need milliseconds."""
+"""Timeout in seconds of the fallback lookup, which queries random members if no ring owner responds."""
 
 _Receive = Callable[[str, KeyAnswer | None], None]
-"""Takes a member's response, or None if the request could not be delivered."""
+"""A callback that takes a member's name and lookup result. The result is None if delivery failed."""
 
 CACHE_INTERVAL: Final = 1.0
-"""Seconds for which a response is cached."""
+"""Seconds for which a successful lookup result is cached."""
 
 MAX_CACHED: Final = 4_096
-"""Maximum number of cached responses. The oldest is evicted first."""
+"""Maximum number of cached lookup results. The oldest is evicted first."""
 
 MAX_FALLBACK_MEMBERS: Final = 16
-"""Maximum number of members that are asked about their own content when no ring owner responds."""
+"""Maximum number of random members to query directly when none of a key's ring owners responds."""
 
 _LOOKUPS = {
     (kind, verdict): metrics.LOOKUPS.labels(kind, verdict.value)
@@ -67,10 +68,9 @@ class HolderFinder:
         self._cache = AnswerCache()
 
     async def find_answer(self, key: Key, purpose: Purpose, kind: str) -> KeyAnswer:
-        """Return the directory's response that lists the nodes which have a blob or tag.
+        """Look up which nodes have a blob or tag, using the cache if possible.
 
-        The lookup grants no lease, so any of the key's ring owners may respond. This node is tried first if
-        it is an owner.
+        The lookup is read-only, so any of the key's ring owners may respond. `kind` labels the metrics.
 
         Raises:
             NoHolderError: no node has the blob or tag.
@@ -120,7 +120,7 @@ class HolderFinder:
         self._cache.drop(key)
 
     def _fallback_members(self, key: PackedKey) -> list[str]:
-        """Return random members other than the key's ring owners, to ask whether they have the content.
+        """Pick random members to query directly when a key's ring owners do not respond.
 
         If all three owners fail at once, the directory has no records for the key until the failures are
         detected.
@@ -167,9 +167,9 @@ class DirectoryClient:
     async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
     ) -> tuple[KeyAnswer, LookupOutcome]:
-        """Query a key's ring owners in `order`, adding the next owner when one is slow or inconclusive.
+        """Look up a key on the nodes in `order`, trying the next node when one is slow or inconclusive.
 
-        No packet is sent if this node has an authoritative result.
+        A query to the local node is answered without sending a packet.
         """
         lookup = HedgedLookup(order, trio.current_time())
 
@@ -195,9 +195,9 @@ class DirectoryClient:
         return lookup.outcome
 
     async def ask_any(self, key: PackedKey, members: Sequence[str]) -> KeyAnswer | None:
-        """Query `members` for a key in parallel, and return the best result, or None if none has the key.
+        """Look up a key on all `members` in parallel. Return None if none of them finds the key.
 
-        For a digest the first holder suffices. Otherwise the newest result before the timeout wins.
+        For a digest, return the first hit. For a tag, return the newest result received before the timeout.
         """
         silent, found = set(members), list[KeyAnswer]()
         deadline = trio.current_time() + FALLBACK_TIMEOUT
@@ -217,12 +217,12 @@ class DirectoryClient:
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
     async def ask_one(self, key: PackedKey, owner: str) -> KeyAnswer | None:
-        """Query one owner about a key. Return its full response, or None on timeout."""
+        """Look up a key on a single ring owner, with diagnostic details. Return None if unreachable."""
         answer, verdict = await self.query_owners(key, (owner,), LookupPurpose.EXPLAIN)
         return None if verdict is LookupOutcome.UNREACHABLE else answer
 
     def answered(self, answer: ReceivedResponse) -> None:
-        """Route a response to its lookup. Late, unexpected and malformed responses are dropped."""
+        """Pass a response to the lookup that awaits it. Late or unexpected responses are dropped."""
         asked = self._asked.get(answer.id)
         if asked is None or asked.owner != answer.owner or len(answer.answers) != 1:
             return
@@ -232,7 +232,7 @@ class DirectoryClient:
         self._pending.advance(asked.receive)
 
     def failed(self, id_: int) -> None:
-        """Handle a message that could not be delivered."""
+        """Notify the waiting lookup, if any, that its request `id_` could not be delivered."""
         asked = self._asked.get(id_)
         if asked is not None:
             asked.receive(asked.owner, None)
@@ -259,5 +259,5 @@ class _Sent:
 
 
 def unix_ms() -> int:
-    """Return the wall clock in milliseconds."""
+    """Return the current Unix time in milliseconds."""
     return int(time.time() * 1000)

@@ -16,7 +16,7 @@ from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.stores.content import ImageChanged
 
 ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
-"""Loads a stored manifest, or returns None."""
+"""Loads a manifest from the local store, or returns None if it is unavailable."""
 
 
 class Reacher:
@@ -32,7 +32,7 @@ class Reacher:
         *,
         allows: Callable[[str, str, str | None], bool] = lambda _registry, _repository, _tag: True,
     ) -> None:
-        """`allows` applies the operator's filters to (registry, repository, tag)."""
+        """`allows(registry, repository, tag)` returns whether the configured filters permit an image."""
         self.reach = reach
         self._read = read
         self._allows = allows
@@ -41,7 +41,7 @@ class Reacher:
         self._woken = trio.Event()
 
     def look_at(self, image: ImageChanged) -> None:
-        """Queue an image to have the digests that it references recorded, unless the filters exclude it."""
+        """Queue an image for indexing, unless the configured filters exclude it."""
         name = image.name
         if self._allows(name.registry, name.repository, name.tag):
             self._waiting[name] = image.digest

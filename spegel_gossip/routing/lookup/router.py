@@ -1,4 +1,4 @@
-"""Implements `Router`, and feeds membership and content events to the directory."""
+"""The entry point of routing: serves lookups, and applies membership and local content changes."""
 
 from __future__ import annotations
 
@@ -73,23 +73,23 @@ class LookupConfig:
     """Settings of the routing component."""
 
     spread_interval: float = SPREAD_INTERVAL
-    """Seconds over which this node spreads out sending its keys to a member that became their ring owner."""
+    """Maximum random delay in seconds before sending directory records to a peer after a ring change."""
 
     state_dir: Path | None = None
-    """The directory in which tag confirmation times and purges are saved, or None to keep them in memory."""
+    """The directory for `tags.json` and `facts.json`, or None to keep their state in memory only."""
 
     advertises_reached_only: bool = False
-    """Whether to advertise only blobs referenced by an image or request that the filters allow."""
+    """Whether to advertise a blob only if it belongs to an image that the configured filters allow."""
 
     can_yield: bool = True
-    """Whether the client retries an empty response, as containerd does."""
+    """Whether the container runtime retries a blob request after an empty response, as containerd does."""
 
 
 _DEFAULT_CONFIG: Final = LookupConfig()
 
 
 class Lookup:
-    """Runs this node's directory and swarm engines. Implements `Router`."""
+    """Advertises the local node's content and finds content on peers. Implements `Router`."""
 
     def __init__(
         self,
@@ -111,19 +111,19 @@ class Lookup:
         """Register the UDP and HTTP handlers. Nothing is sent before `run`.
 
         Args:
-            record: this node's member record
-            datagrams: carries lookups and small updates
-            client: sends messages that need TCP
-            server: receives such messages
-            has: checks whether the content store has a blob
-            set_note: attaches a note to the pings for a member
-            is_udp_blocked: whether a member is reachable over TCP only
+            record: the local node's name, zone and addresses
+            datagrams: sends and receives messages over UDP
+            client: sends messages over HTTP
+            server: receives messages over HTTP
+            has: returns whether the local content store has a blob
+            set_note: sets the payload that is piggybacked on SWIM pings to a member
+            is_udp_blocked: returns whether a member is reachable over TCP only
             on_unreachable: called when a transfer from a member fails to connect or stalls
-            fails_over_tcp: whether a member is reachable over UDP only
-            may_advertise: whether the filters allow a tag
+            fails_over_tcp: returns whether a member is reachable over UDP only
+            may_advertise: returns whether the configured filters allow a tag
             rng: the random generator; seed it for reproducible runs
-            reacher: tracks which repositories reference a blob, for filters and scopes
-            config: the settings
+            reacher: tracks which repositories reference a blob, for filters and `--repository-scope`
+            config: the routing settings
         """
         self._config = config
         self._reacher = reacher
@@ -162,16 +162,9 @@ class Lookup:
         datagrams.handle(DatagramKind.DIRECTORY, self._driver.receive_datagram)
         server.route(BATCH_PATH, self._driver.serve_batch)
 
-    # The Router interface.
+    # The `Router` interface, which documents these methods.
 
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
-        """Return the live holders of a blob, best first.
-
-        Raises:
-            NoHolderError: the owners know of no holder.
-            HoldersSkippedError: every holder is unreachable from this node.
-            OwnersUnreachableError: no owner gave a usable response.
-        """
         if purpose is Purpose.SEARCH:
             return await self._search(digest)
         answer = await self._finder.find_answer(digest, purpose, "digest")
@@ -183,14 +176,6 @@ class Lookup:
         return Holders(digest, tuple(peers), answer.size)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        """Return the tag's digest that the registry confirmed most recently, and the nodes that have it.
-
-        `holders` is empty if only this node has the manifest.
-
-        Raises:
-            NoHolderError: no node has a complete image with this tag.
-            OwnersUnreachableError: no owner gave a usable response.
-        """
         answer = await self._finder.find_answer(name, Purpose.READ, "tag")
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         digest = digest_of(answer.digest)
@@ -202,19 +187,15 @@ class Lookup:
         return TagHolders(name, digest, answer.observed_at_ms / 1000, tuple(peers))
 
     def pull_started(self, parts: Mapping[Digest, int]) -> None:
-        """Record the blobs that a starting pull needs."""
         self._driver.node.pull_started(parts)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record how the mirror responded to containerd's request to resolve a tag."""
         self._tagging.answered(name, observed_at)
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
-        """Return when the registry confirmed this digest for the tag: 0 if unknown, None if purged."""
         return self._tagging.observed_at(name, digest)
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Notify a blob's ring owners that a node which advertises the blob responded with 404."""
         metrics.MISSES.labels("reported").inc()
         key = pack_key(digest)
         self._finder.forget(key)
@@ -223,23 +204,21 @@ class Lookup:
         self._driver.wake()
 
     def report_unreachable(self, holder: str) -> None:
-        """Skip a holder temporarily after a failed connection."""
         self._on_unreachable(holder)
         self._choice.failed(holder, trio.current_time())
 
     def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
-        """Record a holder's throughput."""
         self._choice.transferred(holder, trio.current_time(), moved_bytes=moved_bytes, seconds=seconds)
 
     @property
     def fetches(self) -> FetchDriver:
-        """The driver that runs the swarm engine, which assigns sources to blob downloads."""
+        """The component that chooses a peer or the upstream registry for each blob download."""
         return self._driver
 
     # Events from other components.
 
     def on_membership(self, event: MembershipEvent) -> None:
-        """Handle a membership event without blocking."""
+        """Update the routing state when a member joins, changes or leaves. Never blocks."""
         now = trio.current_time()
         match event:
             case MemberJoined(member):
@@ -253,7 +232,7 @@ class Lookup:
                 self._driver.node.member_gone(member.name, now, unix_ms())
             case NoteReceived(name, note):
                 if not self._directory.receive_note(name, note):
-                    return  # the summaries match, so an idle node need not wake its driver
+                    return  # the checksums match, so an idle node need not wake its driver
             case UdpBlocked(member):
                 self._transport.only_streams_reach(member.name, now)
             case BootRaised(boot):
@@ -265,7 +244,7 @@ class Lookup:
         self._driver.wake()
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Handle a content event: advertise complete blobs and withdraw removed ones."""
+        """Advertise blobs and tags that are added to the local store, and withdraw removed ones."""
         now = trio.current_time()
         self._driver.on_content(event)
         match event:
@@ -295,7 +274,7 @@ class Lookup:
 
     @property
     def ring(self) -> Ring:
-        """The ring in use. Callers must not modify it."""
+        """The current consistent-hash ring. Callers must not modify it."""
         return self._directory.ring
 
     def owners(self, key: Key) -> tuple[str, ...]:
@@ -307,11 +286,11 @@ class Lookup:
         return await survey(key, self._directory, self._directory_client, zone_of=self._zone_of)
 
     async def purge(self, name: TagName) -> PurgeView:
-        """Purge a tag on all members, and report how many acknowledge within 2 s."""
+        """Make all members forget a tag's known digests, and report how many acknowledge within 2 s."""
         return await self._tagging.purge(name)
 
     def counts(self) -> EngineCounts:
-        """Return how many records are kept here, and how many keys advertised."""
+        """Return directory statistics, such as the numbers of stored records and advertised keys."""
         return self._directory.counts()
 
     def moved(self, own: tuple[Address, ...]) -> None:
@@ -319,7 +298,7 @@ class Lookup:
         self._transport.moved(own)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Drive the engine until cancelled."""
+        """Run the routing timers and background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tagging.run)
             nursery.start_soon(self.facts.run)

@@ -1,7 +1,7 @@
-"""Sessions that yield the sources of one blob for one request (`SourceSession`).
+"""Implementations of `SourceSession`, which selects the peers to try for one blob download.
 
-A `HolderSession` tries each complete copy once. A `SwarmSession` serves containerd's own downloads: the
-blob's owner assigns one source at a time, and may assign the same one again.
+`HolderSession` tries each peer that has the whole blob once. `SwarmSession` is for containerd's downloads. It
+asks the blob's ring owner for one peer at a time, and that peer may itself still be downloading the blob.
 """
 
 from __future__ import annotations
@@ -36,18 +36,17 @@ from spegel_gossip.transfer.interface import SlotYieldedError
 
 
 class HolderSessions:
-    """Opens sessions that use only peers which have the whole blob."""
+    """Creates download sessions that read only from peers that have the whole blob."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
 
     async def open(self, query: BlobQuery) -> HolderSession:
-        """Create a session that finds sources for the blob. No message is sent yet."""
         return HolderSession(self._router, query)
 
 
 class SwarmSessions(HolderSessions):
-    """Opens a `SwarmSession` for a blob that containerd is ingesting, and a `HolderSession` otherwise."""
+    """Opens a `SwarmSession` for a blob that containerd is downloading, and otherwise a `HolderSession`."""
 
     def __init__(
         self,
@@ -61,11 +60,11 @@ class SwarmSessions(HolderSessions):
         """Create the session factory.
 
         Args:
-            router: looks up complete copies
-            driver: drives this node's part in the swarm
-            store: knows containerd's ingests
-            is_read: whether a peer is reading a blob from this node
-            fallback_registry: the registry that may replace a blob's slow sources, if any
+            router: finds the peers that have a whole blob
+            driver: asks a blob's ring owner which peer to download from
+            store: reports the progress of containerd's downloads
+            is_read: returns whether a peer is currently downloading a blob from the local node
+            fallback_registry: returns the upstream registry to use if a blob's peers are slow, if any
         """
         super().__init__(router)
         self.driver = driver
@@ -74,7 +73,6 @@ class SwarmSessions(HolderSessions):
         self.fallback_registry = fallback_registry
 
     async def open(self, query: BlobQuery) -> HolderSession:
-        """Create a session that finds sources for the blob. No message is sent yet."""
         if query.purpose is Purpose.FETCH:
             status, is_readable = await self._ingest_of(query.digest)
             if status is not None:
@@ -99,7 +97,7 @@ class SwarmSessions(HolderSessions):
 
 
 class HolderSession:
-    """Yields the holders of a blob in the router's order. `SourceSession` documents the methods."""
+    """A `SourceSession` that tries the peers that have the whole blob, best first."""
 
     def __init__(self, router: Router, query: BlobQuery) -> None:
         self.size = 0
@@ -175,10 +173,10 @@ class HolderSession:
 
 
 class SwarmSession(HolderSession):
-    """Yields the sources that a blob's ring owner assigns to one of containerd's downloads.
+    """A `SourceSession` that asks the blob's ring owner which peer to download from.
 
-    containerd limits its concurrent downloads, so the session ends the request early if another is more
-    urgent.
+    containerd limits its concurrent downloads, so the session may end its request early to let a more urgent
+    download start.
     """
 
     def __init__(self, router: Router, query: BlobQuery, swarm: SwarmSessions, request: SwarmRequest) -> None:
@@ -260,9 +258,9 @@ class SwarmSession(HolderSession):
 
 
 async def begins_first(begin: Callable[[], Awaitable[None]], wait: Callable[[], Awaitable[None]]) -> bool:
-    """Race `begin` against `wait`, cancel the loser, and return whether `begin` won.
+    """Run `begin` and `wait` concurrently until one finishes, and return whether `begin` completed.
 
-    `begin` wins a tie, because the caller must receive what it opened in order to close it.
+    If both finish, the result is True, so that the caller can close any resource that `begin` opened.
 
     Raises:
         SpegelGossipError: propagated from `begin`.

@@ -1,7 +1,7 @@
-"""Advertises and purges this node's tags, and tracks when the registry last confirmed each one.
+"""Advertises the local image tags, and tracks when the upstream registry last resolved each one.
 
-`Tagging` is the entry point. `TagObservations` dates the tags, `TagMemory` persists them, and `Clocks`
-corrects purge times for clock skew.
+`Tagging` is the entry point. `TagObservations` infers the timestamps, and `TagMemory` saves them to disk.
+`Clocks` estimates clock skew, so that the `purge` command uses the same cutoff time on every node.
 """
 
 from __future__ import annotations
@@ -32,41 +32,41 @@ from spegel_gossip.util.durable import StateFile
 log = structlog.get_logger(__name__)
 
 ANSWER_INTERVAL: Final = 1_800.0
-"""Maximum seconds between a resolve request and the resulting image event. It covers a slow, large pull."""
+"""Seconds for which a tag request is remembered while its image is pulled. Allows for slow, large pulls."""
 
 MAX_CLOCK_LEAD: Final = 300.0
-"""Maximum seconds by which a tag's confirmation time may be in the future. Later times count as unknown."""
+"""Maximum seconds by which a tag's timestamp may be in the future before it is treated as unknown."""
 
 MAX_ANSWERS: Final = 4_096
-"""Maximum number of remembered resolve responses, and of restored purges."""
+"""Maximum number of recent tag requests to remember. Also limits the purges loaded from `tags.json`."""
 
 MAX_OBSERVED: Final = 50_000
-"""Maximum number of tags whose registry confirmation time is kept, sized for the largest stores."""
+"""Maximum number of local tags whose digest and timestamp are tracked, sized for the largest stores."""
 
 FILE_NAME: Final = "tags.json"
 
 MAX_FILE_BYTES: Final = 64 * 1024 * 1024
-"""Maximum size of the state file. It fits all tags and purges, even with names of maximum length."""
+"""Maximum size of a state file. It fits the maximum number of tags, even with the longest names."""
 
 SAVE_INTERVAL: Final = 2.0
-"""Seconds to batch changes before writing the file."""
+"""Seconds to batch changes before writing a state file."""
 
 MAX_CLOCKS: Final = 16_384
-"""Maximum number of clock offsets kept, one per possible member."""
+"""Maximum number of members whose clock offset is tracked."""
 
 PURGE_PATIENCE: Final = 2.0
-"""Seconds that `purge` waits for acknowledgements. Delivery continues afterwards."""
+"""Seconds that the `purge` command waits for members to acknowledge. Retries continue afterwards."""
 
 PURGE_POLL: Final = 0.02
 
 
 class Tagging:
-    """Advertises, withdraws and purges this node's tags."""
+    """Advertises the local image tags to the cluster, and implements the `purge` command."""
 
     def __init__(
         self, directory: Directory, state_dir: Path | None, *, wake_driver: Callable[[], None]
     ) -> None:
-        """Load the saved state. `run` passes the saved purges to the directory."""
+        """Load the saved tag timestamps and purges from `state_dir`. The purges take effect in `run`."""
         self._directory = directory
         self._wake_driver = wake_driver
         self._tags = TagObservations()
@@ -74,11 +74,14 @@ class Tagging:
         self._memory = TagMemory(state_dir, self._tags)
 
     def answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record the mirror's response to a resolve request. `observed_at` is None for a 404."""
+        """Record how the mirror responded to a tag request. See `Router.tag_answered`."""
         self._tags.answered(name, observed_at, unix_ms() / 1000)
 
     def observed_at(self, name: TagName, digest: Digest) -> float | None:
-        """Return when the registry confirmed this digest for the tag: 0 if unknown, None if purged."""
+        """Return the Unix time at which the upstream registry last resolved the tag to `digest`.
+
+        Return 0 if the time is unknown, or None if an operator has purged the tag since then.
+        """
         observed_at = self._tags.observed_at(name, digest, unix_ms() / 1000)
         purges = self._directory.purges
         is_purged = purges.covers(pack_key(name), int(observed_at * 1000), trio.current_time())
@@ -97,13 +100,13 @@ class Tagging:
         )
 
     def removed(self, name: TagName, now: float) -> None:
-        """Withdraw a tag."""
+        """Stop advertising a tag that was removed from the local store."""
         self._tags.forget(name)
         self._memory.changed()
         self._directory.withdraw(pack_key(name), now)
 
     async def purge(self, name: TagName) -> PurgeView:
-        """Purge a tag on all members, and report how many acknowledge within `PURGE_PATIENCE`."""
+        """Make all members forget a tag's known digests, and report how many acknowledge in time."""
         key, at_ms = pack_key(name), unix_ms() - self._compare_clocks()
         self._directory.purge(key, at_ms, trio.current_time())
         self._wake_driver()
@@ -115,21 +118,25 @@ class Tagging:
         return PurgeView(name, at_ms / 1000, members, members - self._directory.purges.unacknowledged(key))
 
     def clock_differs(self, member: str, seconds: float) -> None:
-        """Record how far a member's clock is ahead of ours, and update the estimate of cluster time."""
+        """Record how many seconds a member's clock is ahead of the local clock, and re-estimate the skew."""
         self._clocks.differs(member, seconds)
         self._compare_clocks()
 
     def purged(self, item: PurgeItem) -> None:
-        """Apply a tag purge: forget that the registry confirmed the tag, unless it did so after the purge."""
+        """Clear the timestamp of a purged tag, unless the tag was pulled again after the purge."""
         name = unpack_key_untrusted(item.key)
         if isinstance(name, TagName):
             self._tags.purge(name, self._directory.purges.to_local_time(item.at_ms) / 1000)
             self._memory.changed()
             metrics.PURGES.inc()
-            log.info("tag purged", tag=str(name), until_ms=item.at_ms)
+            log.info(
+                "tag purged: discarded the digests previously known for the tag",
+                tag=str(name),
+                until_ms=item.at_ms,
+            )
 
     async def run(self) -> None:
-        """Save tag confirmation times and purges to disk after changes, and once more on cancellation."""
+        """Reapply the purges saved in `tags.json`, then keep that file up to date until cancelled."""
         for name, at_ms in self._memory.purged.items():
             self._directory.restore_purge(pack_key(name), at_ms, trio.current_time(), unix_ms())
         try:
@@ -138,7 +145,7 @@ class Tagging:
             self._memory.save(self._in_force())
 
     def _compare_clocks(self) -> int:
-        """Update and return how far the local clock is ahead of the cluster's, in milliseconds."""
+        """Recompute and return how many milliseconds the local clock is ahead of the cluster median."""
         lead_ms = self._clocks.lead_ms(self._directory.members)
         self._directory.purges.clock_lead_ms = lead_ms
         return lead_ms
@@ -150,12 +157,12 @@ class Tagging:
 
 
 class TagObservations:
-    """Infers when the registry last confirmed each local tag. All times are Unix seconds.
+    """Infers the Unix time at which the upstream registry last resolved each local tag.
 
-    containerd does not report where it resolved a tag, but it asks the mirror first. If the mirror responded
-    with 404, the registry resolved the tag at that time. If the mirror resolved the tag, the image inherits
-    the confirmation time of the digest that was served. The time is unknown for imports, local tags and
-    images found at startup.
+    containerd does not report where it resolved a tag, but it always asks the mirror first. If the mirror
+    returned 404, the registry resolved the tag at that moment. If the mirror served a digest, the pulled
+    image inherits that digest's timestamp. The time is unknown for images that were imported, tagged locally
+    or found at startup.
     """
 
     def __init__(self) -> None:
@@ -163,11 +170,14 @@ class TagObservations:
         self._observed: BoundedTable[TagName, tuple[Digest, float]] = BoundedTable(MAX_OBSERVED)
 
     def answered(self, name: TagName, observed_at: float | None, now: float) -> None:
-        """Record the mirror's response to a resolve request."""
+        """Record how the mirror responded to a tag request. See `Router.tag_answered`."""
         self._answers[name] = _MirrorAnswer(now, observed_at)
 
     def observe(self, name: TagName, digest: Digest, now: float) -> float:
-        """Record that a tag points to `digest`. Return when the registry confirmed that, or 0 if unknown."""
+        """Record that a local tag now points to `digest`.
+
+        Return the Unix time at which the upstream registry resolved the tag to that digest, or 0 if unknown.
+        """
         observed_at = self._from_answer(name, now)
         known, known_at = self._observed.get(name, (digest, 0.0))
         if known == digest:
@@ -176,21 +186,20 @@ class TagObservations:
         return observed_at
 
     def observed_at(self, name: TagName, digest: Digest, now: float) -> float:
-        """Return when the registry confirmed this digest for the tag, or 0 if unknown.
+        """Return the Unix time at which the upstream registry resolved the tag to `digest`, or 0.
 
-        An image whose event has not arrived yet is dated by the latest resolve request. An image that
-        predates that request is not, because the registry may have returned another digest that is still
-        being pulled.
+        A digest that has not been recorded yet is assumed to come from the latest request for the tag. A
+        recorded digest keeps its timestamp, because that request may be pulling a newer image.
         """
         known, known_at = self._observed.get(name, (None, 0.0))
         return known_at if known == digest else self._answered_at(self._answers.get(name), now)
 
     def recall(self, name: TagName, digest: Digest, observed_at: float) -> None:
-        """Restore a tag's digest and confirmation time, which were saved before a restart."""
+        """Restore a tag's digest and timestamp from the state saved before a restart."""
         self._observed[name] = (digest, observed_at)
 
     def purge(self, name: TagName, until: float) -> None:
-        """Discard a tag's confirmation time and resolve response if they are no later than `until`."""
+        """Forget when the upstream registry resolved a tag, unless that was after the Unix time `until`."""
         known = self._observed.get(name)
         if known is not None and known[1] <= until:
             # Keep the digest, or the next resolve request would be credited to this old image.
@@ -201,11 +210,11 @@ class TagObservations:
 
     @property
     def observed(self) -> Mapping[TagName, tuple[Digest, float]]:
-        """A live mapping of each tag to its digest and the time at which the registry confirmed it."""
+        """Maps each local tag to its digest and the Unix time at which the registry returned that digest."""
         return self._observed
 
     def forget(self, name: TagName) -> None:
-        """Forget the digest and confirmation time of a removed tag."""
+        """Forget the digest and timestamp of a removed tag."""
         self._observed.pop(name, None)
 
     def _from_answer(self, name: TagName, now: float) -> float:
@@ -220,43 +229,43 @@ class TagObservations:
 
 @dataclass(frozen=True, slots=True)
 class _MirrorAnswer:
-    """The mirror's response to a resolve request."""
+    """Records when and how the mirror responded to containerd's request for a tag."""
 
     answered_at: float
     observed_at: float | None
-    """When the registry confirmed the digest that the mirror served, or None for a 404."""
+    """The Unix time at which the upstream registry last returned the served digest, or None for a 404."""
 
 
 class TagMemory:
-    """Saves tag confirmation times and purges in a JSON file. File errors only log a warning.
+    """Saves tag timestamps and purges in `tags.json`. File errors are logged, not raised.
 
     Without the file, every image would be of unknown age after a restart, and a `fresh:` policy would send
     the whole cluster to the registry after each upgrade.
     """
 
     def __init__(self, state_dir: Path | None, tags: TagObservations) -> None:
-        """Restore the digests and confirmation times in `tags` from `state_dir/tags.json`, if any."""
+        """Load `tags.json` from `state_dir`, if it exists, and restore its entries into `tags`."""
         self._file: StateFile | None = None
         self._tags = tags
         self._changed = trio.Event()
         self.purged: dict[TagName, int] = {}
-        """The saved purges, with their times in Unix milliseconds."""
+        """The purged tags loaded from the file, each with its purge time in Unix milliseconds."""
         if state_dir is not None:
             self._file = StateFile(
                 state_dir / FILE_NAME,
                 max_bytes=MAX_FILE_BYTES,
-                loss="the age of this node's tags is unknown after a restart",
+                loss="after a restart, this node will not know when its tags were pulled",
             )
             observed, self.purged = self._file.read(_parse_untrusted) or ([], {})
             for name, digest, at in observed:
                 tags.recall(name, digest, at)
 
     def changed(self) -> None:
-        """Schedule a save."""
+        """Schedule a write of `tags.json`."""
         self._changed.set()
 
     async def run(self, purges: Callable[[], Mapping[TagName, int]]) -> None:
-        """Write `tags.json` whenever tag confirmation times or purges change, until cancelled."""
+        """Write `tags.json` after each batch of changes, until cancelled."""
         while self._file is not None:
             await self._changed.wait()
             await trio.sleep(SAVE_INTERVAL)
@@ -280,7 +289,7 @@ def _write(
 
 
 def _parse_untrusted(data: bytes) -> tuple[list[tuple[TagName, Digest, float]], dict[TagName, int]]:
-    """Parse `tags.json`, and return each tag's digest and confirmation time, and the purge times.
+    """Parse `tags.json` into a list of (tag, digest, timestamp) and a map of tags to purge times.
 
     Raises:
         ValueError: the file is corrupt or has an unknown format.
@@ -293,9 +302,9 @@ def _parse_untrusted(data: bytes) -> tuple[list[tuple[TagName, Digest, float]], 
         ]
         purged = {TagName.parse(name): int(at_ms) for name, at_ms in content["purged"][:MAX_ANSWERS]}
     except (KeyError, TypeError, AttributeError, RecursionError, OverflowError) as exc:
-        raise ValueError(f"malformed tags file: {exc!r}") from exc
+        raise ValueError(f"malformed tags.json: {exc!r}") from exc
     except (InvalidReferenceError, InvalidDigestError) as exc:
-        raise ValueError(f"malformed tags file: {exc}") from exc
+        raise ValueError(f"malformed tags.json: {exc}") from exc
     return observed, purged
 
 
@@ -306,16 +315,17 @@ class Clocks:
         self._ahead: BoundedTable[str, float] = BoundedTable(MAX_CLOCKS)
 
     def differs(self, name: str, seconds: float) -> None:
-        """Record how far a member's clock is ahead of ours."""
+        """Record how many seconds a member's clock is ahead of the local clock."""
         self._ahead.pop(name, None)
         if round(seconds):
             self._ahead[name] = seconds
 
     def lead_ms(self, members: Collection[str]) -> int:
-        """Return how far the local clock is ahead of the median of `members`, which includes this node.
+        """Return how many milliseconds the local clock is ahead of the median clock of `members`.
 
-        One wrong clock cannot move the median. Of two middle values the later is used: a late purge costs an
-        extra registry request, while an early one leaves a stale tag in use.
+        `members` includes the local node. The median tolerates one wrong clock. With an even count, the later
+        clock is used: a purge dated too late only costs a registry request, but one dated too early leaves a
+        stale tag in use.
         """
         off = [seconds for name, seconds in self._ahead.items() if name in members]
         if 2 * len(off) < len(members):

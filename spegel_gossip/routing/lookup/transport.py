@@ -19,23 +19,23 @@ from spegel_gossip.swim.address import Address
 log = structlog.get_logger(__name__)
 
 BATCH_PATH: Final = "/directory/batch"
-"""The HTTP path that accepts any directory message, and returns the same response as over UDP."""
+"""The HTTP endpoint for directory messages that cannot be sent over UDP."""
 
 STREAM_TIMEOUT: Final = 10.0
-"""Timeout of an HTTP request in seconds. It is shorter than the directory engine's timeout for a batch."""
+"""Timeout in seconds for sending a message over HTTP. Must be below `advertisement.BATCH_TIMEOUT`."""
 
 MAX_STREAMS: Final = 8
-"""Maximum number of concurrent HTTP requests. After a mass join, batches queue here and not at the peers."""
+"""Maximum number of concurrent HTTP requests, so that peers are not flooded when many nodes join at once."""
 
 MAX_WAITING: Final = 8_192
-"""Maximum number of queued HTTP requests. The oldest is dropped first, and the engine resends it."""
+"""Maximum number of messages queued for HTTP. On overflow the oldest is dropped, like a lost packet."""
 
 DATAGRAMS_LOST_INTERVAL: Final = 60.0
-"""Seconds for which TCP is used for a member that responded only over TCP."""
+"""Seconds to keep using TCP for a member that did not respond over UDP."""
 
 
 class Transport:
-    """Tracks each member's address and the protocol that reaches it."""
+    """Sends routing messages to peers, choosing the address and protocol (UDP or HTTP) for each peer."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class Transport:
             self._tcp_only_until[name] = now + DATAGRAMS_LOST_INTERVAL
 
     def send(self, message: Outgoing, now: float) -> None:
-        """Send a datagram, or queue the message in `streams` for HTTP."""
+        """Send a message over UDP, or queue it in `streams` if it has to go over HTTP."""
         peer = self._peers.get(message.to)
         if peer is None:
             return
@@ -119,7 +119,7 @@ class Transport:
             )
         except WireError as exc:
             metrics.BATCHES.labels("failed").inc()
-            log.debug("directory request failed", to=message.to, reason=str(exc))
+            log.debug("cannot send a directory request to a peer over TCP", to=message.to, reason=str(exc))
             return None
         is_taken = answer.status == 200
         metrics.BATCHES.labels("answered" if is_taken else "refused").inc()

@@ -1,4 +1,4 @@
-"""Diagnostic views of the directory. `survey` queries all owners of a key and merges their responses."""
+"""Collects the directory's information about a blob or tag for diagnostic commands such as `explain`."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ class OwnerView:
     name: str
     has_answered: bool
     is_young: bool
-    """Whether the member became the key's ring owner recently, and so may not know every holder yet."""
+    """Whether the responder's records may be incomplete after a recent membership change."""
     has_same_view: bool
-    """Whether the member and this node agree on the key's ring owners."""
+    """Whether the responder's hash ring and the local ring assign the key to the same nodes."""
     holders: tuple[str, ...]
     hidden: tuple[str, ...] = ()
-    """Holders that this ring owner temporarily omits from lookups, because a peer got a 404 from them."""
+    """The nodes that are temporarily left out of lookup results because they returned 404 for the blob."""
 
 
 @dataclass(frozen=True, slots=True)
 class HolderView:
-    """A node that has all or part of the content, according to at least one of the key's ring owners."""
+    """A node that the directory lists as having all or part of the requested content."""
 
     name: str
     zone: str
@@ -47,7 +47,7 @@ class AdviceView:
 
     sources: tuple[str, ...]
     must_wait: bool
-    """Whether to wait for a source. With no source and no wait, the registry is used."""
+    """Whether the pull would wait for a peer. If False and `sources` is empty, it would use the registry."""
     why: str
 
 
@@ -60,33 +60,33 @@ class KeyView:
     holders: tuple[HolderView, ...]
     size: int
     digest: str = ""
-    """For a tag: its digest; empty if unknown."""
+    """The newest digest known for the tag. Empty if none is known, or if the key is a blob."""
     observed_at: float = 0.0
-    """For a tag: when the registry last confirmed it, in Unix seconds; 0 if unknown."""
+    """The Unix time at which the upstream registry last resolved the tag to `digest`, or 0 if unknown."""
     versions: tuple[TagVersion, ...] = ()
-    """For a tag: all reported digests, newest first. More than one is a conflict."""
+    """All digests that nodes advertise for the tag, newest first. Several mean that the nodes disagree."""
     purged_at: float = 0.0
-    """For a tag: when it was purged, in Unix seconds; 0 if never."""
+    """The Unix time at which an operator purged the tag, or 0 if no purge is in effect."""
     arrivals: tuple[DownloadProgress, ...] = ()
-    """For a blob: the downloads in progress.
+    """The downloads of the blob that are in progress across the cluster.
 
     The download from the upstream registry comes first, then those that have received the most bytes.
     """
     name_of: Callable[[int], str | None] = lambda _hash: None
-    """Resolves the name hashes in `versions` and `arrivals`."""
+    """Maps the hash of a node's name to the name, or to None if the node is unknown."""
     waiting: int = 0
-    """For a blob: members waiting for a source."""
+    """The number of nodes that are waiting to be assigned a download source for the blob."""
     advice: AdviceView | None = None
-    """For a blob: where a ring owner would send this node. Long-standing owners are preferred to new ones."""
+    """Where the local node would download the blob from, according to the blob's ring owner."""
 
 
 @dataclass(frozen=True, slots=True)
 class PurgeView:
-    """How many members have acknowledged an operator's request to forget (purge) a tag's digests."""
+    """The result of the `purge` command: how many members confirmed that they forgot a tag's digests."""
 
     name: TagName
     at: float
-    """The purge time in Unix seconds. The tag's registry confirmations up to this time are discarded."""
+    """The Unix time of the purge. Digests that the tag resolved to up to this time are discarded."""
     members: int
     """The number of members, including this node."""
     told: int
@@ -151,7 +151,9 @@ async def preview(
         return advice
     holders = (await router.lookup(digest, Purpose.READ)).holders
     return AdviceView(
-        tuple(peer.name for peer in holders), must_wait=False, why="holders are tried in this order"
+        tuple(peer.name for peer in holders),
+        must_wait=False,
+        why="these peers have the blob, and would be tried in the order listed",
     )
 
 
@@ -195,7 +197,7 @@ def _tag_versions(answers: Iterable[KeyAnswer]) -> tuple[TagVersion, ...]:
 def _arrivals(
     swarm_states: Iterable[SwarmState], directory: Directory, complete: Container[str]
 ) -> tuple[DownloadProgress, ...]:
-    """Merge the owners' lists of downloads in progress."""
+    """Merge several reports of a blob's running downloads into one entry per downloading node."""
     merged: dict[int, DownloadProgress] = {}
     for arrival in (arrival for state in swarm_states for arrival in state.arrivals):
         name = directory.name_of(arrival.holder)
@@ -215,7 +217,7 @@ def _arrivals(
 
 
 def digest_of(packed: PackedKey | None) -> Digest | None:
-    """Decode a tag's target; None if it is malformed. Owners relay it without validation."""
+    """Decode a digest received from a peer. Return None if it is missing or malformed."""
     try:
         digest = None if packed is None else unpack_key_untrusted(packed)
     except DecodeError:

@@ -279,7 +279,7 @@ async def test_when_every_source_failed_the_body_ends_short(
     delivery, received = await deliver(lambda sock: Pump().send(sock, stream, 0, MIB), tcp_pair)
 
     assert (delivery.moved, delivery.ending) == (1500, Ending.SOURCE_FAILED)
-    assert "2 holders failed" in delivery.detail
+    assert "2 peers failed" in delivery.detail
     assert received == blob(MIB)[:1500]
     assert stream.delivered == 1500
 

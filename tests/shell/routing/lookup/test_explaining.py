@@ -92,7 +92,7 @@ async def test_an_unreachable_holder_prompts_advice_to_open_ports(nodes: Nodes) 
     b.lookup.report_unreachable("a")
     decision = await explained(b)
     assert (decision["source"], decision["remedy"]) == ("upstream", OPEN_PORTS)
-    assert "recent connections to all holders of" in decision["why"]
+    assert "recent connections to all nodes that have" in decision["why"]
 
 
 async def test_a_pull_arrives_however_slowly_and_is_unpacked_before_it_is_done(nodes: Nodes) -> None:
