@@ -36,7 +36,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
-from spegel_gossip.routing.lookup.reaching import Reacher
+from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
 from spegel_gossip.routing.lookup.sessions import HolderSessions, SwarmSessions
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -126,7 +126,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     reach = Reach()
     needs_reach = config.content_filter.is_set or config.repository_scope
     store = await make_store(config, on_wrong_blob=lambda digest: fetcher.reject(digest))
-    reacher = Reacher(reach, partial(local_manifest, store), allows=config.content_filter.allows)
+    indexer = ImageIndexer(reach, partial(local_manifest, store), allows=config.content_filter.allows)
     lookup = Lookup(
         record,
         datagrams=datagrams,
@@ -139,7 +139,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         fails_over_tcp=lambda member: gossip.fails_over_tcp(member),
         may_advertise=config.content_filter.allows_tag,
         rng=rng,
-        reacher=reacher if needs_reach else None,
+        indexer=indexer if needs_reach else None,
         config=LookupConfig(
             state_dir=config.state_dir,
             advertises_reached_only=config.content_filter.is_set,

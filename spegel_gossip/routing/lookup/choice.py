@@ -58,14 +58,14 @@ class HolderChoice:
         self._fails_over_tcp = fails_over_tcp
         self._zone = zone
         self._rng = rng
-        self._seen: BoundedTable[str, _HolderStats] = BoundedTable(MAX_REMEMBERED)
+        self._stats: BoundedTable[str, _HolderStats] = BoundedTable(MAX_REMEMBERED)
 
     def order(self, peers: Sequence[Peer], now: float) -> list[Peer]:
         """Return `peers` ranked best first, omitting the peers that were recently unreachable."""
         usable = [
             peer
             for peer in peers
-            if self._of(peer.name).skipped_until <= now and not self._fails_over_tcp(peer.name)
+            if self._stats_of(peer.name).skipped_until <= now and not self._fails_over_tcp(peer.name)
         ]
         near = [peer for peer in usable if peer.zone == self._zone]
         far = [peer for peer in usable if peer.zone != self._zone]
@@ -73,15 +73,15 @@ class HolderChoice:
 
     def started(self, name: str, now: float) -> None:
         """Record the start of a download from the peer `name`."""
-        self._experience(name).started_at.append(now)
+        self._touch(name).started_at.append(now)
 
     def transferred(self, name: str, now: float, *, moved_bytes: int, seconds: float) -> None:
         """Record a finished download from the peer `name`, and update the peer's average throughput."""
-        seen = self._ended(name)
-        seen.failures, seen.skipped_until, seen.transferred_at = 0, 0.0, now
+        stats = self._ended(name)
+        stats.failures, stats.skipped_until, stats.transferred_at = 0, 0.0, now
         if seconds > 0 and moved_bytes > 0:
             rate = moved_bytes / seconds
-            seen.rate = rate if seen.rate is None else seen.rate + _RATE_WEIGHT * (rate - seen.rate)
+            stats.rate = rate if stats.rate is None else stats.rate + _RATE_WEIGHT * (rate - stats.rate)
 
     def missed(self, name: str) -> None:
         """Record that a download from the peer `name` ended with a 404."""
@@ -89,25 +89,25 @@ class HolderChoice:
 
     def failed(self, name: str, now: float) -> None:
         """Skip a peer for a while after a failed connection, unless the peer just completed a transfer."""
-        seen = self._ended(name)
-        if now < max(seen.skipped_until, seen.transferred_at + BUSY_AFTER):
+        stats = self._ended(name)
+        if now < max(stats.skipped_until, stats.transferred_at + BUSY_AFTER):
             return
-        seen.skipped_until = now + backoff(seen.failures, first=MIN_SKIP, longest=MAX_SKIP)
-        seen.failures += 1
+        stats.skipped_until = now + backoff(stats.failures, first=MIN_SKIP, longest=MAX_SKIP)
+        stats.failures += 1
 
     def forget(self, name: str) -> None:
         """Discard the statistics of a peer that has restarted, possibly at another address."""
-        self._seen.pop(name, None)
+        self._stats.pop(name, None)
 
     def _better_of_two(self, peers: list[Peer], now: float) -> list[Peer]:
-        left = list(peers)
-        self._rng.shuffle(left)
+        remaining = list(peers)
+        self._rng.shuffle(remaining)
         ordered = []
-        while left:
+        while remaining:
             # The list is shuffled, so the last two are a random pair.
-            if len(left) > 1 and self._load(left[-2], now) < self._load(left[-1], now):
-                left[-1], left[-2] = left[-2], left[-1]
-            ordered.append(left.pop())
+            if len(remaining) > 1 and self._load(remaining[-2], now) < self._load(remaining[-1], now):
+                remaining[-1], remaining[-2] = remaining[-2], remaining[-1]
+            ordered.append(remaining.pop())
         return ordered
 
     def _load(self, peer: Peer, now: float) -> tuple[int, float]:
@@ -115,20 +115,20 @@ class HolderChoice:
 
         A peer whose throughput has not been measured counts as the fastest.
         """
-        seen = self._of(peer.name)
-        while seen.started_at and seen.started_at[0] + ASSUMED_TRANSFER <= now:
-            seen.started_at.popleft()
-        return len(seen.started_at), 0.0 if seen.rate is None else 1.0 / seen.rate
+        stats = self._stats_of(peer.name)
+        while stats.started_at and stats.started_at[0] + ASSUMED_TRANSFER <= now:
+            stats.started_at.popleft()
+        return len(stats.started_at), 0.0 if stats.rate is None else 1.0 / stats.rate
 
-    def _of(self, name: str) -> _HolderStats:
-        return self._seen.get(name) or _HolderStats()
+    def _stats_of(self, name: str) -> _HolderStats:
+        return self._stats.get(name) or _HolderStats()
 
     def _ended(self, name: str) -> _HolderStats:
-        seen = self._experience(name)
-        if seen.started_at:
-            seen.started_at.popleft()
-        return seen
+        stats = self._touch(name)
+        if stats.started_at:
+            stats.started_at.popleft()
+        return stats
 
-    def _experience(self, name: str) -> _HolderStats:
-        seen = self._seen[name] = self._of(name)
-        return seen
+    def _touch(self, name: str) -> _HolderStats:
+        stats = self._stats[name] = self._stats_of(name)
+        return stats

@@ -45,7 +45,7 @@ from spegel_gossip.transfer.interface import SlotYieldedError
 
 log = structlog.get_logger(__name__)
 
-COUNT_INTERVAL: Final = 1.0
+METRICS_INTERVAL: Final = 1.0
 """Seconds between metric updates. An update after every lookup would make lookups a third slower."""
 
 
@@ -98,7 +98,7 @@ class FetchDriver:
         self._is_changing_ring = False
         self._wakeup = trio.Event()
         self._sleeps_until = -math.inf
-        self._count_at = math.inf
+        self._metrics_due_at = math.inf
         self._counted = directory.counts()
         self._counted_fetches: Counter[tuple[object, str]] = Counter()
         self._yields = 0
@@ -117,8 +117,8 @@ class FetchDriver:
                 self.node.handle_timer(now, unix_ms())
                 self._pending.handle_timer(now)
                 self._flush()
-                self._start_waiting(nursery)
-                self._count()
+                self._start_queued(nursery)
+                self._update_metrics()
                 self._wakeup = trio.Event()
                 self._sleeps_until = self._next_timer_at()
                 with trio.move_on_at(self._sleeps_until):
@@ -205,7 +205,7 @@ class FetchDriver:
         Raises:
             DecodeError: the message is malformed.
         """
-        self._transport.heard(sender.name, sender.address)
+        self._transport.record_address(sender.name, sender.address)
         reply = self._receive(body, sender.name)
         if reply is not None:
             self._transport.reply(reply, to=sender.address, target=sender.name)
@@ -230,7 +230,7 @@ class FetchDriver:
         finally:
             self._streaming -= 1
         now = trio.current_time()
-        if reply is None or not self._is_understood(reply, message.to):
+        if reply is None or not self._try_receive(reply, message.to):
             self._directory.failed(message.to, message.id, now)
             self.directory_client.failed(message.id)
         self._flush()
@@ -245,10 +245,10 @@ class FetchDriver:
             return None if response is None else encode_fetch(response)
         reply = self._directory.receive(body, sender, now, unix_ms())
         self._flush()
-        self._count_soon()
+        self._schedule_metrics()
         return reply
 
-    def _is_understood(self, reply: bytes, sender: str) -> bool:
+    def _try_receive(self, reply: bytes, sender: str) -> bool:
         try:
             # An empty body means that the message needs no response.
             if reply:
@@ -286,7 +286,7 @@ class FetchDriver:
 
     def _next_timer_at(self) -> float:
         engines = (self._directory.next_timer_at(), self.node.next_timer_at(), self._pending.next_timer_at())
-        return min(at for at in (*engines, self._ring_change_at(), self._count_at) if at is not None)
+        return min(at for at in (*engines, self._ring_change_at(), self._metrics_due_at) if at is not None)
 
     async def _change_ring(self) -> None:
         """Rebuild the hash ring from the current members, without blocking the event loop."""
@@ -306,7 +306,7 @@ class FetchDriver:
         metrics.RING_MEMBERS.set(len(members))
         log.info("hash ring updated", members=len(members), epoch=f"{ring.epoch:016x}")
 
-    def _start_waiting(self, nursery: trio.Nursery) -> None:
+    def _start_queued(self, nursery: trio.Nursery) -> None:
         # Tasks start only when they can send: waiting tasks would escape the queue's bound.
         while self._transport.streams and self._streaming < MAX_STREAMS:
             self._streaming += 1
@@ -338,15 +338,15 @@ class FetchDriver:
         self._directory.rechecked(key, is_here=is_here, now=trio.current_time())
         self.wake()
 
-    def _count_soon(self) -> None:
+    def _schedule_metrics(self) -> None:
         """Schedule a metric update."""
-        self._count_at = min(self._count_at, trio.current_time() + COUNT_INTERVAL)
+        self._metrics_due_at = min(self._metrics_due_at, trio.current_time() + METRICS_INTERVAL)
 
-    def _count(self) -> None:
-        if self._count_at > trio.current_time():
-            self._count_soon()
+    def _update_metrics(self) -> None:
+        if self._metrics_due_at > trio.current_time():
+            self._schedule_metrics()
             return
-        self._count_at = math.inf
+        self._metrics_due_at = math.inf
         before, self._counted = self._counted, self._directory.counts()
         now = self._counted
         for kind, count in now.records.items():
@@ -363,4 +363,4 @@ class FetchDriver:
                 metric.labels(what).inc(count - self._counted_fetches[metric, what])
                 self._counted_fetches[metric, what] = count
         metrics.LEASES_HELD.set(len(owner.views(trio.current_time())))
-        metrics.QUESTIONS_WAITING.set(owner.waiting())
+        metrics.REQUESTS_WAITING.set(owner.waiting())

@@ -83,7 +83,7 @@ LEASES_HELD = Gauge(
     "Blob downloads from upstream registries (fetch leases) that this node is currently coordinating.",
 )
 
-QUESTIONS_WAITING = Gauge(
+REQUESTS_WAITING = Gauge(
     "spegel_gossip_lookup_fetches_waiting",
     "Blob download requests that are waiting for this node to assign them a source.",
 )

@@ -44,12 +44,12 @@ MAX_FALLBACK_MEMBERS: Final = 16
 """Maximum number of random members to query directly when none of a key's ring owners responds."""
 
 _LOOKUPS = {
-    (kind, verdict): metrics.LOOKUPS.labels(kind, verdict.value)
+    (kind, outcome): metrics.LOOKUPS.labels(kind, outcome.value)
     for kind in ("digest", "tag")
-    for verdict in LookupOutcome
+    for outcome in LookupOutcome
 }
 
-_LOOKUP_SECONDS = {verdict: metrics.LOOKUP_SECONDS.labels(verdict.value) for verdict in LookupOutcome}
+_LOOKUP_SECONDS = {outcome: metrics.LOOKUP_SECONDS.labels(outcome.value) for outcome in LookupOutcome}
 
 
 class HolderFinder:
@@ -65,9 +65,9 @@ class HolderFinder:
         self._directory = directory
         self._directory_client = directory_client
         self._rng = rng
-        self._cache = AnswerCache()
+        self._cache = LookupCache()
 
-    async def find_answer(self, key: Key, purpose: Purpose, kind: str) -> KeyAnswer:
+    async def find(self, key: Key, purpose: Purpose, kind: str) -> KeyAnswer:
         """Look up which nodes have a blob or tag, using the cache if possible.
 
         The lookup is read-only, so any of the key's ring owners may respond. `kind` labels the metrics.
@@ -86,16 +86,16 @@ class HolderFinder:
             metrics.LOOKUPS.labels(kind, "cached").inc()
             return cached
         order = query_order(self._directory.live_owners(packed), self._directory.name)
-        answer, verdict = await self._directory_client.query_owners(packed, order)
-        if purpose is Purpose.READ and verdict is LookupOutcome.FOUND:
-            self.know(packed, answer)
-        if verdict is LookupOutcome.UNREACHABLE:
-            fallback = await self._directory_client.ask_any(packed, self._fallback_members(packed))
+        answer, outcome = await self._directory_client.query_owners(packed, order)
+        if purpose is Purpose.READ and outcome is LookupOutcome.FOUND:
+            self.cache(packed, answer)
+        if outcome is LookupOutcome.UNREACHABLE:
+            fallback = await self._directory_client.query_members(packed, self._fallback_members(packed))
             if fallback is not None:
-                answer, verdict = fallback, LookupOutcome.FOUND
-        _LOOKUPS[kind, verdict].inc()
-        _LOOKUP_SECONDS[verdict].observe(trio.current_time() - started_at)
-        match verdict:
+                answer, outcome = fallback, LookupOutcome.FOUND
+        _LOOKUPS[kind, outcome].inc()
+        _LOOKUP_SECONDS[outcome].observe(trio.current_time() - started_at)
+        match outcome:
             case LookupOutcome.FOUND:
                 return answer
             case LookupOutcome.NOT_FOUND:
@@ -108,14 +108,14 @@ class HolderFinder:
         order = query_order(self._directory.live_owners(key), self._directory.name)
         answer, outcome = await self._directory_client.query_owners(key, order)
         if outcome is LookupOutcome.UNREACHABLE:
-            return await self._directory_client.ask_any(key, self._fallback_members(key)) or answer
+            return await self._directory_client.query_members(key, self._fallback_members(key)) or answer
         return answer
 
-    def know(self, key: PackedKey, answer: KeyAnswer) -> None:
+    def cache(self, key: PackedKey, answer: KeyAnswer) -> None:
         """Cache `answer` as the lookup result for `key`, so that the next lookup needs no request."""
         self._cache.put(key, answer, trio.current_time())
 
-    def forget(self, key: PackedKey) -> None:
+    def invalidate(self, key: PackedKey) -> None:
         """Drop the cached lookup result for `key`, because the result turned out to be wrong."""
         self._cache.drop(key)
 
@@ -130,7 +130,7 @@ class HolderFinder:
         return self._rng.sample(others, min(MAX_FALLBACK_MEMBERS, len(others)))
 
 
-class AnswerCache:
+class LookupCache:
     """Caches successful lookups briefly, because a pull looks up the same key several times in a row.
 
     A manifest request follows the request for its tag, and a GET follows its HEAD. Negative results are not
@@ -138,21 +138,21 @@ class AnswerCache:
     """
 
     def __init__(self) -> None:
-        self._answers: BoundedTable[PackedKey, tuple[float, KeyAnswer]] = BoundedTable(MAX_CACHED)
+        self._results: BoundedTable[PackedKey, tuple[float, KeyAnswer]] = BoundedTable(MAX_CACHED)
 
     def get(self, key: PackedKey, now: float) -> KeyAnswer | None:
         """Return the cached response for a key, unless it has expired."""
-        until, answer = self._answers.get(key, (now, None))
+        until, answer = self._results.get(key, (now, None))
         return answer if until > now else None
 
     def put(self, key: PackedKey, answer: KeyAnswer, now: float) -> None:
-        self._answers[key] = (now + CACHE_INTERVAL, answer)
-        while next(iter(self._answers.values()))[0] <= now:
-            self._answers.popitem(last=False)
+        self._results[key] = (now + CACHE_INTERVAL, answer)
+        while next(iter(self._results.values()))[0] <= now:
+            self._results.popitem(last=False)
 
     def drop(self, key: PackedKey) -> None:
         """Invalidate the cached response for a key."""
-        self._answers.pop(key, None)
+        self._results.pop(key, None)
 
 
 class DirectoryClient:
@@ -162,7 +162,7 @@ class DirectoryClient:
         self._directory = directory
         self._transport = transport
         self._pending = pending
-        self._asked: dict[int, _Sent] = {}
+        self._in_flight: dict[int, _Request] = {}
 
     async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
@@ -182,9 +182,9 @@ class DirectoryClient:
         def step(now: float) -> float | None:
             while due := lookup.owners_to_ask(now):
                 for owner in due:
-                    self._ask(_Sent(owner, receive), key, purpose, sent)
+                    self._send(_Request(owner, receive), key, purpose, sent)
             for owner in lookup.owners_to_repeat(now):
-                self._ask(_Sent(owner, receive, by_stream=True), key, purpose, sent)
+                self._send(_Request(owner, receive, by_stream=True), key, purpose, sent)
             lookup.handle_timer(now)
             return None if lookup.outcome else lookup.next_timer_at()
 
@@ -194,7 +194,7 @@ class DirectoryClient:
         metrics.HEDGES.inc(lookup.hedges)
         return lookup.outcome
 
-    async def ask_any(self, key: PackedKey, members: Sequence[str]) -> KeyAnswer | None:
+    async def query_members(self, key: PackedKey, members: Sequence[str]) -> KeyAnswer | None:
         """Look up a key on all `members` in parallel. Return None if none of them finds the key.
 
         For a digest, return the first hit. For a tag, return the newest result received before the timeout.
@@ -212,45 +212,45 @@ class DirectoryClient:
 
         with ExitStack() as sent:
             for member in members:
-                self._ask(_Sent(member, receive), key, LookupPurpose.READ, sent)
+                self._send(_Request(member, receive), key, LookupPurpose.READ, sent)
             await self._pending.wait(receive, step)
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
-    async def ask_one(self, key: PackedKey, owner: str) -> KeyAnswer | None:
+    async def query_owner(self, key: PackedKey, owner: str) -> KeyAnswer | None:
         """Look up a key on a single ring owner, with diagnostic details. Return None if unreachable."""
-        answer, verdict = await self.query_owners(key, (owner,), LookupPurpose.EXPLAIN)
-        return None if verdict is LookupOutcome.UNREACHABLE else answer
+        answer, outcome = await self.query_owners(key, (owner,), LookupPurpose.EXPLAIN)
+        return None if outcome is LookupOutcome.UNREACHABLE else answer
 
     def answered(self, answer: ReceivedResponse) -> None:
         """Pass a response to the lookup that awaits it. Late or unexpected responses are dropped."""
-        asked = self._asked.get(answer.id)
-        if asked is None or asked.owner != answer.owner or len(answer.answers) != 1:
+        request = self._in_flight.get(answer.id)
+        if request is None or request.owner != answer.owner or len(answer.answers) != 1:
             return
-        if asked.by_stream:
-            self._transport.only_streams_reach(asked.owner, trio.current_time())
-        asked.receive(answer.owner, answer.answers[0])
-        self._pending.advance(asked.receive)
+        if request.by_stream:
+            self._transport.mark_tcp_only(request.owner, trio.current_time())
+        request.receive(answer.owner, answer.answers[0])
+        self._pending.advance(request.receive)
 
     def failed(self, id_: int) -> None:
         """Notify the waiting lookup, if any, that its request `id_` could not be delivered."""
-        asked = self._asked.get(id_)
-        if asked is not None:
-            asked.receive(asked.owner, None)
-            self._pending.advance(asked.receive)
+        request = self._in_flight.get(id_)
+        if request is not None:
+            request.receive(request.owner, None)
+            self._pending.advance(request.receive)
 
-    def _ask(self, message: _Sent, key: PackedKey, purpose: LookupPurpose, sent: ExitStack) -> None:
+    def _send(self, message: _Request, key: PackedKey, purpose: LookupPurpose, sent: ExitStack) -> None:
         now = trio.current_time()
         if message.owner == self._directory.name:
             message.receive(message.owner, self._directory.lookup_locally(key, now, unix_ms(), purpose))
-        elif len(self._asked) < MAX_PENDING_LOOKUPS:
+        elif len(self._in_flight) < MAX_PENDING_LOOKUPS:
             id_, body = self._directory.lookup_request(key, purpose)
-            self._asked[id_] = message
-            sent.callback(self._asked.pop, id_)
+            self._in_flight[id_] = message
+            sent.callback(self._in_flight.pop, id_)
             self._transport.send(Outgoing(message.owner, id_, body, message.by_stream), now)
 
 
 @dataclass(frozen=True, slots=True)
-class _Sent:
+class _Request:
     """A lookup request that awaits a response: its recipient, and the callback for the response."""
 
     owner: str

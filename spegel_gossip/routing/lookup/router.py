@@ -32,9 +32,9 @@ from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.facts import FactTable
 from spegel_gossip.routing.lookup.fetch_driver import FetchDriver
+from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.queries import HolderFinder, unix_ms
-from spegel_gossip.routing.lookup.reaching import Reacher
-from spegel_gossip.routing.lookup.tags import Tagging
+from spegel_gossip.routing.lookup.tags import TagAdvertiser
 from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
 from spegel_gossip.routing.lookup.views import KeyView, PurgeView, digest_of, survey
 from spegel_gossip.stores.content import (
@@ -105,7 +105,7 @@ class Lookup:
         fails_over_tcp: Callable[[str], bool] = lambda _member: False,
         may_advertise: Callable[[TagName], bool],
         rng: random.Random,
-        reacher: Reacher | None = None,
+        indexer: ImageIndexer | None = None,
         config: LookupConfig = _DEFAULT_CONFIG,
     ) -> None:
         """Register the UDP and HTTP handlers. Nothing is sent before `run`.
@@ -122,11 +122,11 @@ class Lookup:
             fails_over_tcp: returns whether a member is reachable over UDP only
             may_advertise: returns whether the configured filters allow a tag
             rng: the random generator; seed it for reproducible runs
-            reacher: tracks which repositories reference a blob, for filters and `--repository-scope`
+            indexer: tracks which repositories reference a blob, for filters and `--repository-scope`
             config: the routing settings
         """
         self._config = config
-        self._reacher = reacher
+        self._indexer = indexer
         self._me = record
         self._may_advertise = may_advertise
         self._directory = Directory(
@@ -152,13 +152,13 @@ class Lookup:
         )
         self._directory_client = self._driver.directory_client
         self._finder = HolderFinder(self._directory, self._directory_client, rng=rng)
-        self._tagging = Tagging(self._directory, config.state_dir, wake_driver=self._driver.wake)
+        self._tags = TagAdvertiser(self._directory, config.state_dir, wake_driver=self._driver.wake)
         self.facts = FactTable(
             self._directory, config.state_dir, query=self._finder.query, wake_driver=self._driver.wake
         )
         self._unreached: dict[Digest, int] = {}
-        if reacher is not None:
-            reacher.reach.on_reached = self._reached
+        if indexer is not None:
+            indexer.reach.on_reached = self._reached
         datagrams.handle(DatagramKind.DIRECTORY, self._driver.receive_datagram)
         server.route(BATCH_PATH, self._driver.serve_batch)
 
@@ -167,7 +167,7 @@ class Lookup:
     async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
         if purpose is Purpose.SEARCH:
             return await self._search(digest)
-        answer = await self._finder.find_answer(digest, purpose, "digest")
+        answer = await self._finder.find(digest, purpose, "digest")
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         if not peers:
             raise HoldersSkippedError(digest)
@@ -176,29 +176,29 @@ class Lookup:
         return Holders(digest, tuple(peers), answer.size)
 
     async def lookup_tag(self, name: TagName) -> TagHolders:
-        answer = await self._finder.find_answer(name, Purpose.READ, "tag")
+        answer = await self._finder.find(name, Purpose.READ, "tag")
         peers = self._choice.order(self._peers_of(answer), trio.current_time())
         digest = digest_of(answer.digest)
         if digest is None or (not peers and not self._directory.has_advertised(pack_key(digest))):
             raise NoHolderError(name)
         if peers:
             # A tag's holders also have its manifest, which is looked up next. Cache that.
-            self._finder.know(pack_key(digest), replace(answer, digest=None, observed_at_ms=0))
+            self._finder.cache(pack_key(digest), replace(answer, digest=None, observed_at_ms=0))
         return TagHolders(name, digest, answer.observed_at_ms / 1000, tuple(peers))
 
     def pull_started(self, parts: Mapping[Digest, int]) -> None:
         self._driver.node.pull_started(parts)
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        self._tagging.answered(name, observed_at)
+        self._tags.answered(name, observed_at)
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
-        return self._tagging.observed_at(name, digest)
+        return self._tags.observed_at(name, digest)
 
     def report_miss(self, digest: Digest, holder: str) -> None:
         metrics.MISSES.labels("reported").inc()
         key = pack_key(digest)
-        self._finder.forget(key)
+        self._finder.invalidate(key)
         self._choice.missed(holder)
         self._directory.report_miss(key, holder, trio.current_time())
         self._driver.wake()
@@ -234,11 +234,11 @@ class Lookup:
                 if not self._directory.receive_note(name, note):
                     return  # the checksums match, so an idle node need not wake its driver
             case UdpBlocked(member):
-                self._transport.only_streams_reach(member.name, now)
+                self._transport.mark_tcp_only(member.name, now)
             case BootRaised(boot):
                 self._directory.boot_raised(boot, now)
             case ClockDiffers(member, seconds):
-                self._tagging.clock_differs(member.name, seconds)
+                self._tags.clock_differs(member.name, seconds)
             case NameConflicted():
                 pass  # reported by gossip; the ring has one entry per name
         self._driver.wake()
@@ -259,10 +259,10 @@ class Lookup:
             case TagChanged():
                 self._tag_changed(event, now)
             case TagRemoved(name):
-                self._tagging.removed(name, now)
+                self._tags.removed(name, now)
             case ImageChanged():
-                if self._reacher is not None:
-                    self._reacher.look_at(event)
+                if self._indexer is not None:
+                    self._indexer.enqueue(event)
         self._driver.wake()
         await trio.lowlevel.checkpoint()
 
@@ -287,7 +287,7 @@ class Lookup:
 
     async def purge(self, name: TagName) -> PurgeView:
         """Make all members forget a tag's known digests, and report how many acknowledge within 2 s."""
-        return await self._tagging.purge(name)
+        return await self._tags.purge(name)
 
     def counts(self) -> EngineCounts:
         """Return directory statistics, such as the numbers of stored records and advertised keys."""
@@ -300,10 +300,10 @@ class Lookup:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the routing timers and background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tagging.run)
+            nursery.start_soon(self._tags.run)
             nursery.start_soon(self.facts.run)
-            if self._reacher is not None:
-                nursery.start_soon(self._reacher.run)
+            if self._indexer is not None:
+                nursery.start_soon(self._indexer.run)
             await self._driver.run(task_status=task_status)
 
     # Helpers.
@@ -332,13 +332,13 @@ class Lookup:
         self._directory.member_alive(record.name, record.boot, record.zone, now)
 
     def _purged(self, item: PurgeItem) -> None:
-        self._finder.forget(item.key)
-        self._tagging.purged(item)
+        self._finder.invalidate(item.key)
+        self._tags.purged(item)
         if isinstance(name := unpack_key_untrusted(item.key), TagName):
             self.facts.withdraw_purged(name)
 
     def _blob_added(self, digest: Digest, size: int, now: float) -> None:
-        is_reached = self._reacher is None or self._reacher.reach.is_reached(digest)
+        is_reached = self._indexer is None or self._indexer.reach.is_reached(digest)
         if self._config.advertises_reached_only and not is_reached:
             self._unreached[digest] = size
             return
@@ -354,7 +354,7 @@ class Lookup:
         if not self._may_advertise(event.name):
             self._directory.withdraw(pack_key(event.name), now)
             return
-        if self._reacher is not None:
+        if self._indexer is not None:
             name = Reference(event.name.registry, event.name.repository, event.name.tag, None)
-            self._reacher.look_at(ImageChanged(name, event.target.digest, event.updated_at))
-        self._tagging.changed(event, now)
+            self._indexer.enqueue(ImageChanged(name, event.target.digest, event.updated_at))
+        self._tags.changed(event, now)

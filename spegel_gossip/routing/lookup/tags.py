@@ -1,7 +1,7 @@
 """Advertises the local image tags, and tracks when the upstream registry last resolved each one.
 
-`Tagging` is the entry point. `TagObservations` infers the timestamps, and `TagMemory` saves them to disk.
-`Clocks` estimates clock skew, so that the `purge` command uses the same cutoff time on every node.
+`TagAdvertiser` is the entry point. `TagObservations` infers the timestamps, and `TagStateFile` saves them.
+`ClockOffsets` estimates clock skew, so that the `purge` command uses the same cutoff time on every node.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from spegel_gossip.util.durable import StateFile
 
 log = structlog.get_logger(__name__)
 
-ANSWER_INTERVAL: Final = 1_800.0
+RESPONSE_TTL: Final = 1_800.0
 """Seconds for which a tag request is remembered while its image is pulled. Allows for slow, large pulls."""
 
 MAX_CLOCK_LEAD: Final = 300.0
 """Maximum seconds by which a tag's timestamp may be in the future before it is treated as unknown."""
 
-MAX_ANSWERS: Final = 4_096
+MAX_RESPONSES: Final = 4_096
 """Maximum number of recent tag requests to remember. Also limits the purges loaded from `tags.json`."""
 
 MAX_OBSERVED: Final = 50_000
@@ -54,13 +54,13 @@ SAVE_INTERVAL: Final = 2.0
 MAX_CLOCKS: Final = 16_384
 """Maximum number of members whose clock offset is tracked."""
 
-PURGE_PATIENCE: Final = 2.0
+PURGE_ACK_TIMEOUT: Final = 2.0
 """Seconds that the `purge` command waits for members to acknowledge. Retries continue afterwards."""
 
-PURGE_POLL: Final = 0.02
+PURGE_POLL_INTERVAL: Final = 0.02
 
 
-class Tagging:
+class TagAdvertiser:
     """Advertises the local image tags to the cluster, and implements the `purge` command."""
 
     def __init__(
@@ -70,8 +70,8 @@ class Tagging:
         self._directory = directory
         self._wake_driver = wake_driver
         self._tags = TagObservations()
-        self._clocks = Clocks()
-        self._memory = TagMemory(state_dir, self._tags)
+        self._clocks = ClockOffsets()
+        self._state_file = TagStateFile(state_dir, self._tags)
 
     def answered(self, name: TagName, observed_at: float | None) -> None:
         """Record how the mirror responded to a tag request. See `Router.tag_answered`."""
@@ -90,7 +90,7 @@ class Tagging:
     def changed(self, event: TagChanged, now: float) -> None:
         """Advertise a tag's current digest."""
         observed_at = self._tags.observe(event.name, event.target.digest, unix_ms() / 1000)
-        self._memory.changed()
+        self._state_file.changed()
         self._directory.put(
             pack_key(event.name),
             now,
@@ -102,7 +102,7 @@ class Tagging:
     def removed(self, name: TagName, now: float) -> None:
         """Stop advertising a tag that was removed from the local store."""
         self._tags.forget(name)
-        self._memory.changed()
+        self._state_file.changed()
         self._directory.withdraw(pack_key(name), now)
 
     async def purge(self, name: TagName) -> PurgeView:
@@ -110,10 +110,10 @@ class Tagging:
         key, at_ms = pack_key(name), unix_ms() - self._compare_clocks()
         self._directory.purge(key, at_ms, trio.current_time())
         self._wake_driver()
-        with trio.move_on_after(PURGE_PATIENCE):
+        with trio.move_on_after(PURGE_ACK_TIMEOUT):
             # Polling is good enough for an interactive command.
             while self._directory.purges.unacknowledged(key):  # noqa: ASYNC110
-                await trio.sleep(PURGE_POLL)
+                await trio.sleep(PURGE_POLL_INTERVAL)
         members = len(self._directory.members)
         return PurgeView(name, at_ms / 1000, members, members - self._directory.purges.unacknowledged(key))
 
@@ -127,7 +127,7 @@ class Tagging:
         name = unpack_key_untrusted(item.key)
         if isinstance(name, TagName):
             self._tags.purge(name, self._directory.purges.to_local_time(item.at_ms) / 1000)
-            self._memory.changed()
+            self._state_file.changed()
             metrics.PURGES.inc()
             log.info(
                 "tag purged: discarded the digests previously known for the tag",
@@ -137,12 +137,12 @@ class Tagging:
 
     async def run(self) -> None:
         """Reapply the purges saved in `tags.json`, then keep that file up to date until cancelled."""
-        for name, at_ms in self._memory.purged.items():
+        for name, at_ms in self._state_file.purged.items():
             self._directory.restore_purge(pack_key(name), at_ms, trio.current_time(), unix_ms())
         try:
-            await self._memory.run(self._in_force)
+            await self._state_file.run(self._active_purges)
         finally:
-            self._memory.save(self._in_force())
+            self._state_file.save(self._active_purges())
 
     def _compare_clocks(self) -> int:
         """Recompute and return how many milliseconds the local clock is ahead of the cluster median."""
@@ -150,7 +150,7 @@ class Tagging:
         self._directory.purges.clock_lead_ms = lead_ms
         return lead_ms
 
-    def _in_force(self) -> dict[TagName, int]:
+    def _active_purges(self) -> dict[TagName, int]:
         known = self._directory.purges.known(trio.current_time())
         named = ((unpack_key_untrusted(key), at_ms) for key, at_ms in known.items())
         return {name: at_ms for name, at_ms in named if isinstance(name, TagName)}
@@ -166,19 +166,19 @@ class TagObservations:
     """
 
     def __init__(self) -> None:
-        self._answers: BoundedTable[TagName, _MirrorAnswer] = BoundedTable(MAX_ANSWERS)
+        self._responses: BoundedTable[TagName, _TagResponse] = BoundedTable(MAX_RESPONSES)
         self._observed: BoundedTable[TagName, tuple[Digest, float]] = BoundedTable(MAX_OBSERVED)
 
     def answered(self, name: TagName, observed_at: float | None, now: float) -> None:
         """Record how the mirror responded to a tag request. See `Router.tag_answered`."""
-        self._answers[name] = _MirrorAnswer(now, observed_at)
+        self._responses[name] = _TagResponse(now, observed_at)
 
     def observe(self, name: TagName, digest: Digest, now: float) -> float:
         """Record that a local tag now points to `digest`.
 
         Return the Unix time at which the upstream registry resolved the tag to that digest, or 0 if unknown.
         """
-        observed_at = self._from_answer(name, now)
+        observed_at = self._take_timestamp(name, now)
         known, known_at = self._observed.get(name, (digest, 0.0))
         if known == digest:
             observed_at = max(observed_at, known_at)
@@ -192,9 +192,9 @@ class TagObservations:
         recorded digest keeps its timestamp, because that request may be pulling a newer image.
         """
         known, known_at = self._observed.get(name, (None, 0.0))
-        return known_at if known == digest else self._answered_at(self._answers.get(name), now)
+        return known_at if known == digest else self._timestamp_of(self._responses.get(name), now)
 
-    def recall(self, name: TagName, digest: Digest, observed_at: float) -> None:
+    def restore(self, name: TagName, digest: Digest, observed_at: float) -> None:
         """Restore a tag's digest and timestamp from the state saved before a restart."""
         self._observed[name] = (digest, observed_at)
 
@@ -204,9 +204,9 @@ class TagObservations:
         if known is not None and known[1] <= until:
             # Keep the digest, or the next resolve request would be credited to this old image.
             self._observed[name] = (known[0], 0.0)
-        answer = self._answers.get(name)
-        if answer is not None and self._answered_at(answer, answer.answered_at) <= until:
-            del self._answers[name]
+        response = self._responses.get(name)
+        if response is not None and self._timestamp_of(response, response.sent_at) <= until:
+            del self._responses[name]
 
     @property
     def observed(self) -> Mapping[TagName, tuple[Digest, float]]:
@@ -217,26 +217,26 @@ class TagObservations:
         """Forget the digest and timestamp of a removed tag."""
         self._observed.pop(name, None)
 
-    def _from_answer(self, name: TagName, now: float) -> float:
-        return self._answered_at(self._answers.pop(name, None), now)
+    def _take_timestamp(self, name: TagName, now: float) -> float:
+        return self._timestamp_of(self._responses.pop(name, None), now)
 
-    def _answered_at(self, answer: _MirrorAnswer | None, now: float) -> float:
-        if answer is None or now - answer.answered_at > ANSWER_INTERVAL:
+    def _timestamp_of(self, response: _TagResponse | None, now: float) -> float:
+        if response is None or now - response.sent_at > RESPONSE_TTL:
             return 0.0
-        observed_at = answer.answered_at if answer.observed_at is None else answer.observed_at
+        observed_at = response.sent_at if response.observed_at is None else response.observed_at
         return 0.0 if observed_at > now + MAX_CLOCK_LEAD else observed_at
 
 
 @dataclass(frozen=True, slots=True)
-class _MirrorAnswer:
+class _TagResponse:
     """Records when and how the mirror responded to containerd's request for a tag."""
 
-    answered_at: float
+    sent_at: float
     observed_at: float | None
     """The Unix time at which the upstream registry last returned the served digest, or None for a 404."""
 
 
-class TagMemory:
+class TagStateFile:
     """Saves tag timestamps and purges in `tags.json`. File errors are logged, not raised.
 
     Without the file, every image would be of unknown age after a restart, and a `fresh:` policy would send
@@ -258,7 +258,7 @@ class TagMemory:
             )
             observed, self.purged = self._file.read(_parse_untrusted) or ([], {})
             for name, digest, at in observed:
-                tags.recall(name, digest, at)
+                tags.restore(name, digest, at)
 
     def changed(self) -> None:
         """Schedule a write of `tags.json`."""
@@ -300,7 +300,7 @@ def _parse_untrusted(data: bytes) -> tuple[list[tuple[TagName, Digest, float]], 
             (TagName.parse(name), Digest.parse(digest), float(at))
             for name, digest, at in content["observed"][:MAX_OBSERVED]
         ]
-        purged = {TagName.parse(name): int(at_ms) for name, at_ms in content["purged"][:MAX_ANSWERS]}
+        purged = {TagName.parse(name): int(at_ms) for name, at_ms in content["purged"][:MAX_RESPONSES]}
     except (KeyError, TypeError, AttributeError, RecursionError, OverflowError) as exc:
         raise ValueError(f"malformed tags.json: {exc!r}") from exc
     except (InvalidReferenceError, InvalidDigestError) as exc:
@@ -308,7 +308,7 @@ def _parse_untrusted(data: bytes) -> tuple[list[tuple[TagName, Digest, float]], 
     return observed, purged
 
 
-class Clocks:
+class ClockOffsets:
     """The clock offsets of members whose clocks differ from the local one."""
 
     def __init__(self) -> None:
@@ -327,7 +327,7 @@ class Clocks:
         clock is used: a purge dated too late only costs a registry request, but one dated too early leaves a
         stale tag in use.
         """
-        off = [seconds for name, seconds in self._ahead.items() if name in members]
-        if 2 * len(off) < len(members):
+        offsets = [seconds for name, seconds in self._ahead.items() if name in members]
+        if 2 * len(offsets) < len(members):
             return 0  # the common case, without sorting thousands of offsets
-        return -int(1000 * median_high(off + [0.0] * (len(members) - len(off))))
+        return -int(1000 * median_high(offsets + [0.0] * (len(members) - len(offsets))))

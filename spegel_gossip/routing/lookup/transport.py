@@ -30,7 +30,7 @@ MAX_STREAMS: Final = 8
 MAX_WAITING: Final = 8_192
 """Maximum number of messages queued for HTTP. On overflow the oldest is dropped, like a lost packet."""
 
-DATAGRAMS_LOST_INTERVAL: Final = 60.0
+TCP_ONLY_INTERVAL: Final = 60.0
 """Seconds to keep using TCP for a member that did not respond over UDP."""
 
 
@@ -58,7 +58,7 @@ class Transport:
         self._datagrams = datagrams
         self._client = client
         self._peers: dict[str, Peer] = {}
-        self._heard_at: dict[str, Address] = {}
+        self._last_address: dict[str, Address] = {}
         self._tcp_only_until: dict[str, float] = {}
         self.streams: deque[Outgoing] = deque(maxlen=MAX_WAITING)
 
@@ -72,23 +72,23 @@ class Transport:
         self._peers[peer.name] = peer
 
     def remove(self, name: str) -> None:
-        for table in (self._peers, self._heard_at, self._tcp_only_until):
+        for table in (self._peers, self._last_address, self._tcp_only_until):
             table.pop(name, None)
 
     def peer(self, name: str) -> Peer | None:
         """Return the live peer with this name, or None if there is none."""
         return self._peers.get(name)
 
-    def heard(self, name: str, address: Address) -> None:
+    def record_address(self, name: str, address: Address) -> None:
         """Record the address that a member's datagrams come from."""
         peer = self._peers.get(name)
         if peer is not None and address in peer.addresses:
-            self._heard_at[name] = address
+            self._last_address[name] = address
 
-    def only_streams_reach(self, name: str, now: float) -> None:
+    def mark_tcp_only(self, name: str, now: float) -> None:
         """Record that a member responded over TCP but not over UDP."""
         if name in self._peers:
-            self._tcp_only_until[name] = now + DATAGRAMS_LOST_INTERVAL
+            self._tcp_only_until[name] = now + TCP_ONLY_INTERVAL
 
     def send(self, message: Outgoing, now: float) -> None:
         """Send a message over UDP, or queue it in `streams` if it has to go over HTTP."""
@@ -114,16 +114,16 @@ class Transport:
         if peer is None:
             return None
         try:
-            answer = await self._client.call(
+            response = await self._client.call(
                 peer, "POST", BATCH_PATH, body=message.body, timeout=STREAM_TIMEOUT
             )
         except WireError as exc:
             metrics.BATCHES.labels("failed").inc()
             log.debug("cannot send a directory request to a peer over TCP", to=message.to, reason=str(exc))
             return None
-        is_taken = answer.status == 200
-        metrics.BATCHES.labels("answered" if is_taken else "refused").inc()
-        return answer.body if is_taken else None
+        is_accepted = response.status == 200
+        metrics.BATCHES.labels("answered" if is_accepted else "refused").inc()
+        return response.body if is_accepted else None
 
     def _is_tcp_only(self, name: str, now: float) -> bool:
         # This transport's own TCP-only mark expires, because nothing else would retry UDP. The membership
@@ -131,9 +131,9 @@ class Transport:
         return self._tcp_only_until.get(name, 0.0) > now or self._is_udp_blocked(name)
 
     def _address(self, peer: Peer) -> Address:
-        heard_at = self._heard_at.get(peer.name)
-        if heard_at in peer.addresses and heard_at is not None:
-            return heard_at
+        last_address = self._last_address.get(peer.name)
+        if last_address in peer.addresses and last_address is not None:
+            return last_address
         # For a dual-stack member, use an address family that this node has too.
         for address in peer.addresses:
             if self._has_v6 if ":" in address.host else self._has_v4:

@@ -101,22 +101,22 @@ async def survey(
     owners = directory.owners(packed)
     answers: dict[str, KeyAnswer | None] = {}
 
-    async def ask(owner: str) -> None:
-        answers[owner] = await directory_client.ask_one(packed, owner)
+    async def query(owner: str) -> None:
+        answers[owner] = await directory_client.query_owner(packed, owner)
 
     async with trio.open_nursery() as nursery:
         for owner in owners:
-            nursery.start_soon(ask, owner)
+            nursery.start_soon(query, owner)
     views = tuple(_view(owner, answers[owner], directory) for owner in owners)
-    heard = [answer for owner in owners if (answer := answers[owner]) is not None]
-    named = [answer for answer in heard if answer.digest is not None]
+    responses = [answer for owner in owners if (answer := answers[owner]) is not None]
+    named = [answer for answer in responses if answer.digest is not None]
     newest = max(named, key=lambda answer: answer.observed_at_ms, default=None)
     complete = {name: None for view in views for name in view.holders}
     if directory.has_advertised(packed):
         # Owners omit the requester from the holders.
         complete[directory.name] = None
-    swarm_states = [answer.swarm for answer in heard if answer.swarm is not None]
-    arrivals = _arrivals(swarm_states, directory, complete)
+    swarm_states = [answer.swarm for answer in responses if answer.swarm is not None]
+    arrivals = _merge_downloads(swarm_states, directory, complete)
     partial = _names((download.holder for download in arrivals if download.offset), directory)
     return KeyView(
         key=key,
@@ -125,15 +125,15 @@ async def survey(
             *(HolderView(name, zone_of(name), is_complete=True) for name in sorted(complete)),
             *(HolderView(name, zone_of(name), is_complete=False) for name in sorted(partial)),
         ),
-        size=max((answer.size for answer in heard), default=0),
+        size=max((answer.size for answer in responses), default=0),
         digest="" if newest is None or newest.digest is None else _digest_text(newest.digest),
         observed_at=0.0 if newest is None else newest.observed_at_ms / 1000,
-        versions=_tag_versions(heard),
-        purged_at=max((answer.purged_at_ms for answer in heard), default=0) / 1000,
+        versions=_tag_versions(responses),
+        purged_at=max((answer.purged_at_ms for answer in responses), default=0) / 1000,
         arrivals=arrivals,
         name_of=directory.name_of,
         waiting=max((state.waiting for state in swarm_states), default=0),
-        advice=_advice(heard, directory),
+        advice=_advice(responses, directory),
     )
 
 
@@ -194,7 +194,7 @@ def _tag_versions(answers: Iterable[KeyAnswer]) -> tuple[TagVersion, ...]:
     return tuple(sorted(merged.values(), key=lambda version: (-version.observed_at_ms, version.digest)))
 
 
-def _arrivals(
+def _merge_downloads(
     swarm_states: Iterable[SwarmState], directory: Directory, complete: Container[str]
 ) -> tuple[DownloadProgress, ...]:
     """Merge several reports of a blob's running downloads into one entry per downloading node."""

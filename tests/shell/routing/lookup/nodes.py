@@ -19,7 +19,7 @@ from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.lookup.reaching import Reacher
+from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberDied, MemberJoined, NoteReceived
@@ -99,7 +99,7 @@ class Nodes:
         zone: str = "",
         boot: int = 1,
         state_dir: Path | None = None,
-        reacher: Reacher | None = None,
+        indexer: ImageIndexer | None = None,
     ) -> Node:
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
@@ -128,9 +128,9 @@ class Nodes:
             is_udp_blocked=blocked.__contains__,
             may_advertise=lambda tag: tag not in hidden,
             rng=random.Random(name),
-            reacher=reacher,
+            indexer=indexer,
             config=LookupConfig(
-                spread_interval=0.05, state_dir=state_dir, advertises_reached_only=reacher is not None
+                spread_interval=0.05, state_dir=state_dir, advertises_reached_only=indexer is not None
             ),
         )
         scope = trio.CancelScope()

@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.routing.lookup.tags import MAX_CLOCKS, Clocks
+from spegel_gossip.routing.lookup.tags import MAX_CLOCKS, ClockOffsets
 
 
 @pytest.mark.parametrize(
@@ -20,21 +20,21 @@ from spegel_gossip.routing.lookup.tags import MAX_CLOCKS, Clocks
     ],
 )
 def test_the_clock_of_the_cluster_is_the_median(members: str, ahead: dict[str, float], lead_ms: int) -> None:
-    clocks = Clocks()
+    clocks = ClockOffsets()
     for name, seconds in ahead.items():
         clocks.differs(name, seconds)
     assert clocks.lead_ms(members) == lead_ms
 
 
 def test_a_clock_that_is_right_again_counts_as_right() -> None:
-    clocks = Clocks()
+    clocks = ClockOffsets()
     clocks.differs("b", 600.0)
     clocks.differs("b", 0.2)
     assert clocks.lead_ms("ab") == 0
 
 
 def test_the_table_of_clocks_is_bounded() -> None:
-    clocks = Clocks()
+    clocks = ClockOffsets()
     for number in range(MAX_CLOCKS + 1):
         clocks.differs(f"n{number}", 60.0)
     assert clocks.lead_ms(["me", "n1"]) == -60_000

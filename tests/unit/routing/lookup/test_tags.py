@@ -3,11 +3,11 @@ from __future__ import annotations
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.lookup.tags import (
-    ANSWER_INTERVAL,
-    MAX_ANSWERS,
     MAX_CLOCK_LEAD,
-    TagMemory,
+    MAX_RESPONSES,
+    RESPONSE_TTL,
     TagObservations,
+    TagStateFile,
 )
 
 TAG = TagName("docker.io", "library/nginx", "latest")
@@ -50,7 +50,7 @@ def test_the_same_digest_told_again_keeps_its_observation() -> None:
 def test_an_answer_long_before_the_image_has_nothing_to_do_with_it() -> None:
     tags = TagObservations()
     tags.answered(TAG, None, NOW)
-    assert tags.observe(TAG, NEW, NOW + ANSWER_INTERVAL + 1) == 0.0
+    assert tags.observe(TAG, NEW, NOW + RESPONSE_TTL + 1) == 0.0
 
 
 def test_an_observation_from_the_future_is_refused() -> None:
@@ -103,15 +103,15 @@ def test_after_a_purge_only_what_was_asked_of_upstream_later_counts() -> None:
 def test_the_memory_is_bounded() -> None:
     tags = TagObservations()
     tags.answered(TAG, None, NOW)
-    for number in range(MAX_ANSWERS):
+    for number in range(MAX_RESPONSES):
         tags.answered(TagName("docker.io", "library/nginx", str(number)), None, NOW)
     assert tags.observe(TAG, NEW, NOW) == 0.0
 
 
 def test_a_restart_forgets_the_age_of_no_tag_however_many_there_are(tmp_path) -> None:
-    names = [TagName("docker.io", "library/nginx", str(number)) for number in range(2 * MAX_ANSWERS)]
+    names = [TagName("docker.io", "library/nginx", str(number)) for number in range(2 * MAX_RESPONSES)]
     before = TagObservations()
-    memory = TagMemory(tmp_path, before)
+    memory = TagStateFile(tmp_path, before)
     for name in names:
         before.answered(name, None, NOW)
         before.observe(name, NEW, NOW)
@@ -119,6 +119,6 @@ def test_a_restart_forgets_the_age_of_no_tag_however_many_there_are(tmp_path) ->
     memory.save({})
 
     after = TagObservations()
-    TagMemory(tmp_path, after)
+    TagStateFile(tmp_path, after)
     # The store lists its images anew, in an order of its own.
     assert {after.observe(name, NEW, NOW + 1) for name in reversed(names)} == {NOW}

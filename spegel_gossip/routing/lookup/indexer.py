@@ -19,7 +19,7 @@ ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
 """Loads a manifest from the local store, or returns None if it is unavailable."""
 
 
-class Reacher:
+class ImageIndexer:
     """Records which digests each repository references, by reading the manifests of changed images.
 
     Images are processed one at a time. Only the latest change to each image name is queued.
@@ -40,7 +40,7 @@ class Reacher:
         self._waiting: dict[Reference, Digest] = {}
         self._woken = trio.Event()
 
-    def look_at(self, image: ImageChanged) -> None:
+    def enqueue(self, image: ImageChanged) -> None:
         """Queue an image for indexing, unless the configured filters exclude it."""
         name = image.name
         if self._allows(name.registry, name.repository, name.tag):

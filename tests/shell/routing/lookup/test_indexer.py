@@ -14,7 +14,7 @@ from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.routing.interface import NoHolderError, Purpose
-from spegel_gossip.routing.lookup.reaching import Reacher
+from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.stores.content import BlobAdded, ImageChanged, TagChanged
 
 SHOWN = TagName("docker.io", "library/nginx", "1.27")
@@ -46,32 +46,32 @@ def changed(name: TagName, content: bytes, media_type: str = types.OCI_MANIFEST)
     return TagChanged(name, Descriptor(Digest.of(content), len(content), media_type), 0.0)
 
 
-def reader(*contents: bytes, allows: Callable[..., bool] = lambda *_: True) -> Reacher:
+def reader(*contents: bytes, allows: Callable[..., bool] = lambda *_: True) -> ImageIndexer:
     held = {Digest.of(content): parse_manifest_untrusted(content) for content in contents}
 
     async def read(digest: Digest) -> Manifest | None:
         await trio.lowlevel.checkpoint()
         return held.get(digest)
 
-    return Reacher(Reach(), read, allows=allows)
+    return ImageIndexer(Reach(), read, allows=allows)
 
 
 async def test_an_image_references_all_of_its_local_blobs(nursery: trio.Nursery) -> None:
     image = manifest(LAYER)
-    whole, reacher = index(image, b"of another platform"), reader(index(image, b"of another platform"), image)
-    nursery.start_soon(reacher.run)
-    reacher.look_at(ImageChanged(Reference.parse(str(SHOWN)), Digest.of(whole), 0.0))
+    whole, indexer = index(image, b"of another platform"), reader(index(image, b"of another platform"), image)
+    nursery.start_soon(indexer.run)
+    indexer.enqueue(ImageChanged(Reference.parse(str(SHOWN)), Digest.of(whole), 0.0))
     digests = [Digest.of(one) for one in (whole, image, CONFIG, LAYER)]
-    await until_true(lambda: all(reacher.reach.reaches("docker.io", "library/nginx", one) for one in digests))
-    assert not reacher.reach.reaches("docker.io", "secret/app", digests[0])
+    await until_true(lambda: all(indexer.reach.reaches("docker.io", "library/nginx", one) for one in digests))
+    assert not indexer.reach.reaches("docker.io", "secret/app", digests[0])
 
 
 async def test_with_a_filter_only_what_an_allowed_image_or_request_reaches_is_advertised(
     nodes: Nodes,
 ) -> None:
     shown, secret = manifest(LAYER), manifest(SECRET)
-    reacher = reader(shown, secret)
-    a = await nodes.make("a", reacher=reacher)
+    indexer = reader(shown, secret)
+    a = await nodes.make("a", indexer=indexer)
     b = await nodes.make("b")
     a.meets(b)
     a.hidden_tags[HIDDEN] = None
@@ -84,7 +84,7 @@ async def test_with_a_filter_only_what_an_allowed_image_or_request_reaches_is_ad
     await until_true(lambda: a.lookup.counts().advertised == 4)
     with pytest.raises(NoHolderError):
         await b.lookup.lookup(Digest.of(SECRET), Purpose.READ)
-    reacher.reach.add("docker.io", "library/nginx", [Digest.of(SECRET)])
+    indexer.reach.add("docker.io", "library/nginx", [Digest.of(SECRET)])
     await until_true(lambda: a.lookup.counts().advertised == 5)
 
 
@@ -92,8 +92,8 @@ async def test_with_a_filter_an_image_pulled_by_its_digest_is_advertised_after_a
     nodes: Nodes,
 ) -> None:
     shown, secret = manifest(LAYER), manifest(SECRET)
-    reacher = reader(shown, secret, allows=lambda _registry, repository, _tag: repository == SHOWN.repository)
-    node = await nodes.make("a", reacher=reacher)
+    indexer = reader(shown, secret, allows=lambda _registry, repository, _tag: repository == SHOWN.repository)
+    node = await nodes.make("a", indexer=indexer)
     for content in (shown, secret, CONFIG, LAYER, SECRET):
         await node.lookup.on_content(BlobAdded(Digest.of(content), len(content)))
 
@@ -102,4 +102,4 @@ async def test_with_a_filter_an_image_pulled_by_its_digest_is_advertised_after_a
         await node.lookup.on_content(ImageChanged(pinned, Digest.of(content), 0.0))
 
     await until_true(lambda: node.lookup.counts().advertised == 3)
-    assert not reacher.reach.is_reached(Digest.of(SECRET))
+    assert not indexer.reach.is_reached(Digest.of(SECRET))
