@@ -1,10 +1,12 @@
 """The `hosts.toml` files that point containerd at this mirror.
 
-files     writes, removes and inspects them
-plan      decides what to change, without I/O
-document  edits the text of one file
-disk      applies changes atomically
-keeper    repairs the files while the node runs
-link      makes containerd 2.x read them without a restart
-values    types of the settings
+files      writes, removes and inspects them
+plan       decides what to change, without I/O
+document   edits the text of one file
+disk       applies changes atomically
+keeper     repairs the files while the node runs
+link       makes containerd 2.x read them without a restart
+checks     finds mistakes that make containerd bypass the mirror
+endpoints  lists the servers that containerd contacts for a registry
+values     types of the settings
 """

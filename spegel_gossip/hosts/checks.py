@@ -33,40 +33,52 @@ _TYPES: Final[dict[str, tuple[type | tuple[type, ...], str]]] = {
 
 
 def check_syntax(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
-    """Return a failed check if a hosts.toml that lists the mirror is invalid, so containerd ignores it."""
+    """Return a failed check if a hosts.toml that lists the mirror is invalid, or else None.
+
+    containerd ignores an invalid file entirely, and therefore bypasses the mirror.
+    """
     for file, folder in (_effective_files(directories, registry) or {}).items():
         if folder.content and f":{mirror.port}".encode() in folder.content.replace(b"\0", b""):
-            for error, remedy in _errors(folder.content):
-                return Check.HOSTS_READ.fail(f"{BYPASSED}: {file} {error}", remedy, cause=BYPASSED)
+            for error, remedy in _errors(file, folder.content):
+                return Check.HOSTS_READ.fail(f"{BYPASSED}: {error}", remedy, cause=BYPASSED)
     return None
 
 
-def _errors(content: bytes) -> Iterator[tuple[str, str]]:
+def _errors(file: Path, content: bytes) -> Iterator[tuple[str, str]]:
     try:
         hosts_of(content)
     except UneditableFileError as exc:
-        yield _split(exc)
+        yield _reason_and_remedy(file, exc)
         return
     document = parse_toml(content.decode())
     for host, table in [("the server", document), *document.get("host", {}).items()]:
-        where = f"for {host.rpartition('@')[2]}, so the whole file is ignored"
+        server = host.rpartition("@")[2]  # without credentials
         if not isinstance(table, dict):
-            yield f"has a plain value instead of a table {where}", "write the host as a [host.'URL'] table"
+            yield (
+                f"{file} has a plain value instead of a table for {server}, so the whole file is ignored",
+                "write the host as a [host.'URL'] table",
+            )
             return
         for key, (kind, expected) in _TYPES.items():
             if key in table and not isinstance(table[key], kind):
-                yield f"has an invalid {key} {where}", f"set {key} to {expected}"
+                yield (
+                    f"{file} has an invalid {key} for {server}, so the whole file is ignored",
+                    f"set {key} to {expected}",
+                )
                 return
         for name in table.get("capabilities", []):
             if str(name).lower() not in _CAPABILITIES:
                 yield (
-                    f"has the unknown capability {name!r} {where}",
+                    f"{file} has the unknown capability {name!r} for {server}, so the whole file is ignored",
                     "change the capability to pull, resolve or push",
                 )
 
 
 def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
-    """Return a failed check if no hosts.toml lists the mirror first. Unreadable files pass the check."""
+    """Return a failed check if no hosts.toml has the mirror as its first host, or else None.
+
+    The check passes if the files cannot be read.
+    """
     files, url = _effective_files(directories, registry), mirror_url(mirror)
     if files is None:
         return None
@@ -76,8 +88,7 @@ def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry
         try:
             first = next(iter(hosts_of(folder.content or b"")), "")
         except UneditableFileError as exc:
-            error, remedy = _split(exc)
-            reason = f"{file} {error}"
+            reason, remedy = _reason_and_remedy(file, exc)
             continue
         # Unreadable files get the benefit of the doubt. Compare ports, since addresses have many forms.
         if folder.skip_reason or re.search(rf":{mirror.port}(?:/|\Z)", first):
@@ -91,9 +102,9 @@ def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry
     return Check.HOSTS_READ.fail(f"{BYPASSED}: {reason}", remedy, cause=BYPASSED)
 
 
-def _split(error: UneditableFileError) -> tuple[str, str]:
+def _reason_and_remedy(file: Path, error: UneditableFileError) -> tuple[str, str]:
     reason, _, remedy = str(error).rpartition(": ")
-    return reason.removeprefix("the file "), remedy
+    return f"{file} {reason.removeprefix('the file ')}", remedy
 
 
 def _effective_files(directories: Sequence[Path], registry: str) -> dict[Path, Folder] | None:

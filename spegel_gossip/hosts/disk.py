@@ -1,8 +1,8 @@
-"""Reads and atomically updates the folders under `config_path`.
+"""Reads and atomically updates the per-registry hosts.toml folders under containerd's `config_path`.
 
-Each change becomes visible through one rename. A new folder is renamed into place with its file, because
-even an empty folder overrides `_default`. A crash leaves only temporary names, which containerd ignores
-and the next call removes.
+Each change becomes visible through one rename. A new folder is renamed into place with its file, because even
+an empty folder overrides `_default`. A crash leaves only temporary files, which containerd ignores and
+`recover` removes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.hosts.document import is_all_ours
+from spegel_gossip.hosts.document import is_created_by_mirror
 from spegel_gossip.hosts.plan import MAX_FILE_BYTES, TOO_LARGE, Folder, RemoveFile, Step, WriteFile
 from spegel_gossip.util.durable import sync_directory
 
@@ -24,7 +24,7 @@ HOSTS_FILE: Final = "hosts.toml"
 MAX_READ_BYTES: Final = 16 * MAX_FILE_BYTES
 """The maximum number of bytes read from a hosts.toml.
 
-This exceeds the size limit for adding the mirror, so the mirror can still be removed if the file grows.
+This is larger than `MAX_FILE_BYTES`, so that the mirror's entry can be removed from a file that has grown.
 """
 
 MAX_FOLDERS: Final = 65_536
@@ -32,14 +32,14 @@ MAX_FOLDERS: Final = 65_536
 
 _TEMPORARY_FILE: Final = ".hosts.toml.spegel-gossip"
 _TEMPORARY_FOLDER: Final = ".spegel-gossip."
-"""Prefix of a folder that is being created or removed."""
+"""The name prefix that hides a registry folder from containerd while it is being created or removed."""
 
 _FILE_MODE: Final = 0o644
 _FOLDER_MODE: Final = 0o755
 
 
 class ConcurrentChangeError(SpegelGossipError):
-    """Another process modified the file after it was read. Read it again and retry."""
+    """Another process modified a hosts.toml after it was read. The caller should reread it and retry."""
 
 
 def read_folders(hosts_dir: Path) -> dict[Path, Folder]:
@@ -96,7 +96,7 @@ def _is_temporary(entry: Path) -> bool:
 def _read_folder(folder: Path) -> Folder:
     if folder.is_symlink():
         # The target is either another folder here, which is handled separately, or outside our scope.
-        return Folder(skip_reason="the folder is a symlink: add the mirror to its target by hand")
+        return Folder(skip_reason="the folder is a symlink: add the mirror to its hosts.toml by hand")
     try:
         names = sorted(entry.name for entry in folder.iterdir() if entry.is_file())
         content = _read(folder)
@@ -200,4 +200,4 @@ def _clear(temporary: Path, folder: Path) -> None:
 
 
 def _is_leftover(content: bytes | None) -> bool:
-    return content is None or is_all_ours(content)
+    return content is None or is_created_by_mirror(content)

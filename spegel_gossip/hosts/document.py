@@ -40,13 +40,13 @@ header at the first `]`, even inside quotes.
 
 
 class CreatedFor(StrEnum):
-    """Records whether adding the mirror created a folder, a file or only a table, so removal can undo it."""
+    """What had to be created to add the mirror to a hosts.toml. Removing the mirror deletes exactly that."""
 
     FOLDER = "folder"
     FILE = "file"
     TABLE = "table"
     LINE_END_AND_TABLE = "line-end+table"
-    """The file had no final newline, so we added one."""
+    """The mirror's TOML table was added, along with the final newline that the file lacked."""
 
 
 _BEGIN: Final = "# >>> spegel-gossip"
@@ -68,7 +68,7 @@ _COMMENTS_AND_HEADER: Final = re.compile(
 
 
 class UneditableFileError(SpegelGossipError):
-    """The file cannot be edited safely. The message has the form `reason: remedy`."""
+    """A hosts.toml cannot be edited safely. The message has the form `reason: remedy`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,10 +127,10 @@ def add_mirror(
 
 
 def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None]:
-    """Remove the mirror's block from the content of a hosts.toml.
+    """Remove the mirror's entry from the content of a hosts.toml.
 
-    Returns the remaining content, and whether a folder, file or table was created for the block. The second
-    value is None if the file has no block.
+    Returns the remaining content and a `CreatedFor` value, which tells the caller whether to delete the file
+    or folder too. That value is None if there was no entry to remove.
 
     Raises:
         UneditableFileError: the file cannot be parsed.
@@ -144,7 +144,7 @@ def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None
     return (mark + text.encode(encoding) if text or created is None else b""), created
 
 
-def is_all_ours(content: bytes) -> bool:
+def is_created_by_mirror(content: bytes) -> bool:
     """Return whether the mirror created this hosts.toml and its folder, and nothing else was added."""
     with suppress(UneditableFileError):
         text, created = _strip_block(_text(content))
@@ -162,7 +162,7 @@ def hosts_of(content: bytes) -> list[str]:
 
 
 def lists_mirror(content: bytes, mirror: str) -> bool:
-    """Return whether a hosts.toml lists the mirror outside the block that this program manages."""
+    """Return whether a hosts.toml has an entry for the mirror that spegel-gossip did not add itself."""
     return mirror in _hosts_in(_parsed(_strip_block(_text(content), mirror)[0]))
 
 
@@ -186,7 +186,7 @@ def is_written_by_spegel(content: bytes) -> bool:
 
 
 def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
-    """Remove the mirror's marked block from the text of a hosts.toml.
+    """Remove the lines between the spegel-gossip marker comments from the text of a hosts.toml.
 
     Returns the remaining text and the block's `CreatedFor` value, which is None if there are no markers. If
     the block was edited by hand, only the markers and the mirror's table are removed.
@@ -209,7 +209,7 @@ def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
 
 
 def _without_host(text: str, url: str) -> str:
-    """Return the text without the table of one host and its sub-tables."""
+    """Return the text of a hosts.toml without the `[host."URL"]` table for `url` and its subtables."""
     _parsed(text)  # table boundaries are unknown in invalid TOML
     name = rf"(?:\"{re.escape(url)}\"|'{re.escape(url)}')"
     header = re.compile(rf"^[ \t]*\[[ \t]*host[ \t]*\.[ \t]*{name}[ \t]*[].][^\n]*\n?", re.MULTILINE)
@@ -217,7 +217,9 @@ def _without_host(text: str, url: str) -> str:
         below = text[found.end() :]
         text = text[: found.start()] + below[_first_table(below) :]
     if url in _hosts_in(_parsed(text)):
-        raise UneditableFileError("the mirror's table cannot be removed automatically: remove it by hand")
+        raise UneditableFileError(
+            "the mirror's table cannot be removed from hosts.toml automatically: remove it by hand"
+        )
     return text
 
 

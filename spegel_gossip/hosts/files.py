@@ -32,7 +32,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
 
 MIN_REPAIR_DELAY = 0.05
-"""Seconds to wait before repairing a file, because other programs rewrite several files in a row."""
+"""Minimum seconds to wait before restoring a modified hosts.toml, so that the other program can finish."""
 
 MAX_ATTEMPTS = 3
 """The maximum number of attempts to update files that another program is modifying."""
@@ -43,7 +43,7 @@ class HostsConfig:
     """Settings for writing `hosts.toml`: the directory, the mirror's address and the registries to mirror."""
 
     hosts_dir: ConfigPath
-    """containerd's `config_path`."""
+    """The directories in which containerd looks for hosts.toml files (its `config_path` setting)."""
 
     mirror: Address
     """The address at which the local containerd reaches the mirror."""
@@ -55,7 +55,10 @@ class HostsConfig:
     """Seconds between checks of the hosts.toml files, which other programs such as k3s may rewrite."""
 
     def repair_delay(self, repairs: int) -> float:
-        """Return the seconds to wait before restoring hosts.toml, after `repairs` consecutive repairs."""
+        """Return the backoff in seconds before restoring a hosts.toml that another program has overwritten.
+
+        `repairs` is the number of times in a row that the files were already restored.
+        """
         return backoff(repairs, first=MIN_REPAIR_DELAY, longest=self.recheck_interval)
 
     @property

@@ -1,4 +1,4 @@
-"""Repairs `hosts.toml` while the node runs. k3s and others rewrite these files when they start."""
+"""Restores the mirror's entry in `hosts.toml` when another program, such as k3s, overwrites the file."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ POLL_INTERVAL: Final = 1.0
 """Seconds between checks when inotify is unavailable."""
 
 CONFLICT_REPAIRS: Final = 5
-"""The number of consecutive hosts.toml repairs after which a conflict with another program is reported."""
+"""How many times in a row hosts.toml is restored before warning that another program keeps changing it."""
 
 
 class HostsKeeper:
@@ -100,7 +100,7 @@ class HostsKeeper:
         for change in changes:
             kind = "removed" if change.is_removed else "written"
             CHANGES.labels(kind).inc()
-            log.info("hosts.toml changed", change=kind, file=str(change.file))
+            log.info("updated the mirror's hosts.toml configuration", change=kind, file=str(change.file))
             self._changed = change
         blocked = {f"{entry.directory}/{entry.folder}": entry.note for entry in self._blocked()}
         BLOCKED.set(len(blocked))
@@ -147,7 +147,7 @@ class HostsKeeper:
 
 
 class Watch:
-    """Watches directories and their folders with inotify, falling back to polling."""
+    """Watches the hosts directories and their registry folders with inotify, falling back to polling."""
 
     def __init__(self) -> None:
         self._inotify: Inotify | None = None
@@ -155,7 +155,7 @@ class Watch:
         """The error that prevents the use of inotify, or an empty string while inotify works."""
 
     def renew(self, directories: Sequence[Path]) -> None:
-        """Add watches for these directories and their current folders. Blocks."""
+        """Add inotify watches for these directories and their subdirectories. This call blocks."""
         self.error = ""
         for directory in directories:
             try:
@@ -183,7 +183,7 @@ class Watch:
                 await self._inotify.wait()
 
     def drain(self) -> None:
-        """Discard pending events."""
+        """Discard all pending inotify events."""
         while self._inotify is not None and any(True for _ in self._inotify.read()):
             pass
 

@@ -22,9 +22,9 @@ class LinkError(SpegelGossipError):
 
 
 def create_link(config_path: str, root: Path) -> bool:
-    """Create a symlink, named after the whole `config_path` list, to the list's first directory.
+    """Create a symlink for a containerd that reads a `config_path` of the form `/a:/b` as one path.
 
-    Returns False if the link already exists.
+    The symlink has the literal path `/a:/b` and points to `/a`. Returns False if it already exists.
 
     Args:
         config_path: the colon-separated list, exactly as it is configured in containerd

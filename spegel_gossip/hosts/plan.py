@@ -1,4 +1,4 @@
-"""Plans changes under containerd's `config_path`, without any I/O.
+"""Plans the changes to the hosts.toml files under containerd's `config_path`, without any I/O.
 
 A folder named after a registry overrides `_default`. To mirror all registries, the mirror must therefore
 be listed in every folder.
@@ -18,7 +18,7 @@ from spegel_gossip.hosts.document import (
     UneditableFileError,
     WantedMirror,
     add_mirror,
-    is_all_ours,
+    is_created_by_mirror,
     is_written_by_spegel,
     lists_mirror,
     remove_mirror,
@@ -30,10 +30,10 @@ from spegel_gossip.oci.reference import normalize_registry
 DEFAULT_FOLDER: Final = "_default"
 
 SPEGEL_BACKUP: Final = "_backup"
-"""Spegel's backup of the original files. containerd ignores it."""
+"""The folder in which Spegel backs up the original hosts.toml files. containerd ignores this folder."""
 
 MAX_FILE_BYTES: Final = 256 * 1024
-"""The size limit for adding the mirror to a hosts.toml. A file that already lists it is still updated."""
+"""The size of the largest hosts.toml to which the mirror is added. Existing entries are still updated."""
 
 TOO_LARGE: Final = f"hosts.toml is larger than {MAX_FILE_BYTES // 1024} KiB: shorten the file"
 
@@ -64,7 +64,7 @@ class WriteFile:
     folder: Path
     content: bytes
     previous: bytes | None
-    """The content at planning time; None if the file did not exist."""
+    """The content of hosts.toml when the step was planned, or None if the file did not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class HostsEntry:
 
     note: str
     directory: str
-    """The entry of `config_path` that contains the folder."""
+    """The parent directory of the folder, which is one of those in containerd's `config_path`."""
 
 
 def wanted_folders(
@@ -129,13 +129,14 @@ def wanted_folders(
 
 def is_preexisting(folder: Folder) -> bool:
     """Return whether a folder was created by another program, or has content that the mirror did not add."""
-    return bool(folder.certificates) or folder.content is None or not is_all_ours(folder.content)
+    return bool(folder.certificates) or folder.content is None or not is_created_by_mirror(folder.content)
 
 
 def _effective_folders(directories: Sequence[Path], existing: Sequence[Path]) -> list[Path]:
-    """Return the folders that containerd consults: `_default`, and registry folders not overridden.
+    """Return the hosts.toml folders that must list the mirror for all registries to be mirrored.
 
-    The `_default` folder may not exist yet.
+    These are `_default`, which may not exist yet, and each registry folder that is not shadowed by a folder
+    in an earlier directory.
     """
     named = [path for path in existing if is_registry_folder(path.name)]
     for_all = [directory for directory in directories if directory / DEFAULT_FOLDER in existing]
@@ -151,9 +152,9 @@ def _effective_folders(directories: Sequence[Path], existing: Sequence[Path]) ->
 
 
 def effective_folder(registry: str, directories: Sequence[Path], existing: Container[Path]) -> Path:
-    """Return the folder that containerd uses for a registry, or the one to create.
+    """Return the folder from which containerd reads a registry's hosts.toml, or the path for a new folder.
 
-    It tries `host_port_` before `host:port`, which not every file system allows.
+    containerd tries the name `host_port_` before `host:port`, because some file systems forbid colons.
     """
     host, colon, port = registry.rpartition(":")
     names = [*([f"{host}_{port}_"] if colon else []), registry, DEFAULT_FOLDER]
@@ -167,7 +168,7 @@ def _registry_of(folder: str) -> str:
 
 
 def is_registry_folder(name: str) -> bool:
-    """Return whether containerd may look for a registry in a folder of this name."""
+    """Return whether a folder name is a valid registry name: `host`, `host:port` or `host_port_`."""
     try:
         normalize_registry(_registry_of(name))
     except InvalidReferenceError:
@@ -176,7 +177,7 @@ def is_registry_folder(name: str) -> bool:
 
 
 def plan_write(mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]) -> list[Step]:
-    """Return the file changes that make only the `wanted` folders list the mirror in hosts.toml.
+    """Return the steps that add the mirror to hosts.toml in the `wanted` folders, and remove it elsewhere.
 
     Additions come first. Files that cannot be edited are skipped.
     """
@@ -245,7 +246,7 @@ def describe(
 
 
 def _desired_content(desired: WantedMirror, folder: Folder | None) -> tuple[bytes | None, str]:
-    """Return the content that a folder's hosts.toml should have, or None and why it cannot be edited."""
+    """Return `(content, "")` with a folder's new hosts.toml, or `(None, reason)` if it cannot be edited."""
     if folder is None:
         return add_mirror(None, desired, {}, is_new_folder=True), ""
     if folder.skip_reason:

@@ -1,4 +1,4 @@
-"""The OCI descriptor, with which a manifest references content."""
+"""The OCI descriptor type, which manifests use to reference blobs and other manifests."""
 
 from __future__ import annotations
 

@@ -16,22 +16,21 @@ from spegel_gossip.oci.reference import TagName
 
 @dataclass(frozen=True, slots=True)
 class ContentFilter:
-    """Decides by name whether an image is served and advertised.
+    """Decides by image name whether the mirror serves an image and advertises it to peers.
 
-    Regular expressions are searched for, not matched from the start, in
-    `registry/repository` for a request by digest and in
-    `registry/repository:tag` for one by tag.
+    A pattern may match any part of the name. The name is `registry/repository:tag` for a request by tag, and
+    `registry/repository` for a request by digest.
     """
 
     patterns: tuple[re.Pattern[str], ...] = ()
-    """An image whose name matches any of these is excluded."""
+    """Regular expressions that exclude an image from the mirror if any of them matches its name."""
 
     registries: frozenset[str] = frozenset()
     """Normalised names of the mirrored registries. Empty means all."""
 
     @classmethod
     def make(cls, patterns: Iterable[str] = (), *, registries: Iterable[str] = ()) -> Self:
-        """Compile a filter. `registries` must be normalised names.
+        """Build a filter from exclusion patterns and the normalised names of the registries to mirror.
 
         Raises:
             ConfigError: if an expression does not compile.
@@ -48,7 +47,7 @@ class ContentFilter:
         return self.obstacle(registry, repository, tag) is None
 
     def obstacle(self, registry: str, repository: str, tag: str | None = None) -> str | None:
-        """Describe the setting that excludes an image, or return None if the image is allowed."""
+        """Return a message that says which setting excludes an image, or None if the image is allowed."""
         if self.registries and registry not in self.registries:
             return f"--mirror-registry does not include {registry}"
         name = f"{registry}/{repository}" if tag is None else f"{registry}/{repository}:{tag}"

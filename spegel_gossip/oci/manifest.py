@@ -23,7 +23,10 @@ MAX_MANIFEST_BYTES = 4 * 1024 * 1024
 """The maximum manifest size. distribution-spec recommends 4 MiB, and containerd reads at most 8 MiB."""
 
 MAX_DESCRIPTORS = 4_096
-"""Maximum descriptors per document. Images have up to 127 layers, and indexes a few hundred entries."""
+"""The maximum number of layers in a manifest, or entries in an index.
+
+Real ones have at most a few hundred.
+"""
 
 MAX_MEDIA_TYPE_LENGTH = 255
 """The maximum length of a media type: 127 characters on each side of the slash (RFC 6838, 4.2)."""
@@ -56,7 +59,7 @@ class ManifestKind(Enum):
     """A runnable container image, consisting of a config and layers."""
 
     ARTIFACT = "artifact"
-    """Any other content, such as a Helm chart, a signature or a model."""
+    """Content other than a container image, such as a Helm chart, a signature or a model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,13 +95,13 @@ class Manifest:
     layers: tuple[Descriptor, ...] = ()
     manifests: tuple[IndexEntry, ...] = ()
     subject: Descriptor | None = None
-    """The manifest that this one refers to, such as the image that it signs. Not included in `children`."""
+    """The manifest to which this artifact is attached, such as a signed image. Not part of `children`."""
 
     artifact_type: str = ""
 
     @property
     def children(self) -> tuple[Descriptor, ...]:
-        """All referenced descriptors, in the order in which a client requests them."""
+        """The descriptors of an index's manifests, or of an image's config followed by its layers."""
         config = () if self.config is None else (self.config,)
         return (*(entry.descriptor for entry in self.manifests), *config, *self.layers)
 

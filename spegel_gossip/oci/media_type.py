@@ -3,7 +3,7 @@
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 OCI_ARTIFACT = "application/vnd.oci.artifact.manifest.v1+json"
-"""The artifact manifest of the image-spec's release candidates; some registries still hold it."""
+"""A manifest type that was dropped before OCI image-spec 1.1 was final. Some registries still serve it."""
 
 OCI_CONFIG = "application/vnd.oci.image.config.v1+json"
 DOCKER_LIST = "application/vnd.docker.distribution.manifest.list.v2+json"
@@ -17,11 +17,11 @@ DOCKER_SCHEMA_1 = frozenset(
         "application/vnd.docker.distribution.manifest.v1+prettyjws",
     }
 )
-"""Legacy manifests from before 2016, whose digest is not the hash of their bytes."""
+"""The media types of Docker's legacy schema 1 manifests, which are not supported."""
 
 INDEXES = frozenset({OCI_INDEX, DOCKER_LIST})
 MANIFESTS = INDEXES | {OCI_MANIFEST, DOCKER_MANIFEST, OCI_ARTIFACT}
-"""All media types served under `/manifests/`. `ACCEPTED` orders them for an Accept header."""
+"""The media types of all supported manifests and indexes."""
 
 ACCEPTED = (OCI_MANIFEST, DOCKER_MANIFEST, OCI_INDEX, DOCKER_LIST, OCI_ARTIFACT)
 

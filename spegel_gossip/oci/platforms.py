@@ -20,7 +20,7 @@ _MACHINES = {
     "s390x": Platform("linux", "s390x"),
     "loongarch64": Platform("linux", "loong64"),
 }
-"""Maps the kernel's machine names to the Go names that images use."""
+"""Maps the output of `uname -m` to the corresponding OCI platform."""
 
 _EXACT_MATCH = 1_000
 
@@ -38,7 +38,7 @@ _ARCHITECTURES = {
     "armhf": ("arm", "v7"),
     "armel": ("arm", "v6"),
 }
-"""Other names of an architecture, each with the variant that it implies."""
+"""Maps each architecture alias to its canonical name and CPU variant."""
 
 _KNOWN_ARCHITECTURES = {platform.architecture for platform in _MACHINES.values()} | _ARCHITECTURES.keys()
 

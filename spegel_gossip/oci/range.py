@@ -19,7 +19,10 @@ _OPTIONAL_WHITESPACE = " \t"
 
 @dataclass(frozen=True, slots=True)
 class ByteRange:
-    """The bytes `[start, stop)` of a blob; never empty when it comes from `parse_range`."""
+    """A range of bytes in a blob, from `start` (inclusive) to `stop` (exclusive).
+
+    `parse_range` never returns an empty range.
+    """
 
     start: int
     stop: int
@@ -53,7 +56,7 @@ class RequestedRange:
     """
 
     def within(self, size: int) -> ByteRange | None:
-        """Resolve the range for a blob of `size` bytes. None means the whole blob.
+        """Return the bytes to serve from a blob of `size` bytes, or None to serve the whole blob.
 
         Raises:
             InvalidRangeError: the range is unsatisfiable.

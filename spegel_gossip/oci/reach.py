@@ -20,7 +20,7 @@ This is twice the number of digests that a node may advertise to the cluster.
 """
 
 MAX_REPOSITORIES: Final = 64
-"""Maximum repositories tracked per digest. A base layer can be in very many."""
+"""The maximum number of repositories tracked per digest. Many repositories can share one base layer."""
 
 Repository = tuple[str, str]
 """A (normalised registry, repository) pair."""

@@ -157,7 +157,7 @@ class Reference:
 
     @property
     def tag_name(self) -> TagName | None:
-        """The tag this reference names, or None when it names a digest only."""
+        """The registry, repository and tag as a `TagName`, or None if the reference has only a digest."""
         return None if self.tag is None else TagName(self.registry, self.repository, self.tag)
 
     def __str__(self) -> str:

@@ -71,10 +71,10 @@ CLUSTER = TagPolicy(None)
 
 
 DEFAULT_RULE = ":latest$=fresh:30s"
-"""The rule appended to the operator's rules.
+"""The tag policy rule that applies after the operator's rules: `latest` is cached for 30 seconds.
 
-`latest` is expected to move, so it is resolved again after 30 seconds. That costs one HEAD request, which
-registries do not count as a pull, and is long enough for the nodes of one roll-out to share it.
+`latest` changes often, and 30 seconds is enough for the nodes of one rollout to share a result. Resolving the
+tag again costs one HEAD request, which registries do not count as a pull.
 """
 
 

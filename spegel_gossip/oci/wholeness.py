@@ -58,7 +58,7 @@ def wholeness(
 
 
 class _Traversal:
-    """One traversal of an image, memoised so that shared manifests are checked once."""
+    """Walks an image's manifests to check that all blobs are stored, visiting each manifest only once."""
 
     def __init__(self, is_held: Callable[[Digest], bool], manifest: Callable[[Digest], Manifest]) -> None:
         self._is_held = is_held
@@ -70,25 +70,29 @@ class _Traversal:
         # Lists, not generators: a walk that stops at the first absent part would leave
         # the others out of looked_at.
         if manifest.kind is not ManifestKind.INDEX:
-            parts = [self._holds(part.digest) for part in manifest.children]
+            parts = [self._has_blob(part.digest) for part in manifest.children]
             return all(parts)
         entries = [entry.descriptor for entry in manifest.manifests if not entry.is_attestation]
         # buildkit's cache is an index that names layers: those are parts, not platforms.
-        parts = [self._holds(entry.digest) for entry in entries if entry.media_type not in MANIFESTS]
-        images = [self._branch(entry.digest, depth) for entry in entries if entry.media_type in MANIFESTS]
+        parts = [self._has_blob(entry.digest) for entry in entries if entry.media_type not in MANIFESTS]
+        images = [
+            self._is_child_complete(entry.digest, depth) for entry in entries if entry.media_type in MANIFESTS
+        ]
         return all(parts) and (any(images) or not images)
 
-    def _holds(self, digest: Digest) -> bool:
+    def _has_blob(self, digest: Digest) -> bool:
         self.looked_at[digest] = None
         return self._is_held(digest)
 
-    def _branch(self, digest: Digest, depth: int) -> bool:
+    def _is_child_complete(self, digest: Digest, depth: int) -> bool:
         if digest not in self._results:
             may_descend = depth < MAX_DEPTH and len(self._results) < MAX_MANIFESTS_VISITED
-            self._results[digest] = self._holds(digest) and may_descend and self._read(digest, depth + 1)
+            self._results[digest] = (
+                self._has_blob(digest) and may_descend and self._read_and_check(digest, depth + 1)
+            )
         return self._results[digest]
 
-    def _read(self, digest: Digest, depth: int) -> bool:
+    def _read_and_check(self, digest: Digest, depth: int) -> bool:
         try:
             return self.is_complete(self._manifest(digest), depth)
         except InvalidManifestError:

@@ -50,13 +50,13 @@ class Availability:
     """Whether the content store is usable, with the reason if it is not."""
 
     is_connected: bool
-    """Whether the backend (containerd or the layout) responds and its content has been listed."""
+    """Whether the backend (containerd or an OCI layout) is reachable and its initial listing is complete."""
 
     is_readable: bool
     """Whether stored blobs can be served. They can be read from disk even while containerd is down."""
 
     reason: str = ""
-    """The problem and its remedy, for logs, `/readyz` and `status`. Empty if healthy."""
+    """A description of the store's problem and how to fix it. Empty if the store is healthy."""
 
     version: str = ""
     """The version of containerd. Empty if it is unknown, or if the store is an image layout."""
@@ -118,7 +118,7 @@ class ImageChanged:
     updated_at: float
 
     is_imported: bool = False
-    """Whether the record's annotations show that the image was imported from an archive."""
+    """Whether the image was imported from an archive, according to its annotations in containerd."""
 
     is_spare: bool = False
     """Whether the image was replicated from a peer for `--min-copies`, rather than pulled or imported."""
@@ -139,14 +139,14 @@ class PartialChanged:
 
 @dataclass(frozen=True, slots=True)
 class PartialRemoved:
-    """Emitted when a blob's download is committed or aborted."""
+    """Emitted when a blob's download ends, whether it succeeded or was aborted."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class PartialLeft:
-    """Emitted when a blob's writer stops before the download is complete. Another pull may resume it."""
+    """Emitted when a blob's download is interrupted. The data stays on disk for another pull to resume."""
 
     digest: Digest
 
@@ -229,7 +229,7 @@ class PartialBlob(Protocol):
         """The blob's full size in bytes, or 0 if unknown."""
 
     def fileno(self) -> int:
-        """Return the descriptor of the file being downloaded. It stays valid after the commit."""
+        """Return the file descriptor of the download's data. It stays valid after the download completes."""
 
     def poll(self) -> PartialStatus | None:
         """Return the download's progress, or None if the download was aborted.
@@ -291,7 +291,7 @@ class ContentStore(Protocol):
         """
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Resolve a tag, provided that its image is complete on this node.
+        """Return the manifest descriptor that a tag points to, provided that the image is fully stored.
 
         Raises:
             ContentNotFoundError: the tag is unknown, or its image is incomplete.
@@ -299,7 +299,7 @@ class ContentStore(Protocol):
         """
 
     async def run(self, emit: Emit) -> None:
-        """Track the store and emit its events until cancelled, reconnecting as needed."""
+        """Watch the store for changes and pass each one to `emit`, until cancelled."""
 
 
 @runtime_checkable
@@ -311,14 +311,14 @@ class Ingest(Protocol):
 
     @property
     def offset(self) -> int:
-        """The number of bytes of the blob written so far, including those from before a resume."""
+        """The number of bytes of the blob on disk, including any left by an earlier, interrupted download."""
 
     @property
     def total(self) -> int:
         """The blob's full size in bytes, or 0 if unknown."""
 
     async def write(self, data: bytes | memoryview) -> None:
-        """Append bytes. A cancelled write either completes or does not start.
+        """Append bytes to the blob. Cancellation never interrupts a write that has started.
 
         Raises:
             ContentMismatchError: the data exceeds `total`. The ingest is aborted.
@@ -326,18 +326,18 @@ class Ingest(Protocol):
         """
 
     async def commit(self) -> None:
-        """Verify the blob, sync it and add it to the store atomically.
+        """Verify the blob, flush it to disk and add it to the store atomically.
 
         Raises:
-            ContentMismatchError: the size or digest is wrong; the ingest was aborted.
-            ContentStoreUnavailableError: the disk failed; the ingest was aborted.
+            ContentMismatchError: the size or digest is wrong. The data is discarded.
+            ContentStoreUnavailableError: the disk failed or is full. The ingest is closed.
         """
 
     async def abort(self) -> None:
         """Abandon the unfinished blob, and delete the bytes written so far."""
 
     async def keep(self) -> None:
-        """Close the ingest but keep its data, so that a later download can resume at `offset`."""
+        """Stop writing the blob, but keep its data so that a later download can resume at `offset`."""
 
 
 class ContentWriter(Protocol):
@@ -375,7 +375,7 @@ class ContentWriter(Protocol):
 
 
 async def local_manifest(store: ContentStore, digest: Digest) -> Manifest | None:
-    """Return a stored manifest, or None if the blob is missing, corrupt or not a manifest."""
+    """Read and parse a stored manifest. Return None if it is missing, unreadable or invalid."""
     try:
         reader = await store.open(digest)
         try:

@@ -1,9 +1,9 @@
 """Locates and opens the files of a content store on disk.
 
-containerd 1.0 to 2.2 and `stores/layout` use this structure:
+containerd and `stores/layout` use this structure:
 
     blobs/<algorithm>/<hex>                a committed blob, never written again
-    ingest/<id>/{data,ref,total,...}       a blob that is still arriving
+    ingest/<id>/{data,ref,total,...}       a blob that is being downloaded
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from spegel_gossip.stores.content import ContentNotFoundError, ContentStoreUnava
 ALGORITHMS = ("sha256", "sha512")
 
 INGEST_DATA = "data"
-"""The name of the file that receives the downloaded bytes, in an ingest's directory."""
+"""The name of the file that receives a blob's bytes during a download, under `ingest/<id>/`."""
 
 MAX_INGESTS = 1_024
 """The maximum number of ingests (downloads in progress) to track. Each needs one inotify watch.
@@ -96,9 +96,7 @@ class ContentRoot:
         return reader
 
     def read_manifest(self, digest: Digest) -> bytes:
-        """Read a manifest's bytes.
-
-        An oversized file is cut one byte past the limit, so parsing rejects it.
+        """Read at most `MAX_MANIFEST_BYTES + 1` bytes of a manifest, enough to detect an oversized one.
 
         Raises:
             ContentNotFoundError: the file does not exist.
@@ -127,7 +125,7 @@ class ContentRoot:
         return sorted(_names(self.ingests))[:MAX_INGESTS]
 
     def ingest_ref(self, ingest_id: str) -> str | None:
-        """Return an ingest's name, such as `layer-sha256:…`, or None if its `ref` file is not written yet."""
+        """Return a download's name, such as `layer-sha256:…`, or None if its `ref` file is missing."""
         return self._ingest_file(ingest_id, "ref") or None
 
     def ingest_total(self, ingest_id: str) -> int:
@@ -137,11 +135,11 @@ class ContentRoot:
         return int(text) if is_size else 0
 
     def ingest_data(self, ingest_id: str) -> Path:
-        """Return the path of the file that receives an ingest's downloaded bytes."""
+        """Return the path of the file that a download in progress writes to."""
         return self.ingests / ingest_id / INGEST_DATA
 
     def ingest_size(self, ingest_id: str) -> int:
-        """Return the current size of an ingest's data file.
+        """Return the number of bytes that a download in progress has written to disk.
 
         Raises:
             OSError: the file does not exist, or the disk failed.
@@ -169,7 +167,7 @@ def _names(directory: Path) -> list[str]:
 
 
 class BlobVanishedError(ContentNotFoundError):
-    """A blob in the inventory is missing from the disk or has the wrong size."""
+    """The store lists a blob, but the blob's file is missing or has the wrong size."""
 
     def __init__(self, digest: Digest, reason: str) -> None:
         super().__init__(digest)
@@ -216,7 +214,10 @@ class FileReader(OpenFile):
 
 
 def _read(handoff: list[int], offset: int, length: int) -> bytes:
-    """Pop the file descriptor from the `handoff` list, read from it and close it."""
+    """Take ownership of the file descriptor in `handoff`, read from the file and close the descriptor.
+
+    Returns no bytes if the list is empty, which means that the caller was cancelled.
+    """
     try:
         descriptor = handoff.pop()
     except IndexError:

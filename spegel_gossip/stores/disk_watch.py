@@ -41,7 +41,7 @@ _DIRECTORIES = ("blobs", "ingest")
 
 @dataclass(frozen=True, slots=True)
 class DiskCallbacks:
-    """Synchronous callbacks for changes on disk."""
+    """The synchronous callbacks through which `DiskWatch` reports changes in a content directory."""
 
     on_watching: Callable[[], None]
     """Called once the inotify watches are set up. The store should rescan to catch earlier changes."""
@@ -60,7 +60,7 @@ class DiskCallbacks:
 
 
 class DiskWatch:
-    """Watches one content root with inotify, falling back to polling."""
+    """Watches a content store's directory with inotify, falling back to polling."""
 
     def __init__(self, ingests: Ingests, callbacks: DiskCallbacks) -> None:
         self._ingests = ingests
@@ -83,7 +83,7 @@ class DiskWatch:
             self._watch_scope.cancel()
 
     async def run(self) -> None:
-        """Watch until cancelled, even if the directory is removed or replaced."""
+        """Watch the content directory until cancelled, even if the directory is removed or replaced."""
         while True:
             with trio.CancelScope() as self._watch_scope:
                 if self._root is None:

@@ -1,4 +1,4 @@
-"""Tracks which tagged images are complete on this node.
+"""Tracks which tagged images are complete, meaning that all of their blobs are stored locally.
 
 An image is checked again whenever one of its blobs is added or removed. Its tag is therefore published when
 the last layer is stored, and withdrawn as soon as any layer is garbage-collected.
@@ -51,7 +51,7 @@ class Images:
         self._unloaded: dict[str, None] = {}
 
     def put(self, record: ImageRecord) -> bool:
-        """Add or update an image record, and return whether it needs a completeness check."""
+        """Add or update an image record. Return True if a tagged image changed, so `check` must be called."""
         if record.reference is None or self._records.get(record.name) == record:
             return False
         self._records[record.name] = record
@@ -67,10 +67,10 @@ class Images:
             self._set_dependencies(name, ())
             self._invalid.pop(name, None)
             self._unloaded.pop(name, None)
-            self._publish(record, is_whole=False)
+            self._publish(record, is_complete=False)
 
     def replace_all(self, records: Iterable[ImageRecord]) -> list[str]:
-        """Replace all image records, and return the names that need a completeness check."""
+        """Replace all image records, and return the names of the tagged images that are new or changed."""
         present = {record.name: record for record in records}
         for name in [name for name in self._records if name not in present]:
             self.remove(name)
@@ -81,7 +81,7 @@ class Images:
         return list(self._unloaded)
 
     def affected_by(self, digests: Iterable[Digest]) -> list[str]:
-        """Return the names of the images that depend on these added or removed blobs."""
+        """Return the names of the images that use any of these blobs, and evict the blobs from the cache."""
         names: dict[str, None] = {}
         for digest in digests:
             self._manifests.forget(digest)
@@ -97,24 +97,24 @@ class Images:
         record = self._records.get(name)
         if record is None or record.tag is None:
             return True
-        held = self._inventory.blobs.__contains__
+        is_stored = self._inventory.blobs.__contains__
         try:
-            result = wholeness(record.target.digest, is_held=held, manifest=self._manifests.peek)
+            result = wholeness(record.target.digest, is_held=is_stored, manifest=self._manifests.peek)
         except NotCachedError as exc:
             self._unloaded[name] = None
             self._set_dependencies(name, (exc.digest,))
-            self._publish(record, is_whole=False)
+            self._publish(record, is_complete=False)
             return False
         except InvalidManifestError as exc:
             result = self._skip(record, str(exc))
         self._set_dependencies(name, result.looked_at)
-        self._publish(record, is_whole=result.is_whole)
+        self._publish(record, is_complete=result.is_whole)
         return True
 
     async def check_all(
         self, names: Iterable[str], load: Callable[[list[ImageRecord]], Awaitable[None]]
     ) -> None:
-        """Check the named images for completeness, calling `load` to read any uncached manifests."""
+        """Call `check` for each named image, using `load` to read the manifests that are not cached."""
         remaining = iter(dict.fromkeys(names))
         while batch := list(islice(remaining, CHECK_BURST)):
             unloaded = [name for name in batch if not self.check(name)]
@@ -161,12 +161,12 @@ class Images:
             del self._aliases[reference]
             self._inventory.remove_image(reference)
 
-    def _publish(self, record: ImageRecord, *, is_whole: bool) -> None:
+    def _publish(self, record: ImageRecord, *, is_complete: bool) -> None:
         tag = record.tag
         if tag is None:
             return
         complete = self._complete.setdefault(tag, {})
-        if is_whole:
+        if is_complete:
             complete[record.name] = record
         else:
             complete.pop(record.name, None)
@@ -235,19 +235,19 @@ class ManifestCache:
             self._parsed.pop(digest, None)
 
     def load(
-        self, roots: Iterable[Digest], *, is_held: Callable[[Digest], bool], read: Callable[[Digest], bytes]
+        self, roots: Iterable[Digest], *, is_stored: Callable[[Digest], bool], read: Callable[[Digest], bytes]
     ) -> None:
         """Cache all readable manifests of these images. Call from a worker thread."""
         for root in roots:
             try:
-                wholeness(root, is_held=is_held, manifest=lambda digest: self.get(digest, read))
+                wholeness(root, is_held=is_stored, manifest=lambda digest: self.get(digest, read))
             except (InvalidManifestError, ContentNotFoundError):
                 # The later check on the event loop hits the same error and reports it.
                 continue
 
 
 class NotCachedError(Exception):
-    """A manifest is not in the cache. Handled within this package."""
+    """Raised by `ManifestCache.peek` when a manifest has not been loaded yet."""
 
     def __init__(self, digest: Digest) -> None:
         super().__init__(digest)

@@ -27,17 +27,20 @@ class IngestDirectory:
     total: int = 0
     offset: int = 0
     has_data: bool = False
-    """Whether the data file has been seen. If it then disappears, the ingest was committed or aborted."""
+    """Whether the download's data file has appeared. The file disappears again when the download ends."""
 
 
 class IngestObserver(Protocol):
-    """An interface for being notified when an ingest's data file is created or removed."""
+    """Receives notifications when a blob download starts or ends on disk."""
 
     def on_data_created(self, root: ContentRoot, ingest: IngestDirectory) -> None:
-        """Handle the creation of an ingest's data file, which may still be empty."""
+        """React to a new download, whose data file now exists but may still be empty."""
 
     def on_data_removed(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
-        """Handle the removal of an ingest's data file. Called once for every `on_data_created`."""
+        """React to the end of a download. `is_committed` is False if the data was discarded.
+
+        Called exactly once after each `on_data_created`.
+        """
 
 
 class Ingests:
@@ -69,10 +72,10 @@ class Ingests:
         self._observer = observer
         self._ingests: dict[str, IngestDirectory] = {}
         self._by_digest: dict[Digest, dict[str, IngestDirectory]] = {}
-        """The ingests indexed by digest, so that a lookup does not scan every abandoned ingest."""
+        """The downloads indexed by digest and then by id, so that a lookup need not scan all of them."""
 
         self._ignored: dict[str, None] = {}
-        """The ids of ignored downloads, which are in another containerd namespace or name no digest."""
+        """The ids of downloads that belong to another containerd namespace, or whose digest is unknown."""
 
         self._committing: dict[Digest, int] = {}
 
@@ -119,7 +122,7 @@ class Ingests:
         return GrowingFile(root, digest, path, total=total, change=self._inventory.partial_change)
 
     def refresh(self, root: ContentRoot, ingest_id: str) -> None:
-        """Reread one ingest's state from disk, ignoring read errors."""
+        """Reread one download's progress from disk, ignoring read errors."""
         try:
             self._read_from_disk(root, ingest_id)
         except OSError as exc:
@@ -147,14 +150,14 @@ class Ingests:
         self._publish(ingest.digest)
 
     def on_writer_closed(self, root: ContentRoot, ingest_id: str) -> None:
-        """Handle a writer closing an ingest, either to commit it or because its pull ended."""
+        """Report a download as interrupted if its data file was closed before all bytes were written."""
         self.refresh(root, ingest_id)
         ingest = self._ingests.get(ingest_id)
         if ingest is not None and ingest.offset < ingest.total and ingest is self.find(ingest.digest):
             self._inventory.abandon_partial(ingest.digest)
 
     def end(self, root: ContentRoot, ingest_id: str) -> None:
-        """Handle the disappearance of an ingest, which was either committed or aborted."""
+        """Stop tracking a download whose files are gone, and call `on_commit` if it produced a new blob."""
         self._ignored.pop(ingest_id, None)
         ingest = self._ingests.pop(ingest_id, None)
         if ingest is None:
@@ -171,12 +174,15 @@ class Ingests:
         self._publish(ingest.digest)
 
     def finish_commit(self, digest: Digest) -> None:
-        """Stop listing a blob as being downloaded, once its commit has been confirmed or has failed."""
+        """Remove a fully downloaded blob from the list of downloads in progress.
+
+        Call this once the store lists the blob, or is no longer expected to list it.
+        """
         if self._committing.pop(digest, None) is not None:
             self._publish(digest)
 
     def scan(self, root: ContentRoot) -> list[str]:
-        """Refresh all ingests and return the ids found on disk."""
+        """Reread the progress of all downloads from disk, and return the ids of their directories."""
         present = root.ingest_ids()
         on_disk = frozenset(present)
         for ingest_id in [known for known in (*self._ingests, *self._ignored) if known not in on_disk]:
@@ -198,7 +204,10 @@ class Ingests:
                 self.refresh(root, ingest_id)
 
     def _track(self, root: ContentRoot, ingest_id: str) -> IngestDirectory | None:
-        """Start tracking a new ingest. Return None if the ingest is ignored or has no `ref` file yet."""
+        """Start tracking a new download.
+
+        Return None if it is in another namespace or its digest is unknown.
+        """
         if ingest_id in self._ignored:
             return None
         ref = root.ingest_ref(ingest_id)
@@ -213,7 +222,7 @@ class Ingests:
         return None
 
     def replace_all(self, records: list[IngestRecord]) -> None:
-        """Replace all ingests with those listed by containerd's API, when the disk is not accessible."""
+        """Replace the tracked downloads with those from containerd's API. Used if the disk is unreadable."""
         found = {
             record.ref: IngestDirectory(record.ref, digest, record.total, record.offset, has_data=True)
             for record in records
@@ -252,7 +261,7 @@ class Ingests:
 
 
 class GrowingFile(OpenFile):
-    """An ingest's data file, which stays readable during the download and after the commit.
+    """The open data file of a download in progress, which stays readable after the download completes.
 
     A commit renames the file and an abort unlinks it. The open descriptor refers to the same inode in both
     cases, so a link count of zero means that the ingest was aborted.
@@ -267,9 +276,10 @@ class GrowingFile(OpenFile):
         total: int,
         change: Callable[[Digest], Awaitable[None]],
     ) -> None:
-        """Open `path`, which is the ingest's data file or the committed blob.
+        """Open `path`, the file of a blob that is being downloaded or has just been completed.
 
-        `total` is 0 if the size is unknown. `change` waits for the ingest's next update.
+        `total` is the blob's size in bytes, or 0 if unknown. `change` waits until the download makes
+        progress.
 
         Raises:
             OSError: the file no longer exists.

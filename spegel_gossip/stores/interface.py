@@ -15,7 +15,7 @@ ReadChunk = Callable[[Descriptor, int], Awaitable[bytes]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Image:
-    """A named image for a single platform. Replication copies images between nodes in this unit."""
+    """One platform of a named image, which is the unit of replication between nodes."""
 
     name: Reference
 
@@ -53,9 +53,9 @@ class LocalImage:
     is_spare: bool
 
     is_used: bool
-    """Whether the image was pulled or imported on this node.
+    """Whether the image was pulled or imported on this node, rather than only replicated to it.
 
-    Such an image can also have a `--min-copies` copy here, which keeps the layers that containerd discards.
+    `is_spare` can be true as well, if a replica preserves layers that containerd discarded after the pull.
     """
 
 
@@ -67,10 +67,10 @@ class SpareStore(Protocol):
 
     @property
     def images(self) -> dict[str, LocalImage]:
-        """This node's images by key, as of the last `refresh`."""
+        """The locally stored images by `Image.key`, as of the last `refresh`."""
 
     def headroom(self, *added: Image) -> int:
-        """Return the bytes left for extra image copies if the `added` images were stored too.
+        """Return how many bytes would remain available for replicas after storing the `added` images.
 
         The result is negative if a disk limit would be exceeded.
         """

@@ -78,8 +78,8 @@ class IngestRecord:
 def reference_of(name: str) -> Reference | None:
     """Parse the name of an image record into a reference with either a tag or a digest.
 
-    Returns None for a name without a registry: an image ID, `import-2026-01-01@sha256:…`, or `team/app:v1`.
-    No pull produces such a name, so it must not be shared as Docker Hub's.
+    Returns None for a name without a registry, such as an image ID or `team/app:v1`. Pulled images always
+    have a registry in their name, so defaulting to Docker Hub would misattribute a local image.
     """
     host, slash, _ = name.partition("/")
     if not slash or not ("." in host or ":" in host or host == "localhost"):
@@ -101,10 +101,7 @@ def tag_of(name: str) -> TagName | None:
 
 
 def digest_of_ref(ref: str) -> Digest | None:
-    """Extract the blob's digest from an ingest's name (its ref), or return None if there is no digest.
-
-    containerd's own clients put it at the end: `layer-sha256:…`, `manifest-sha256:…`.
-    """
+    """Extract the digest from a download's name, such as `layer-sha256:…`. Return None if there is none."""
     match = _DIGEST_AT_END.search(ref)
     return None if match is None else Digest.parse(match[0])
 
@@ -185,7 +182,7 @@ class Inventory:
         await self._progress_waiters.setdefault(digest, trio.Event()).wait()
 
     def abandon_partial(self, digest: Digest) -> None:
-        """Emit an event to report that a blob's writer stopped before the download was complete."""
+        """Emit an event to report that a blob's download was interrupted."""
         self._emit(PartialLeft(digest))
 
     def set_availability(self, availability: Availability) -> None:
@@ -212,10 +209,10 @@ class Inventory:
 
 
 class InventoriedStore(ABC):
-    """Base class for stores that answer from an `Inventory` before checking their backend."""
+    """Base class for content stores that keep an in-memory `Inventory` of their blobs and tags."""
 
     def __init__(self, reason: str) -> None:
-        """Start in the unavailable state, with `reason` as the explanation."""
+        """Create an empty store that reports itself as unavailable, with `reason`, until it connects."""
         self._inventory = Inventory(Availability(is_connected=False, is_readable=False, reason=reason))
 
     def availability(self) -> Availability:

@@ -5,7 +5,7 @@ from prometheus_client import Counter, Gauge, Histogram
 CONNECTED = Gauge("spegel_gossip_store_connected", "1 if the content store is connected, otherwise 0.")
 BLOBS = Gauge("spegel_gossip_store_blobs", "Blobs in the content store.")
 BLOB_BYTES = Gauge("spegel_gossip_store_blob_bytes", "Total size of the blobs in the content store.")
-TAGS = Gauge("spegel_gossip_store_tags", "Tags whose image is complete on this node.")
+TAGS = Gauge("spegel_gossip_store_tags", "Tags whose image is fully stored on this node.")
 PARTIALS = Gauge(
     "spegel_gossip_store_partials", "Blobs that are currently being downloaded into the content store."
 )
@@ -18,7 +18,8 @@ BLOBS_VANISHED = Counter(
     "Blobs listed by the store whose file was missing or had the wrong size.",
 )
 INOTIFY_OVERFLOWS = Counter(
-    "spegel_gossip_store_inotify_overflows_total", "Overflows of the inotify event queue."
+    "spegel_gossip_store_inotify_overflows_total",
+    "Overflows of the inotify queue that watches the content directory.",
 )
 
 LOSSES = Counter("spegel_gossip_containerd_losses_total", "Times the connection to containerd was lost.")
@@ -36,7 +37,7 @@ RECONCILE_SECONDS = Histogram(
 )
 RECONCILE_CORRECTIONS = Counter(
     "spegel_gossip_containerd_reconcile_corrections_total",
-    "Blob additions and removals whose event was missed and that a full resynchronisation found.",
+    "Added or removed blobs that the mirror noticed only during a full resynchronisation with containerd.",
 )
 WRONG_BLOBS = Counter(
     "spegel_gossip_containerd_wrong_blobs_total",

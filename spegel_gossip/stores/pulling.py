@@ -1,4 +1,4 @@
-"""The interface for making this node's store pull an image."""
+"""The interface through which `prefetch` pulls an image into the local content store."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PULL_TIMEOUT: Final = 3_600.0
 """Seconds after which a pull is cancelled."""
 
 MAX_DETAIL: Final = 600
-"""The maximum length of a pull's error detail. The end of the message is kept, as it states the cause."""
+"""The maximum number of characters kept from a pull's error message. The end is kept, as it has the cause."""
 
 
 class PullProblem(IntEnum):
@@ -20,11 +20,11 @@ class PullProblem(IntEnum):
 
     NONE = 0
     FAILED = 1
-    """Any other failure. See the detail text."""
+    """The pull failed for a reason that has no code of its own. The error message has the details."""
 
     UNKNOWN_IMAGE = 2
     UNAUTHORISED = 3
-    """The registry requires credentials that are not configured on the node."""
+    """The registry denied access, because the node's credentials are missing or insufficient."""
 
     UNSUPPORTED = 4
     """The node's content store, or its version of spegel-gossip, cannot pull images."""
@@ -39,10 +39,10 @@ class PullProblem(IntEnum):
     """The node's pull queue is full."""
 
     UNREACHABLE = 8
-    """The node did not respond to the pull request."""
+    """The node that was asked to pull the image did not respond, or has left the cluster."""
 
     STOPPED = 9
-    """The requester cancelled the pull or disconnected."""
+    """The prefetch was cancelled, or the client that started it stopped polling for progress."""
 
     TIMED_OUT = 10
     REGISTRY_DOWN = 11
@@ -65,4 +65,4 @@ class ImagePuller(Protocol):
     """
 
     async def pull(self, image: Reference) -> None:
-        """Fetch the missing parts of an image, or raise `PullFailedError`."""
+        """Download the blobs of an image that are not stored yet. Raises `PullFailedError` on failure."""

@@ -39,15 +39,15 @@ MAX_AT_ONCE: Final = 256
 """Maximum number of nodes that pull an image concurrently."""
 
 POLL_INTERVAL: Final = 0.5
-"""Minimum seconds between two polls of one node."""
+"""Minimum seconds between two requests for a node's pull progress."""
 
 POLLS_PER_SECOND: Final = 64
 """Maximum rate of progress requests for one prefetch, summed over all its nodes."""
 
-SILENCE_TIMEOUT: Final = 20.0
+UNREACHABLE_TIMEOUT: Final = 20.0
 """Seconds without a response before a node counts as unreachable."""
 
-WATCHER_TIMEOUT: Final = 60.0
+CLIENT_TIMEOUT: Final = 60.0
 """Seconds without a status request from the CLI before a prefetch is cancelled."""
 
 
@@ -60,7 +60,7 @@ class Campaign:
     nodes: dict[str, PullStatus]
     zones: dict[str, str]
     scope: trio.CancelScope
-    """Cancels the prefetch at a deadline, which each status request from the CLI extends."""
+    """Cancels the prefetch if the CLI sends no status request for `CLIENT_TIMEOUT` seconds."""
 
     @property
     def has_ended(self) -> bool:
@@ -77,7 +77,7 @@ class Campaigns:
     _: KW_ONLY
     own_name: str
     peer: Callable[[str], Peer | None]
-    """Looks up a live member by name."""
+    """Returns the live cluster member with the given name, or None if there is none."""
 
     def __post_init__(self) -> None:
         self._campaigns: OrderedDict[bytes, Campaign] = OrderedDict()
@@ -97,7 +97,7 @@ class Campaigns:
             min(at_once, MAX_AT_ONCE),
             {node.name: PullStatus(state=PullState.WAITING) for node in nodes},
             {node.name: node.zone for node in nodes},
-            trio.CancelScope(deadline=trio.current_time() + WATCHER_TIMEOUT),
+            trio.CancelScope(deadline=trio.current_time() + CLIENT_TIMEOUT),
         )
         self._new_send.send_nowait(campaign)
         self._campaigns[campaign.request.id] = campaign
@@ -107,7 +107,7 @@ class Campaigns:
         """Return the prefetch with this id, or None. Each call postpones the prefetch's idle timeout."""
         campaign = self._campaigns.get(id_)
         if campaign is not None:
-            campaign.scope.deadline = trio.current_time() + WATCHER_TIMEOUT
+            campaign.scope.deadline = trio.current_time() + CLIENT_TIMEOUT
         return campaign
 
     def stop(self, id_: bytes) -> None:
@@ -137,7 +137,7 @@ class Campaigns:
             responded_at = trio.current_time()
             while True:
                 status, now = await self._poll(campaign.request, name), trio.current_time()
-                if status.problem is not PullProblem.UNREACHABLE or now >= responded_at + SILENCE_TIMEOUT:
+                if status.problem is not PullProblem.UNREACHABLE or now >= responded_at + UNREACHABLE_TIMEOUT:
                     responded_at, campaign.nodes[name] = now, status
                     if status.has_ended:
                         return

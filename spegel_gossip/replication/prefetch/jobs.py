@@ -40,7 +40,7 @@ MAX_JOBS: Final = 32
 POLL_TIMEOUT: Final = 30.0
 """Seconds without a progress request from the coordinating node before a pull is cancelled."""
 
-MAX_PARTS: Final = 4_096
+MAX_BLOBS: Final = 4_096
 """Maximum number of blobs per image that count towards the reported progress."""
 
 
@@ -53,10 +53,10 @@ class _Job:
     problem: PullProblem = PullProblem.NONE
     detail: str = ""
     parts: dict[Digest, int] = field(default_factory=dict)
-    """Sizes of the blobs to download, from the manifests received so far."""
+    """The size in bytes of each blob that the pull must download, according to the manifests seen so far."""
 
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Cancels the pull at a deadline, which each progress request extends."""
+    """Cancels the pull if the coordinating node sends no progress request for `POLL_TIMEOUT` seconds."""
 
 
 @dataclass(eq=False)
@@ -70,7 +70,7 @@ class Jobs:
     """Returns a manifest from the local store, or None if the blob is missing or is not a manifest."""
 
     count_origins: Callable[[Iterable[Digest]], tuple[int, int]]
-    """Returns how many bytes of the blobs came from the registry and from peers."""
+    """Returns (bytes downloaded from the upstream registry, bytes downloaded from peers) for given blobs."""
 
     may_pull: Callable[[Reference], bool]
     """Returns whether this node's registry filters allow an image to be mirrored."""
@@ -79,10 +79,10 @@ class Jobs:
         self._jobs: OrderedDict[bytes, _Job] = OrderedDict()
         self._has_work = trio.Event()
         self._current: _Job | None = None
-        self._held_before: frozenset[Digest] = frozenset()
+        self._stored_before: frozenset[Digest] = frozenset()
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Handle a peer's request to start a pull or to report the pull's progress."""
+        """Respond to a peer's prefetch request with the pull's progress, queuing the pull if it is new."""
         if request.method != "POST":
             await exchange.answer(405, headers={"Allow": "POST"})
             return
@@ -97,7 +97,8 @@ class Jobs:
             if not self.may_pull(request.image):
                 return PullStatus.failed(
                     PullProblem.FILTERED,
-                    f"a filter excludes {request.image} from the mirror, so each node would use the registry",
+                    f"a filter excludes {request.image} from the mirror, so it cannot be prefetched: check "
+                    "--registry-filter and --mirror-registry",
                 )
             if len(self._jobs) >= MAX_JOBS:
                 finished = [
@@ -120,17 +121,19 @@ class Jobs:
         job = self._current
         if job is None or not isinstance(event, BlobAdded) or event.size > MAX_MANIFEST_BYTES:
             return
-        held_before = self._held_before
+        stored_before = self._stored_before
         manifest = await self.read(event.digest)
         if manifest is None or manifest.kind is ManifestKind.INDEX:
             return
         # A small blob may arrive before its manifest is read, so compare with the initial inventory.
-        missing = {child.digest: child.size for child in manifest.children if child.digest not in held_before}
-        if len(job.parts) + len(missing) < MAX_PARTS:
+        missing = {
+            child.digest: child.size for child in manifest.children if child.digest not in stored_before
+        }
+        if len(job.parts) + len(missing) < MAX_BLOBS:
             job.parts |= missing | {event.digest: event.size}
 
     async def run(self) -> None:
-        """Pull one image after another, until cancelled."""
+        """Run the queued image pulls one at a time, until cancelled."""
         while True:
             job = next((queued for queued in self._jobs.values() if queued.state is PullState.WAITING), None)
             if job is None:
@@ -141,7 +144,7 @@ class Jobs:
 
     async def _pull(self, job: _Job) -> None:
         image = job.request.image
-        self._current, self._held_before = job, frozenset(self.store.blobs())
+        self._current, self._stored_before = job, frozenset(self.store.blobs())
         job.state, job.started_at = PullState.PULLING, trio.current_time()
         log.info("prefetch started", image=str(image))
         problem, detail = (
@@ -156,7 +159,7 @@ class Jobs:
                 problem, detail = PullProblem.NONE, ""
         except PullFailedError as exc:
             problem, detail = exc.problem, exc.detail
-        self._current, self._held_before = None, frozenset()
+        self._current, self._stored_before = None, frozenset()
         job.ended_at, job.problem, job.detail = trio.current_time(), problem, detail
         job.state = PullState.FAILED if problem else PullState.DONE
         PULLS.labels(problem.name.lower() if problem else "done").inc()
@@ -166,9 +169,9 @@ class Jobs:
             log.info("prefetch done", image=str(image))
 
     def _status(self, job: _Job, now: float) -> PullStatus:
-        held, partials = self.store.blobs(), self.store.partials()
+        stored, partials = self.store.blobs(), self.store.partials()
         here = sum(
-            size if digest in held else min(size, partials[digest].offset if digest in partials else 0)
+            size if digest in stored else min(size, partials[digest].offset if digest in partials else 0)
             for digest, size in job.parts.items()
         )
         upstream, peers = self.count_origins(job.parts)

@@ -41,7 +41,7 @@ class PullState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class PrefetchRequest:
-    """A request that a node start pulling an image or, if the id is known, report its progress."""
+    """Asks a node to pull an image. Repeating the request with the same `id` only polls the progress."""
 
     id: bytes
     image: Reference
@@ -90,7 +90,7 @@ def encode_status(status: PullStatus) -> bytes:
 def decode_request_untrusted(body: bytes) -> PrefetchRequest:
     id_, image = _fields(body, 2)
     if len(binary(id_)) != ID_BYTES:
-        raise DecodeError("the prefetch id is not {ID_BYTES} bytes long")
+        raise DecodeError(f"the prefetch id is not {ID_BYTES} bytes long")
     try:
         return PrefetchRequest(binary(id_), Reference.parse(text(image, MAX_IMAGE)))
     except InvalidReferenceError as exc:
@@ -98,7 +98,7 @@ def decode_request_untrusted(body: bytes) -> PrefetchRequest:
 
 
 def decode_status_untrusted(body: bytes) -> PullStatus:
-    """Parse a response. An unknown state from a newer release counts as still pulling."""
+    """Decode a peer's pull status. An unknown state, sent by a newer release, is treated as `PULLING`."""
     *numbers, detail = _fields(body, 8)
     if not isinstance(detail, str):
         raise DecodeError("the error detail in a prefetch status is not a string")

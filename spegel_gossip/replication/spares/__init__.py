@@ -1,5 +1,7 @@
 """`--min-copies`: keeps each image complete on several nodes, so that it outlives any one of them.
 
+The replicas that this package creates are called spares.
+
 placement   decides where copies are added and dropped, without I/O
 census      publishes this node's copies in the directory, and looks up the other nodes' copies
 replicator  reviews this node's images, and offers the missing copies to peers

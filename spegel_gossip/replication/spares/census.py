@@ -1,4 +1,4 @@
-"""Advertises this node's image copies in the cluster's directory, and looks up the other nodes' copies."""
+"""Advertises the images that this node stores, and counts each image's copies across the cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Census:
     wall_clock: Callable[[], float]
 
     advertisers: Callable[[PackedKey], Awaitable[frozenset[str]]]
-    """Returns the live nodes that advertise a key, including this one."""
+    """Returns the names of the live nodes, including the local one, that advertise a blob or image key."""
 
     _published: set[FactKey] = field(default_factory=set, init=False)
 
@@ -39,8 +39,8 @@ class Census:
     async def count(self, image: Image, is_passive: Callable[[str], bool]) -> Copies:
         """Look up which nodes have a copy of an image.
 
-        Nodes that do not replicate (`is_passive`) do not advertise whole copies. Such a node counts as a
-        holder if it advertises every blob of the image.
+        `is_passive` identifies nodes that run without `--min-copies`. These nodes advertise only blobs, so
+        they count as having a copy if they advertise every blob of the image.
         """
         own, spare, users = [
             await self.advertisers(FactKey(kind, image.key).packed())
@@ -62,10 +62,10 @@ class Census:
         return True
 
     async def unused_for(self, image: Image, copies: Copies) -> float:
-        """Return the seconds for which an image has existed only as spares (copies for `--min-copies`).
+        """Return the seconds since the last pulled or imported copy of an image left the cluster.
 
-        Each node with a spare publishes the start of that period in the directory, so the start time is not
-        lost when one of those nodes restarts or is replaced.
+        Returns 0 while such a copy exists. Every node with a replica publishes the start of the period to the
+        cluster, so that the time survives the restart or replacement of a node.
         """
         key, now_ms = FactKey(FactKind.SPARE, image.key), int(self.wall_clock() * 1000)
         since_ms = 0

@@ -26,7 +26,7 @@ _MAX_NAME: Final = 1_024
 
 
 class Reply(IntEnum):
-    """A peer's response, as an HTTP status, to a request to store an extra copy of an image."""
+    """The HTTP status with which a peer responds when asked to store an extra copy of an image."""
 
     ACCEPTED = 202
     DECLINED = 409

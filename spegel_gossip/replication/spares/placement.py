@@ -17,10 +17,10 @@ Zones = Mapping[str, str]
 """Maps each member's name to its zone, or to an empty string if the zone is unknown."""
 
 ABUNDANT: Final = 64
-"""Once this many nodes hold an image for their own use, `--min-copies` adds no copies in any zone.
+"""The number of pulled copies at which an image is no longer replicated, even to zones that seem to lack it.
 
-A directory lookup returns at most this many holders and prefers the caller's zone, so holders in other zones
-could be missing from the result.
+A lookup returns at most this many holders and prefers the caller's zone, so holders in other zones could be
+missing from the result.
 """
 
 _MIXER: Final = 0x9E3779B97F4A7C15
@@ -29,10 +29,10 @@ _MIXER: Final = 0x9E3779B97F4A7C15
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Copies:
-    """The nodes that have an image, or part of it."""
+    """The names of the nodes that store an image, grouped by the kind of copy that they have."""
 
     own: frozenset[str] = frozenset()
-    """Nodes that hold the complete image for their own use, rather than to satisfy `--min-copies`."""
+    """Nodes that pulled or imported the image and have all of its blobs."""
 
     spare: frozenset[str] = frozenset()
 
@@ -43,7 +43,7 @@ class Copies:
     """Nodes that store the image's manifest under any name, so copying the image to them costs little."""
 
     passive: frozenset[str] = frozenset()
-    """The nodes in `own` that never replicate images: older releases, and nodes without `--min-copies`."""
+    """Nodes that have the complete image but do not replicate it, because they run without `--min-copies`."""
 
     @property
     def complete(self) -> frozenset[str]:
@@ -57,9 +57,10 @@ def ranked(key: str, names: Iterable[str]) -> list[str]:
 
 
 def choose(wanted: int, holders: Zones, candidates: Sequence[str], zones: Zones) -> list[str]:
-    """Return the candidates that need a copy for an image to be on `wanted` nodes and in `wanted` zones.
+    """Choose the `candidates` that should receive a copy of an image, in addition to its current `holders`.
 
-    Candidates in a zone without a copy are chosen first. Otherwise, earlier candidates are preferred.
+    The goal is `wanted` copies, each in a different zone if possible. Candidates in a zone without a copy are
+    chosen first. Otherwise, earlier candidates are preferred.
     """
     chosen: list[str] = []
     covered = set(holders.values()) - {""}
@@ -88,13 +89,13 @@ class Placement:
 
     copies: Copies = field(default_factory=Copies, init=False)
     _holders: dict[str, str] = field(default_factory=dict, init=False)
-    """The zones of the current holders, and of those that vanished less than `delay` ago."""
+    """Maps each node that has the image, or lost it less than `delay` seconds ago, to the node's zone."""
 
     _missing_since: dict[str, float] = field(default_factory=dict, init=False)
     _surplus_since: float | None = field(default=None, init=False)
 
     def observe(self, copies: Copies, zones: Zones, now: float) -> None:
-        """Record which nodes now have a copy of the image, ignoring holders that are not in `zones`."""
+        """Record which nodes now have a copy of the image. Only live members (the keys of `zones`) count."""
         own, spare = (frozenset(zones.keys() & names) for names in (copies.own, copies.spare))
         self.copies = copies = replace(copies, own=own, spare=spare)
         missing = {
@@ -123,11 +124,10 @@ class Placement:
         return self._surplus_since is not None and now - self._surplus_since >= self.delay
 
     def is_coordinator(self, now: float) -> bool:
-        """Return whether this node is responsible for requesting and reporting the image's missing copies.
+        """Return whether this node is the one that asks peers to store the image's missing copies.
 
-        Nodes that hold the image for their own use are preferred. Otherwise a node that just received a copy
-        would take over without knowing which other copies are in progress, and could request them again
-        elsewhere.
+        Nodes that pulled the image are preferred over nodes with a replica. Otherwise a node could take over
+        as soon as it receives a replica, and request copies that are already in progress.
         """
         copies = self.copies
         eligible = (copies.own - copies.passive) or copies.spare or (copies.users - copies.passive)

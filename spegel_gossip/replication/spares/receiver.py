@@ -29,20 +29,29 @@ from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 
-COPIES = Counter("spegel_gossip_spare_copies", "Attempts to copy a spare to this node.", ["outcome"])
-COPIED_BYTES = Counter("spegel_gossip_spare_copied_bytes", "Bytes received from peers for spare copies.")
+COPIES = Counter(
+    "spegel_gossip_spare_copies",
+    "Attempts to replicate an image to this node for --min-copies, by outcome.",
+    ["outcome"],
+)
+COPIED_BYTES = Counter(
+    "spegel_gossip_spare_copied_bytes", "Bytes downloaded from peers to replicate images for --min-copies."
+)
 
 CHUNK_BYTES: Final = 4 * 1024 * 1024
-"""Bytes per range request. A copy can pause between requests without occupying a peer's upload slot."""
+"""The number of bytes per range request when replicating a blob.
+
+Replication can pause between requests without using up one of the peer's concurrent uploads.
+"""
 
 QUIET_INTERVAL: Final = 1.0
-"""Seconds for which this node's pulls must be idle before it resumes copying images for `--min-copies`."""
+"""Seconds without download activity in the local containerd before paused image replication resumes."""
 
 OFFER_LIFETIME: Final = 30.0
 """Seconds after which a queued request to copy an image is dropped, unless the sender repeats it."""
 
 REMOVAL_BACKOFF: Final = 1_800.0
-"""Seconds for which this node refuses to copy an image again after deleting it to free disk space."""
+"""Seconds for which this node declines to replicate an image that the mirror or the kubelet has evicted."""
 
 READ_BYTES: Final = 512 * 1024
 MAX_QUEUED: Final = 256
@@ -55,16 +64,16 @@ class Receiver:
     fetcher: BlobFetcher
     copies_wanted: Callable[[Reference], int]
     retry_interval: float
-    """Seconds for which an image is declined after its copy failed."""
+    """Seconds for which requests to replicate an image are declined after an attempt to copy it failed."""
 
     prepare: Callable[[Image], Awaitable[None]]
-    """Called before an image is stored."""
+    """Called before an image is copied, to republish the image's origin and pull time from this node."""
 
     on_wrong_blob: Callable[[Digest], None]
 
     def __post_init__(self) -> None:
         self._queue: dict[str, tuple[Image, float]] = {}
-        """The accepted images and when each offer expires, by image key. The first is being copied."""
+        """The images to copy, each with its request's expiry time. The first image is being copied."""
         self._has_offers = trio.Event()
         self._refused_until: BoundedTable[Digest, float] = BoundedTable(MAX_REFUSALS)
         self._pulled_at = -math.inf
@@ -119,24 +128,31 @@ class Receiver:
             if not self._is_stored(image):
                 await self.store.remove(image)
                 raise ContentStoreError(
-                    "the spare was deleted right after it was stored, or does not match the offered image"
+                    "the copied image was deleted right after it was stored, or differs from the image "
+                    "that the peer described"
                 )
         except SpegelGossipError as exc:
             if isinstance(exc, ContentMismatchError):
                 self.on_wrong_blob(exc.digest)
             self.refuse(image, self.retry_interval)
             COPIES.labels("failed").inc()
-            log.warning("cannot copy a spare", image=str(image.name), reason=str(exc))
+            log.warning(
+                "cannot replicate an image to this node for --min-copies",
+                image=str(image.name),
+                reason=str(exc),
+            )
         else:
             COPIES.labels("stored").inc()
-            log.info("spare stored", image=str(image.name))
+            log.info("replicated an image to this node for --min-copies", image=str(image.name))
 
     async def _read(self, blob: Descriptor, offset: int) -> bytes:
         with trio.move_on_after(MAX_BACKGROUND_PAUSE):
             while trio.current_time() < self._pulled_at + QUIET_INTERVAL:  # noqa: ASYNC110 - the deadline moves
                 await trio.sleep_until(self._pulled_at + QUIET_INTERVAL)
         if self.store.headroom() < 0:
-            raise ContentStoreError("free disk space fell below --min-free-space")
+            raise ContentStoreError(
+                "this node has no room for image copies within --min-free-space and --spare-budget"
+            )
         data = bytearray()
         stream = await self.fetcher.open(blob.digest, start=offset, stop=min(offset + CHUNK_BYTES, blob.size))
         try:
@@ -153,7 +169,7 @@ class Receiver:
 
 
 async def _read_segment(segment: Segment) -> bytearray:
-    """Return a segment's bytes. If the peer fails or stalls, return the bytes received so far."""
+    """Read a range of a blob from a peer's socket. The result is short if the peer fails or stalls."""
     data = bytearray(segment.head)
     with suppress(OSError, trio.TooSlowError):
         while len(data) < segment.length:

@@ -27,7 +27,11 @@ UNDER_REPLICATED = Gauge(
     "spegel_gossip_under_replicated_images",
     "Images with fewer complete copies than --min-copies. Each image is counted by only one node.",
 )
-DROPPED = Counter("spegel_gossip_spares_dropped", "Spare copies that this node deleted.", ["reason"])
+DROPPED = Counter(
+    "spegel_gossip_spares_dropped",
+    "Spare image copies (--min-copies) that this node deleted, by reason.",
+    ["reason"],
+)
 
 TICK_INTERVAL: Final = 1.0
 
@@ -68,12 +72,12 @@ class Replicator:
     send_offer: Callable[[str, Image], Awaitable[Reply]]
 
     is_passive: Callable[[str], bool]
-    """Whether a member is known not to take part in replication."""
+    """Returns whether the named member is known to run without `--min-copies`."""
 
     is_registry_up: Callable[[Reference], Awaitable[bool]]
 
     adopt_name: Callable[[Image], Awaitable[None]]
-    """Republishes a copied image's name and digest, so that the name resolves without the original holder."""
+    """Publishes a replicated image's name-to-digest mapping, so that it outlives the node that pulled it."""
 
     def __post_init__(self) -> None:
         self._tracked: dict[str, _Tracked] = {}
@@ -99,7 +103,8 @@ class Replicator:
         if names := self._under_replicated():
             yield Check.COPIES.warn(
                 f"some images have fewer copies than --min-copies: {some_of(sorted(set(names)))}",
-                "if this lasts, check that enough nodes have room within --spare-budget and --min-free-space",
+                "if the warning persists, check that enough nodes have disk space within --spare-budget "
+                "and --min-free-space",
             )
         else:
             yield Check.COPIES.ok("no image is known to have too few copies")
@@ -218,4 +223,4 @@ class Replicator:
         await self.store.remove(image)
         self._tracked.pop(image.key, None)
         DROPPED.labels(reason).inc()
-        log.info("spare dropped", image=str(image.name), reason=reason)
+        log.info("deleted an image copy that was kept for --min-copies", image=str(image.name), reason=reason)

@@ -16,25 +16,28 @@ class ContainerdConfig:
     """Connection settings for this node's containerd."""
 
     address: Path = Path("/run/containerd/containerd.sock")
-    """containerd's socket. In a pod its *directory* is mounted, so that a restarted containerd is found."""
+    """The path of containerd's socket.
+
+    A pod must mount the socket's directory, because containerd creates a new socket when it restarts.
+    """
 
     namespace: str = "k8s.io"
-    """The namespace whose images are shared; the kubelet's is k8s.io."""
+    """The containerd namespace whose images are shared with peers. Kubernetes uses k8s.io."""
 
     root: Path = Path("/var/lib/containerd")
     """containerd's root directory. Blobs are read directly from the content store under it."""
 
     call_timeout: float = 5.0
-    """Timeout in seconds for a small call, which normally takes 1 ms."""
+    """Timeout in seconds for simple gRPC calls to containerd, which normally take 1 ms."""
 
     list_timeout: float = 30.0
     """Timeout in seconds for listings, garbage collection and reads over gRPC."""
 
     ping_interval: float = 10.0
-    """Seconds between health checks. A hung containerd does not close its connections."""
+    """Seconds between health checks of containerd, which keeps its connections open when it hangs."""
 
     reconcile_interval: float = 300.0
-    """Seconds between full reconciliations, which catch changes that produced no event."""
+    """Seconds between full listings of containerd's content, which catch changes that produced no event."""
 
     min_retry_interval: float = 0.1
     """Initial reconnect delay in seconds. It doubles with each attempt."""

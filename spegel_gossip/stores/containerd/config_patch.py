@@ -27,7 +27,7 @@ class Edit:
     """A suggested change to containerd's configuration file: set `key` to `value` in a TOML table."""
 
     table: str
-    """The table's header, without brackets."""
+    """The name of the TOML table, as written between the brackets of its header."""
 
     key: str
     value: str | bool

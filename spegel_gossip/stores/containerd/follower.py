@@ -1,4 +1,4 @@
-"""Keeps the inventory in sync with containerd by listing its content and then following its events.
+"""Keeps the in-memory inventory in sync with containerd by listing its content and then following events.
 
 One task owns the connection and reconnects after every failure. A request for content whose event has not
 arrived yet can query containerd through `refresh_blobs` and `refresh_image`.
@@ -27,8 +27,8 @@ from spegel_gossip.stores.containerd.service import (
     T,
     diagnose_socket,
 )
-from spegel_gossip.stores.containerd.survey import ContentReader, Survey, survey
-from spegel_gossip.stores.containerd.wrong_blobs import IngestVerifier
+from spegel_gossip.stores.containerd.survey import ContentReader, Listing, list_content
+from spegel_gossip.stores.containerd.verifier import IngestVerifier
 from spegel_gossip.stores.content import Availability, ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.disk_watch import DiskCallbacks, DiskWatch
@@ -39,16 +39,16 @@ from spegel_gossip.stores.inventory import ImageRecord, Inventory, reference_of
 log = structlog.get_logger(__name__)
 
 MAX_PENDING = 4_096
-"""The maximum number of queued lookups. If it is exceeded, all content is listed again instead."""
+"""The maximum number of queued blob and image lookups. Further lookups are replaced by one full listing."""
 
 DEBOUNCE_INTERVAL = 0.01
 """Seconds to wait for further events, so that a burst of events is handled in one batch."""
 
 BLOB_RETRIES = 8
-"""Retries, with exponential backoff over 5 s, for a blob that is on disk but not yet listed.
+"""The number of lookup retries for a blob that is on disk but not yet in containerd's database.
 
-containerd renames the file before it syncs its database, which is slow on a busy disk. A blob that is
-still unlisted afterwards belongs to another namespace.
+containerd renames the file before it syncs its database, which is slow on a busy disk. The retries back off
+over 5 s. A blob that is still unlisted afterwards is assumed to belong to another namespace.
 """
 
 BLOB_BURST = 256
@@ -62,7 +62,7 @@ they were removed from this namespace.
 """
 
 INGEST_POLL_INTERVAL = 2.0
-"""Seconds between ingest listings when the content directory cannot be watched."""
+"""Seconds between polls of containerd's active downloads when its content directory is not readable."""
 
 NAMESPACE_POLL_INTERVAL = 10.0
 """Seconds between full listings of containerd's content while the configured namespace does not exist.
@@ -72,7 +72,7 @@ containerd creates the namespace on the first pull.
 
 
 class ContainerdFollower:
-    """Keeps the inventory in sync with containerd."""
+    """Keeps the in-memory inventory of blobs and images in sync with containerd."""
 
     def __init__(
         self, config: ContainerdConfig, inventory: Inventory, *, on_wrong_blob: Callable[[Digest], None]
@@ -226,7 +226,7 @@ class ContainerdFollower:
         started_at = trio.current_time()
         try:
             known = dict(self._inventory.blobs)
-            result = await self.link.call(lambda service: survey(service, self._config.root, known))
+            result = await self.link.call(lambda service: list_content(service, self._config.root, known))
             self.disk.follow(result.root)
             await self._add(blob for blob in result.added.items() if blob[0] not in removed_meanwhile)
         finally:
@@ -256,7 +256,7 @@ class ContainerdFollower:
         await self._add_and_evaluate({digest: size for digest, size in sizes.items() if size is not None})
 
     async def refresh_image(self, name: str) -> None:
-        """Refresh an image record and its blobs in the inventory.
+        """Look up an image in containerd, and update the image and its blobs in the inventory.
 
         Raises:
             ContentStoreUnavailableError: containerd is unavailable.
@@ -264,14 +264,14 @@ class ContainerdFollower:
         found: dict[Digest, int] = {}
 
         def load(content: ContentReader) -> ImageRecord | None:
-            def is_held(digest: Digest) -> bool:
+            def is_stored(digest: Digest) -> bool:
                 if digest not in self._inventory.blobs and (size := content.size(digest)) is not None:
                     found[digest] = size
                 return digest in self._inventory.blobs or digest in found
 
             record = content.service.image(name)
             if record is not None:
-                self._manifests.load([record.target.digest], is_held=is_held, read=content.manifest)
+                self._manifests.load([record.target.digest], is_stored=is_stored, read=content.manifest)
             return record
 
         record = await self._read_content(load)
@@ -308,16 +308,16 @@ class ContainerdFollower:
                 self.ingests.finish_commit(digest)
 
     async def _load(self, records: list[ImageRecord]) -> None:
-        roots, is_held = [record.target.digest for record in records], self._inventory.blobs.__contains__
+        roots, is_stored = [record.target.digest for record in records], self._inventory.blobs.__contains__
         await self._read_content(
-            lambda content: self._manifests.load(roots, is_held=is_held, read=content.manifest)
+            lambda content: self._manifests.load(roots, is_stored=is_stored, read=content.manifest)
         )
 
     async def _read_content(self, call: Callable[[ContentReader], T]) -> T:
         root = self.disk.root
         return await self.link.call(lambda service: call(ContentReader(service, root)))
 
-    def _on_reconciled(self, result: Survey, *, corrections: int) -> None:
+    def _on_reconciled(self, result: Listing, *, corrections: int) -> None:
         reason = ""
         if self._config.namespace not in result.namespaces:
             # The first pull creates the namespace, so its absence is only suspicious if others exist.
@@ -382,13 +382,12 @@ class WorkQueue:
         self._wakeup = trio.Event()
 
     def add_blob(self, digest: Digest, *, attempt: int = 0) -> bool:
-        """Schedule a blob lookup; return False if its retries are exhausted."""
+        """Schedule a blob lookup with exponential backoff. Return False if no retries are left."""
         if attempt <= BLOB_RETRIES:
             self._add(digest, after=DEBOUNCE_INTERVAL * 2**attempt, attempt=attempt)
         return attempt <= BLOB_RETRIES
 
     def add_image(self, name: str) -> None:
-        """Schedule an image lookup."""
         self._add(name, after=DEBOUNCE_INTERVAL)
 
     def reconcile(self, *, after: float) -> None:

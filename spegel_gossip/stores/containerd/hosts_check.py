@@ -29,12 +29,12 @@ RELOAD_INTERVAL: Final = 60.0
 """Seconds between reloads of containerd's configuration files, which can change while containerd runs."""
 
 RETRY_INTERVAL: Final = 1.0
-"""Retry delay in seconds while containerd is starting."""
+"""Seconds between attempts to read the configuration while containerd is unavailable."""
 
 _DEFAULT_DIRECTORY: Final = Path("/etc/containerd/certs.d")
 
 CRI_NAMESPACE: Final = "k8s.io"
-"""The only namespace to which the CRI plugin's settings apply."""
+"""The containerd namespace that Kubernetes uses. The CRI plugin's settings apply to no other namespace."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,10 +47,13 @@ class Configuration:
     """The file and TOML table in which the operator should change the registry settings."""
 
     reported: RegistrySettings | None = None
-    """The settings that the running containerd reports (1.x, and 2.4 or later)."""
+    """The registry settings reported by containerd's API. None if unavailable, as in 2.0 to 2.3."""
 
     written: RegistrySettings | None = None
-    """The settings in containerd's files, if readable. containerd may not have loaded them yet."""
+    """The registry settings in containerd's configuration files, or None if the files are unreadable.
+
+    containerd applies changes to these files only when it restarts.
+    """
 
     has_cri: bool = True
 
@@ -59,11 +62,11 @@ class Configuration:
 
     @property
     def known(self) -> RegistrySettings | None:
-        """The settings in effect: those that containerd reports, or else those in its files."""
+        """The registry settings reported by containerd's API, falling back to the configuration files."""
         return self.reported or self.written
 
     def with_links(self) -> Configuration:
-        """Return a copy that is updated with whether the `config_path` symlink currently exists on disk."""
+        """Return a copy with each `RegistrySettings.is_linked` updated from the file system."""
         reported, written = (
             settings and config_toml.with_link(settings) for settings in (self.reported, self.written)
         )
@@ -101,7 +104,9 @@ def read_configuration(
     exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))
     if reported is None and exported is not None:
         # Only the files show whether containerd accepts a list as config_path.
-        reported = replace(exported, reads_lists=exported.reads_lists or (written or exported).reads_lists)
+        reported = replace(
+            exported, accepts_path_list=exported.accepts_path_list or (written or exported).accepts_path_list
+        )
         if written is None and reported.config_path and not config_toml.with_link(reported).directories:
             reported = None
     return Configuration(
@@ -155,7 +160,8 @@ def _check_directories(
         return Check.HOSTS_READ.ok(f"{name} reads {joined}{how}")
     if not set(read).isdisjoint(hosts_dirs):
         return Check.HOSTS_READ.warn(
-            f"{name} reads {_joined(read)}, but the mirror writes to {joined}, which may be overridden",
+            f"{name} reads {_joined(read)}, but the mirror writes to {joined}, so another hosts.toml may "
+            "take precedence",
             f"give --hosts-dir {_joined(read)}",
         )
     if not known.config_path:
@@ -255,10 +261,10 @@ class ConfigurationFollower:
 
     link: Link
     address: Path
-    """containerd's socket."""
+    """The path of containerd's socket."""
 
     hosts_dirs: Sequence[Path]
-    """The directories with our hosts.toml files; empty if we write none."""
+    """The directories in which the mirror writes hosts.toml files. Empty if writing is disabled."""
 
     _: KW_ONLY
     keeps_layers: bool = True
@@ -319,7 +325,7 @@ class ConfigurationFollower:
         return _check_directories(configuration, known, [known.link_target or _DEFAULT_DIRECTORY])
 
     def bypass_remedy(self) -> str:
-        """Return advice for when pulls bypass the mirror and containerd's configuration does not show why."""
+        """Return advice for an operator whose pulls bypass the mirror for an unknown reason."""
         configuration = self._configuration
         if not self.hosts_dirs and not self.directories:
             return "add the mirror to this platform's containerd settings, or give --write-hosts"
@@ -328,7 +334,10 @@ class ConfigurationFollower:
         return "search containerd's log for hosts.toml, and restart containerd if config_path has changed"
 
     def _log_bypass(self) -> None:
-        """Log a warning if containerd is bypassing the mirror, unless the reason is unchanged."""
+        """Log a warning if containerd is bypassing the mirror.
+
+        The same warning is not logged twice in a row.
+        """
         reason = ""
         for finding in self.findings():
             if finding.check is Check.HOSTS_READ and finding.level is Level.FAIL:

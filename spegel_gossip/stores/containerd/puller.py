@@ -22,7 +22,7 @@ from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
 
 NAMESPACE: Final = "k8s.io"
-"""The only namespace that the CRI plugin pulls into."""
+"""The containerd namespace into which the CRI plugin pulls all images."""
 
 MAX_PULLS: Final = 4
 """The maximum number of threads that wait for pulls. A cancelled pull frees its thread immediately."""

@@ -50,7 +50,10 @@ RELEASED_BYTES = Counter(
 )
 
 KEEP_LABEL: Final = f"{GC_REFERENCE}spegel-gossip."
-"""The prefix of the manifest labels that retain layers. The suffix is the layer's index."""
+"""The prefix of the manifest labels that protect layers from containerd's garbage collector.
+
+Each label's name ends with the layer's position in the manifest.
+"""
 
 PROTECT_TIMEOUT: Final = 2.0
 """Seconds that a blob request waits for the image's layers to be protected from garbage collection.
@@ -59,13 +62,16 @@ After the timeout the request proceeds, and the protecting labels are set in the
 """
 
 REVIEW_INTERVAL: Final = 2.0
-"""Seconds between free-space checks. The mirror must free space before the kubelet's check, every 10 s."""
+"""Seconds between checks of free disk space.
+
+The kubelet checks every 10 s, and the mirror must delete retained layers before the kubelet sees a full disk.
+"""
 
 REFRESH_INTERVAL: Final = 60.0
-"""Seconds between reloads of labels and image names, which can change without a content event."""
+"""Seconds between reloads of containerd's labels and image names, which can change without an event."""
 
 HOLDERS_TIMEOUT: Final = 3.0
-"""Seconds allowed for finding peers that hold the retained layers.
+"""Timeout in seconds for finding out which retained layers also exist on peers, before deleting some.
 
 After the timeout, layers not yet looked up are assumed to exist only on this node.
 """
@@ -83,16 +89,17 @@ class KeptLayer:
     digest: Digest
     size: int
     pulled_at: float
-    """When the newest image that uses this layer was pulled, as a Unix timestamp."""
+    """The Unix time at which the newest image that uses this layer was pulled."""
 
 
 def choose_releases(
     layers: Collection[KeptLayer], excess: int, *, node: str, holders: Mapping[Digest, Collection[str]]
 ) -> list[KeptLayer]:
-    """Choose layers to delete to free `excess` bytes, preferring those that peers also hold, then old ones.
+    """Choose retained layers to delete in order to free at least `excess` bytes.
 
-    Nodes often run short of space together. To keep them from all deleting the same layer, a hash picks one
-    node per layer. That node deletes the layer only after its other replicated layers.
+    Layers that peers also hold are chosen first, oldest first. Nodes often run short of space together and
+    could all delete the same layer. A hash therefore assigns each layer to one of its holders, which deletes
+    its other replicated layers first.
     """
 
     def priority(layer: KeptLayer) -> tuple[bool, bool, float]:
@@ -112,13 +119,13 @@ def choose_releases(
 
 
 def release(service: ContainerdService, is_released: Callable[[Digest, str], bool]) -> int:
-    """Remove the retention labels for which `is_released(manifest, layer)` is true, and collect garbage.
+    """Stop retaining the layers selected by `is_released(manifest, layer)`, and run garbage collection.
 
-    This call blocks. It returns the number of labels removed.
+    This call blocks. It returns the number of retention labels removed from containerd's manifests.
     """
     count = 0
     for record in service.manifests():
-        keys = [key for key, layer in _our_labels(record).items() if is_released(record.digest, layer)]
+        keys = [key for key, layer in _retention_labels(record).items() if is_released(record.digest, layer)]
         service.set_labels(record.digest, dict.fromkeys(keys, ""))
         count += len(keys)
     if count:
@@ -133,7 +140,10 @@ def release_all(service: ContainerdService) -> int:
 
 @dataclass(eq=False, kw_only=True)
 class LayerRetention:
-    """Protects pulled layers from containerd's garbage collector with labels, within the disk limits."""
+    """Keeps the layers that containerd would discard after unpacking, so that peers can download them.
+
+    Labels on each manifest protect its layers from garbage collection until a disk limit is reached.
+    """
 
     store: ContainerdStore
     node: str
@@ -143,7 +153,7 @@ class LayerRetention:
     limits: SpaceLimits
     filters: ContentFilter
     may_discard: Callable[[], bool]
-    """Returns False if containerd is known to keep layers, in which case no labels are needed."""
+    """Returns whether containerd may discard layers after unpacking. If not, there is nothing to retain."""
 
     find_holders: Callable[[Digest], Awaitable[Collection[str]]]
     """Returns the names of the other nodes that hold a blob."""
@@ -155,9 +165,9 @@ class LayerRetention:
         self._refresh_at = 0.0
         self._requested: set[Digest] = set()
         self._handled: BoundedTable[Digest, None] = BoundedTable(MAX_HANDLED)
-        """Layers whose image was already processed, so requests for them need not wait for GC labels.
+        """Layers whose retention is already decided, so that `protect` returns immediately for them.
 
-        Configs are never listed here, so each new pull of an image waits at its config request.
+        Config blobs are never added, so each new pull of an image triggers a new decision.
         """
         self._has_requests = trio.Event()
         self._labelled = trio.Event()
@@ -174,9 +184,10 @@ class LayerRetention:
                 await self._labelled.wait()
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Handle a store event: when a download starts, protect its image's layers from garbage collection.
+        """Protect an image's layers from garbage collection when one of its blobs starts downloading.
 
-        This also covers pulls that bypass the mirror.
+        This also covers pulls that bypass the mirror. Changes to stored content schedule a reload of the list
+        of retained layers.
         """
         if isinstance(event, PartialChanged) and event.status.offset == 0:
             self._request(event.digest)
@@ -184,7 +195,7 @@ class LayerRetention:
             self._is_stale |= bool(self._kept) or self.may_discard()
 
     async def run(self) -> None:
-        """Label the layers of new pulls and enforce the disk limits, until cancelled."""
+        """Protect new layers from garbage collection and enforce the disk limits, until cancelled."""
         self._is_running = True
         try:
             async with trio.open_nursery() as nursery:
@@ -199,7 +210,7 @@ class LayerRetention:
             self._is_running = False
 
     def kept(self) -> dict[Digest, int]:
-        """Return the size of each layer that the mirror retains, and would delete if the disk filled up."""
+        """Return the size in bytes of each layer that is on disk only because the mirror retains it."""
         return {layer.digest: layer.size for layer in self._kept}
 
     def findings(self) -> Iterator[Finding]:
@@ -241,7 +252,7 @@ class LayerRetention:
             if manifest is None or requested.isdisjoint(part.digest for part in manifest.children):
                 continue
             labels = {f"{KEEP_LABEL}{n}": str(layer.digest) for n, layer in enumerate(manifest.layers)}
-            if labels != _our_labels(record) and self._has_room_for(manifest):
+            if labels != _retention_labels(record) and self._has_room_for(manifest):
                 await self.store.link.call(
                     partial(ContainerdService.set_labels, digest=record.digest, labels=labels)
                 )
@@ -250,7 +261,7 @@ class LayerRetention:
                 self._handled[layer.digest] = None
 
     async def _refresh(self) -> list[ManifestRecord]:
-        """Reload the manifests' labels, and return the manifests whose layers containerd would discard."""
+        """Reload the list of retained layers. Return the manifests whose layers containerd would discard."""
         records = await self.store.link.call(ContainerdService.manifests)
         discarding = [record for record in records if f"{GC_REFERENCE}l.0" not in record.labels]
         self._manifests = {
@@ -266,7 +277,10 @@ class LayerRetention:
         return self.limits.headroom(self.store.disk_space(), used=sum(layer.size for layer in self._kept))
 
     def _has_room_for(self, manifest: Manifest) -> bool:
-        """Return whether an image's layers would fit the disk limits after deleting older retained layers."""
+        """Return whether an image's layers can be retained without exceeding the disk limits.
+
+        Space used by older retained layers counts as available, unless a limit is already exceeded.
+        """
         kept = sum(layer.size for layer in self._kept)
         added = sum(layer.size for layer in manifest.layers if layer.digest not in self.store.blobs())
         headroom = self._headroom()
@@ -276,7 +290,9 @@ class LayerRetention:
         now = trio.current_time()
         if self._is_stale or (self._kept and now >= self._refresh_at):
             self._is_stale, self._refresh_at = False, now + REFRESH_INTERVAL
-            await self._release_unwanted([record for record in await self._refresh() if _our_labels(record)])
+            await self._release_unwanted(
+                [record for record in await self._refresh() if _retention_labels(record)]
+            )
         if self._kept and self._headroom() < 0:
             await self._release_excess()
 
@@ -288,9 +304,10 @@ class LayerRetention:
             await self._release(lambda manifest, _layer: manifest in unwanted)
 
     async def _filtered_manifests(self) -> set[Digest]:
-        """Return the manifests of images whose every name is excluded by the operator's image filters.
+        """Return the manifest digests of the images that the operator's filters exclude from the mirror.
 
-        An image has no name until its pull ends, so its layers are retained first and released later.
+        An image with several names is excluded only if all of them are. Images have no name until their pull
+        ends, so the filters can only be applied after the layers were retained.
         """
         if not self.filters.is_set:
             return set()
@@ -334,7 +351,7 @@ class LayerRetention:
         await self._refresh()
 
 
-def _our_labels(record: ManifestRecord) -> dict[str, str]:
+def _retention_labels(record: ManifestRecord) -> dict[str, str]:
     return {key: layer for key, layer in record.labels.items() if key.startswith(KEEP_LABEL)}
 
 

@@ -53,13 +53,13 @@ from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
 log = structlog.get_logger(__name__)
 
 MAX_BLOBS = 500_000
-"""Limit on the blobs shared from one namespace. A busy node has a few thousand."""
+"""The maximum number of blobs to list from containerd. A busy node has a few thousand."""
 
 MAX_IMAGES = 50_000
-"""Limit on the images shared from one namespace."""
+"""The maximum number of images to list from containerd. Further images are not shared with peers."""
 
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
-"""Limit on a gRPC response, enough for 50,000 images. containerd's own default is 16 MiB."""
+"""The maximum size of a gRPC response, enough for 50,000 images. containerd's own default is 16 MiB."""
 
 MAX_WRITE_BYTES = 512 * 1024
 """The maximum payload of one write request. Requests are copied several times, so large ones cost memory."""
@@ -93,7 +93,7 @@ _CHANNEL_OPTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class ImageEvent:
-    """An image was created, updated or deleted."""
+    """containerd's notification that an image was created, updated or deleted."""
 
     name: str
     is_deleted: bool
@@ -101,7 +101,7 @@ class ImageEvent:
 
 @dataclass(frozen=True, slots=True)
 class BlobEvent:
-    """A blob was committed (containerd 2.1 and later)."""
+    """containerd's notification that a blob was stored. Only containerd 2.1 and later send it."""
 
     digest: Digest
 
@@ -135,7 +135,10 @@ class ContainerdService:
         # Create all stubs now: grpcio crashes if a stub is created on a closed channel.
         self._cri_runtime: Any = cri_pb2_grpc.RuntimeServiceStub(self._channel)
         self.cri_images: Any = cri_pb2_grpc.ImageServiceStub(self._channel)
-        """The CRI image service. Callers translate grpc errors, and the ValueError of a closed channel."""
+        """The raw gRPC stub of the CRI image service.
+
+        Calls raise `grpc.RpcError`, or `ValueError` if the channel is closed.
+        """
 
     def close(self) -> None:
         """Drop the connection; calls in flight fail."""
@@ -146,7 +149,6 @@ class ContainerdService:
         return str(self._call(self._version.Version, Empty()).version)
 
     def namespaces(self) -> list[str]:
-        """Return the names of all namespaces."""
         response = self._call(self._namespaces.List, namespaces_pb2.ListNamespacesRequest())
         return [str(namespace.name) for namespace in response.namespaces]
 
@@ -218,7 +220,7 @@ class ContainerdService:
         self._find(self._content.Abort, content_pb2.AbortRequest(ref=ref))
 
     def manifests(self) -> list[ManifestRecord]:
-        """Return the manifests that reference a config, including those of pulls in progress."""
+        """Return all single-platform manifests in the namespace, including those of pulls in progress."""
         request = content_pb2.ListContentRequest(filters=[f'labels."{GC_REFERENCE}config"'])
         return [
             ManifestRecord(digest, info.created_at.ToNanoseconds() / 1e9, dict(info.labels))
@@ -236,13 +238,13 @@ class ContainerdService:
             self._find(self._content.Update, content_pb2.UpdateRequest(info=info, update_mask=mask))
 
     def create_lease(self, lease: str) -> None:
-        """Create a lease, which protects the content written under it from garbage collection."""
+        """Create a containerd lease. Blobs written under a lease are protected from garbage collection."""
         expiry = (datetime.now(UTC) + LEASE_LIFETIME).isoformat(timespec="seconds")
         request = leases_pb2.CreateRequest(id=lease, labels={"containerd.io/gc.expire": expiry})
         self._call(self._leases.Create, request)
 
     def delete_lease(self, lease: str) -> None:
-        """Delete a lease if it exists, and wait for garbage collection."""
+        """Delete a containerd lease if it exists, and wait for garbage collection to finish."""
         request = leases_pb2.DeleteRequest(id=lease, sync=True)
         with suppress(_NotFoundError):
             self._call(self._leases.Delete, request, timeout=self._config.list_timeout)
@@ -257,7 +259,7 @@ class ContainerdService:
         self.delete_lease(lease)
 
     def images(self) -> list[ImageRecord]:
-        """Return all images of the namespace that have a valid target digest."""
+        """Return up to `MAX_IMAGES` of the namespace's images, skipping those with an invalid digest."""
         response = self._call(
             self._images.List, images_pb2.ListImagesRequest(), timeout=self._config.list_timeout
         )
@@ -334,7 +336,10 @@ class ContainerdService:
 
 
 class BlobWriter:
-    """Writes one blob into containerd, or does nothing if it exists. All methods except `close` block."""
+    """A gRPC stream that writes one blob into containerd. All methods except `close` block.
+
+    If containerd already has the blob, writes are ignored.
+    """
 
     def __init__(self, blob: Descriptor, requests: queue.SimpleQueue[object], stream: Any) -> None:  # noqa: ANN401
         self._blob = blob
@@ -361,7 +366,7 @@ class BlobWriter:
         self._stream.cancel()
 
     def _send(self, action: int, *requests: Mapping[str, object]) -> None:
-        """Send all requests, then wait for their responses."""
+        """Send write requests to containerd, wait for all responses, and update `offset`."""
         if self._exists:
             return
         blob = self._blob
@@ -469,14 +474,13 @@ class Link:
         self._service: ContainerdService | None = None
         self._reason = f"not yet connected to containerd at {config.address}"
         self.connected = trio.Event()
-        """An event that is set when the next connection is established, and is then replaced."""
+        """Set when the next connection to containerd is established, and then replaced with a new event."""
 
         self.version = ""
-        """containerd's version at the last connection."""
+        """The version that containerd reported on the most recent connection."""
 
     @property
     def is_up(self) -> bool:
-        """Whether the connection is open."""
         return self._service is not None
 
     async def connect(self) -> None:
@@ -534,7 +538,7 @@ class Link:
 
 
 def diagnose_socket(address: Path) -> str | None:
-    """Return why containerd's socket is unusable and what to do; None if it accepts connections.
+    """Return an error message with advice if containerd's socket rejects a connection, or else None.
 
     grpc only reports "failed to connect", without the cause.
     """

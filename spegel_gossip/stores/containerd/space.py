@@ -1,4 +1,4 @@
-"""Limits on the disk space that the mirror adds to a node: a free-space floor and a size budget."""
+"""Limits on the disk space used by the extra layers and images that the mirror stores in containerd."""
 
 from __future__ import annotations
 
@@ -23,10 +23,7 @@ class FreeSpaceFloor:
     size: int = 0
 
     def headroom(self, disk: DiskSpace) -> int:
-        """Return the free space in excess of the required minimum, in bytes.
-
-        Negative if there is too little.
-        """
+        """Return the free bytes above the required minimum. The result is negative below the minimum."""
         return disk.free - max(self.size, int(disk.total * self.percent / 100))
 
     def __str__(self) -> str:
@@ -41,9 +38,9 @@ class SpaceLimits:
     budget: int | None = None
 
     def headroom(self, disk: DiskSpace | None, *, used: int) -> int:
-        """Return how many more bytes fit within the limits. A negative result is the amount to delete.
+        """Return how many more bytes the mirror may store, or a negative number if a limit is exceeded.
 
-        Nothing may be added to a disk that cannot be measured.
+        `used` is the number of bytes already stored. If `disk` is None (unknown), the result is at most 0.
         """
         above_floor = 0 if disk is None else self.floor.headroom(disk)
         return above_floor if self.budget is None else min(above_floor, self.budget - used)

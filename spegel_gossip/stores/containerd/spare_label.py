@@ -1,6 +1,6 @@
 """Encodes and decodes the label that marks a containerd image as an extra copy made for `--min-copies`.
 
-The label outlives upgrades, so fields may only be appended.
+The label is a JSON array that other releases also read, so fields may only be appended.
 """
 
 from __future__ import annotations

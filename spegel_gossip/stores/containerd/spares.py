@@ -29,7 +29,9 @@ from spegel_gossip.stores.content import ContentStoreUnavailableError, local_man
 from spegel_gossip.stores.interface import Image, LocalImage, ReadChunk
 from spegel_gossip.stores.inventory import ImageRecord
 
-SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Size of the spare copies on this node.")
+SPARE_BYTES = Gauge(
+    "spegel_gossip_spare_bytes", "Size of the spare image copies that this node stores for --min-copies."
+)
 
 LEASE: Final = "spegel-gossip-spare"
 """The name of the containerd lease that protects an image from garbage collection while it is copied.
@@ -38,7 +40,7 @@ The name is fixed, so that the next copy cleans up after a crash.
 """
 
 CLEANUP_TIMEOUT: Final = 2.0
-"""Seconds to wait for containerd to delete the lease of an image copy, even if the copy was cancelled."""
+"""Timeout in seconds for deleting the temporary containerd lease after an image copy ends or is cancelled."""
 
 _CRI_MANAGED: Final = {"io.cri-containerd.image": "managed"}
 """A label that stops containerd's CRI plugin from adding a second image record, named by image ID.
@@ -67,7 +69,14 @@ class ContainerdSpares:
         kept_layers: Callable[[], Mapping[Digest, int]],
         on_evicted: Callable[[Image], None],
     ) -> None:
-        """`on_evicted` is called for each image that another program, usually the kubelet, has removed."""
+        """Create the store.
+
+        Args:
+            store: the containerd content store that holds the image copies
+            limits: the disk limits for the copies
+            kept_layers: returns the sizes of the retained layers, which may be deleted to make room
+            on_evicted: called for each image that another program, usually the kubelet, has removed
+        """
         self._kept_layers = kept_layers
         self._on_evicted = on_evicted
         self._store = store
@@ -89,7 +98,9 @@ class ContainerdSpares:
     async def refresh(self) -> None:
         async with self._refreshing:
             if not self._store.availability().is_connected:
-                raise ContentStoreUnavailableError("containerd's content has not been listed yet")
+                raise ContentStoreUnavailableError(
+                    "the mirror is not connected to containerd, or has not listed its content yet"
+                )
             records = await self._store.link.call(ContainerdService.images)
             images: dict[str, LocalImage] = {}
             for record in _without_aliases([record for record in records if record.spare_of is None]):

@@ -35,7 +35,7 @@ log = structlog.get_logger(__name__)
 _SOURCE_LABEL = "containerd.io/distribution.source."
 
 MAX_SERVICE_READ = 4 * 1024 * 1024
-"""Maximum bytes per `read_at` call. The content service responds in messages of 1 MiB."""
+"""The maximum number of bytes that one `read_at` call fetches from containerd over gRPC."""
 
 
 class ContainerdStore(InventoriedStore):
@@ -51,13 +51,11 @@ class ContainerdStore(InventoriedStore):
         super().__init__(f"not yet connected to containerd at {config.address}")
         self._follower = ContainerdFollower(config, self._inventory, on_wrong_blob=on_wrong_blob)
         self.link = self._follower.link
-        """The connection to this containerd."""
 
         self.puller = ContainerdPuller(config, self.link)
-        """Pulls images for `prefetch`."""
 
     async def run(self, emit: Emit) -> None:
-        """Track containerd until cancelled, reconnecting as needed."""
+        """Keep the inventory in sync with containerd and pass each change to `emit`, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inventory.run_emitter, emit)
             await self._follower.run()
@@ -97,7 +95,7 @@ class ContainerdStore(InventoriedStore):
         return self._follower.ingests.open(root, digest)
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Resolve a tag whose image is complete on this node."""
+        """Return the manifest descriptor that a tag points to, provided that the image is fully stored."""
         if name not in self._inventory.tags:
             await self._follower.refresh_image(str(name))
         if name not in self._inventory.tags:
@@ -148,13 +146,11 @@ class ServiceReader:
     link: Link
     digest: Digest
     size: int
-    """The blob's size in bytes."""
 
     def fileno(self) -> None:
         """Return None, because a blob that is read over gRPC has no file descriptor."""
 
     async def read_at(self, offset: int, length: int) -> bytes:
-        """Return up to `length` bytes from `offset`."""
         count = min(length, self.size - offset, MAX_SERVICE_READ)
         if count <= 0:
             await trio.lowlevel.checkpoint()

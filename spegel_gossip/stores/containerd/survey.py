@@ -16,12 +16,12 @@ from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.inventory import ImageRecord
 
 ROOT_SAMPLE = 3
-"""Number of listed blobs sampled to verify that a directory is this containerd's content store."""
+"""The number of blobs to look for on disk when checking that a directory is containerd's content store."""
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
-    """The result of listing a containerd namespace, with the blobs that differ from the inventory."""
+class Listing:
+    """A full listing of a containerd namespace: its images, and the blobs newly added or removed."""
 
     root: ContentRoot | None
     added: dict[Digest, int]
@@ -30,30 +30,31 @@ class Survey:
     namespaces: list[str]
 
 
-def survey(service: ContainerdService, configured_root: Path, known: Mapping[Digest, int]) -> Survey:
+def list_content(service: ContainerdService, configured_root: Path, known: Mapping[Digest, int]) -> Listing:
     """List containerd's content and compare its blobs with `known`. Blobs missing on disk are omitted."""
     exported = service.content_root()
     listed = service.blobs()
     root = choose_root(exported, configured_root, listed)
-    held = listed
+    stored = listed
     if root is not None:
         on_disk = root.digests()
-        held = {digest: size for digest, size in listed.items() if digest in on_disk}
-        metrics.BLOBS_VANISHED.inc(len(listed) - len(held))
-    return Survey(
+        stored = {digest: size for digest, size in listed.items() if digest in on_disk}
+        metrics.BLOBS_VANISHED.inc(len(listed) - len(stored))
+    return Listing(
         root=root,
-        added={digest: size for digest, size in held.items() if known.get(digest) != size},
-        removed=[digest for digest in known if digest not in held],
+        added={digest: size for digest, size in stored.items() if known.get(digest) != size},
+        removed=[digest for digest in known if digest not in stored],
         images=service.images(),
         namespaces=service.namespaces(),
     )
 
 
 def choose_root(exported: str | None, configured: Path, listed: Iterable[Digest]) -> ContentRoot | None:
-    """Return the directory from which containerd's blobs can be read, or None.
+    """Return the directory from which containerd's blobs can be read, or None if none is accessible.
 
-    The path that containerd reports is preferred. In a pod that path may hold something else, so it must
-    contain blobs that containerd lists. If there are none yet, the directory may not exist.
+    The path that containerd reports (`exported`) is tried before the `configured` one. In a pod either path
+    may hold something else, so a directory must contain some of the `listed` blobs. If containerd has no
+    blobs yet, a directory that does not exist yet is accepted too.
     """
     default = configured / CONTENT_PLUGIN
     roots = [ContentRoot(path) for path in ([Path(exported)] if exported else []) + [default]]
@@ -74,7 +75,7 @@ class ContentReader:
     root: ContentRoot | None
 
     def size(self, digest: Digest) -> int | None:
-        """Return a blob's size, or None if containerd does not list it or its file is missing or damaged."""
+        """Return a blob's size, or None if containerd lacks the blob or its file has the wrong size."""
         on_disk = None if self.root is None else self.root.blob_size(digest)
         if self.root is not None and on_disk is None:
             return None
@@ -82,10 +83,7 @@ class ContentReader:
         return size if on_disk is None or size == on_disk else None
 
     def manifest(self, digest: Digest) -> bytes:
-        """Read a manifest's bytes.
-
-        An oversized blob is cut one byte past the limit, so parsing rejects it.
-        """
+        """Read at most `MAX_MANIFEST_BYTES + 1` bytes of a manifest, enough to detect an oversized one."""
         if self.root is not None:
             return self.root.read_manifest(digest)
         data = self.service.read(digest, 0, MAX_MANIFEST_BYTES + 1)

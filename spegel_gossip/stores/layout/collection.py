@@ -27,7 +27,7 @@ from spegel_gossip.stores.layout.directory import (
 )
 
 DEFAULT_GRACE = 3_600.0
-"""Seconds for which new or reused blobs are kept without a tag. Longer than most pulls."""
+"""Seconds for which garbage collection skips new or reused blobs, so that a pull has time to tag them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class CollectionResult:
 
 
 def collect(layout: LayoutDirectory, *, before: float) -> CollectionResult:
-    """Remove unreferenced content last modified before `before`, in Unix seconds.
+    """Delete unreferenced blobs and abandoned downloads that are older than the Unix time `before`.
 
     Raises:
         LockedError: another process is changing the layout. Retry.
@@ -78,9 +78,9 @@ def _stats(layout: LayoutDirectory) -> dict[Digest, os.stat_result]:
 
 
 def _collect_ingests(layout: LayoutDirectory, before: float) -> tuple[list[Digest], list[str]]:
-    """Remove abandoned downloads: ingests that are unlocked and were last modified before `before`.
+    """Delete unfinished downloads that have no writer and are older than the Unix time `before`.
 
-    Returns the digests of the remaining ingests, and the ids of the removed ones.
+    Returns the digests of the remaining downloads, and the directory names of the deleted ones.
     """
     kept: list[Digest] = []
     removed: list[str] = []
@@ -117,14 +117,14 @@ def _reachable(
     roots: Iterable[Digest],
     wanted: Iterable[Digest],
 ) -> dict[Digest, None]:
-    """Return all blobs reachable from `roots`, plus every image that contains a blob in `wanted`."""
-    parts = {digest: _parts(layout, digest, status.st_size) for digest, status in blobs.items()}
+    """Return the blobs to keep: those reachable from `roots` or from a manifest that uses a `wanted` blob."""
+    children_of = {digest: _children(layout, digest, status.st_size) for digest, status in blobs.items()}
     ancestors = dict.fromkeys(wanted)
     has_grown = True
     while has_grown:
         found = [
             digest
-            for digest, children in parts.items()
+            for digest, children in children_of.items()
             if digest not in ancestors and any(child in ancestors for child in children)
         ]
         ancestors |= dict.fromkeys(found)
@@ -135,11 +135,11 @@ def _reachable(
         digest = pending.pop()
         if digest not in reached:
             reached[digest] = None
-            pending.extend(parts.get(digest, ()))
+            pending.extend(children_of.get(digest, ()))
     return reached
 
 
-def _parts(layout: LayoutDirectory, digest: Digest, size: int) -> tuple[Digest, ...]:
+def _children(layout: LayoutDirectory, digest: Digest, size: int) -> tuple[Digest, ...]:
     """Return the digests that a blob references, if it is a manifest."""
     if size > MAX_MANIFEST_BYTES:
         return ()

@@ -2,7 +2,7 @@
 
     oci-layout                    the marker file required by image-spec
     index.json                    tags
-    blobs/<algorithm>/<hex>       committed blobs, made read-only ("sealed") once verified
+    blobs/<algorithm>/<hex>       committed blobs, made read-only once verified
     ingest/<id>/{data,ref,total}  blobs being downloaded
 
 A process locks the directory that it changes with flock(2). That needs no lock file, which could never be
@@ -34,7 +34,7 @@ from spegel_gossip.util.durable import replace_file, sync_directory
 T = TypeVar("T")
 
 LOCK_POLL_INTERVAL = 0.02
-"""Seconds between attempts to take a lock. A blocking flock could not be cancelled."""
+"""Seconds between attempts to take a directory lock. Polling is used because flock cannot be cancelled."""
 
 LAYOUT_VERSION = "1.0.0"
 INDEX_NAME = "index.json"
@@ -43,7 +43,7 @@ HASH_CHUNK_BYTES = 4 * 1024 * 1024
 """The number of bytes to read at a time when hashing a file."""
 
 MAX_INDEX_ATTEMPTS = 10
-"""Maximum attempts at an index update that races with another program."""
+"""The number of attempts to update `index.json` without overwriting another program's concurrent change."""
 
 Signature = tuple[int, int, int]
 """A file's inode number, size and modification time."""
@@ -55,7 +55,7 @@ _WRITE_BITS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
 class LayoutDirectory:
-    """File operations on one OCI image layout. Nothing is cached, so several processes can share it."""
+    """File operations on an OCI image layout. Nothing is cached, because other processes may write to it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -189,8 +189,11 @@ class LayoutDirectory:
             return Path(self.content.blob_path(entry.target.digest)).stat().st_mtime
         return 0.0
 
-    def sealed_size(self, digest: Digest) -> int | None:
-        """Return the size of a verified (read-only) blob, or None if it is missing or unverified."""
+    def read_only_size(self, digest: Digest) -> int | None:
+        """Return a blob's size if its file is read-only, which marks it as verified.
+
+        Otherwise return None.
+        """
         try:
             status = Path(self.content.blob_path(digest)).stat()
         except (FileNotFoundError, NotADirectoryError):
@@ -218,17 +221,17 @@ class LayoutDirectory:
             return None
 
     def valid_size(self, digest: Digest, total: int = 0) -> int | None:
-        """Return a stored blob's size, or None if it is missing or corrupt. An unverified blob is hashed.
+        """Return a stored blob's size, or None if the blob is missing or corrupt.
 
-        `total` is the expected size, or 0 if unknown. A read-only file of a different size is hashed again,
-        because an interrupted copy of a layout leaves truncated read-only files.
+        Read-only files count as verified, and other files are hashed. A read-only file is hashed too if its
+        size is not `total` (0 if unknown), because an interrupted copy of a layout leaves truncated files.
         """
-        sealed = self.sealed_size(digest)
-        is_trusted = sealed is not None and total in {0, sealed}
-        return sealed if is_trusted else self.verified_size(digest)
+        read_only = self.read_only_size(digest)
+        is_trusted = read_only is not None and total in {0, read_only}
+        return read_only if is_trusted else self.verified_size(digest)
 
     def touch_if_valid(self, digest: Digest, total: int = 0) -> bool:
-        """Return whether a blob is present and valid, and restart its `gc` grace period.
+        """Return whether a blob is stored and valid. If so, update its mtime to defer garbage collection.
 
         `total` is the expected size, or 0 if unknown.
 
@@ -270,7 +273,7 @@ def _signature(path: str | Path) -> Signature | None:
 
 
 class LockedError(Exception):
-    """Another task or process holds the directory's lock. Handled within this package."""
+    """Another task or process holds the directory's lock, so the operation must be retried."""
 
 
 def lock_directory(path: Path, *, is_shared: bool = False) -> int:

@@ -31,22 +31,22 @@ log = structlog.get_logger(__name__)
 ADD_BURST = 1_000
 """The number of blobs to add before yielding to the event loop."""
 
-MAX_FAULTS = 10
+MAX_LOGGED_ENTRIES = 10
 """Maximum number of unusable `index.json` entries to log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LayoutConfig:
-    """Settings of the layout store."""
+    """Settings of the content store that serves an OCI image layout."""
 
     root: Path
-    """The directory with `oci-layout` and `index.json`."""
+    """The image layout's top-level directory, which contains `oci-layout` and `index.json`."""
 
     poll_interval: float = 1.0
     """Seconds between polls of `index.json`, needed because inotify does not report a vanished mount."""
 
     reconcile_interval: float = 300.0
-    """Seconds between full rescans, which catch changes that produced no event."""
+    """Seconds between full rescans of `blobs/`, which catch changes that inotify did not report."""
 
 
 class LayoutFollower:
@@ -75,7 +75,10 @@ class LayoutFollower:
         self._index_faults: tuple[str, ...] = ()
         self._has_index_failed = False
         self._unverified: dict[Digest, object] = {}
-        """Blobs awaiting verification, each with a token that is replaced if the file changes again."""
+        """Blobs that are waiting for a digest check.
+
+        Each value is a unique object that is replaced when the file changes, to detect an outdated result.
+        """
 
         self._corrupt: dict[Digest, Signature] = {}
         """Files that failed verification. Each is skipped until its inode, size or mtime changes."""
@@ -87,7 +90,7 @@ class LayoutFollower:
         self._wakeup = trio.Event()
 
     def reconcile(self) -> None:
-        """Schedule a full rescan."""
+        """Schedule an immediate rescan of all blobs in the layout."""
         self._reconcile_at = -math.inf
         self._wakeup.set()
 
@@ -153,38 +156,38 @@ class LayoutFollower:
     async def _reconcile(self) -> None:
         self._reconcile_at = trio.current_time() + self._config.reconcile_interval
         try:
-            sealed, unverified = await in_thread(self._scan_blobs)
+            read_only, unverified = await in_thread(self._scan_blobs)
         except ContentStoreUnavailableError as exc:
             log.warning("the image layout cannot be read", reason=str(exc))
             return
-        for number, (digest, size) in enumerate((sealed | unverified).items(), start=1):
+        for number, (digest, size) in enumerate((read_only | unverified).items(), start=1):
             if digest not in self._unverified and self._inventory.blobs.get(digest) != size:
-                # A sealed blob is checked again, since it may have been deleted after the scan.
-                self._on_blob_file(digest) if digest in sealed else self.reverify(digest)
+                # A read-only blob is checked again, since it may have been deleted after the scan.
+                self._on_blob_file(digest) if digest in read_only else self.reverify(digest)
             if number % ADD_BURST == 0:
                 await trio.lowlevel.checkpoint()
         missing = [
-            digest for digest in self._inventory.blobs if digest not in sealed and digest not in unverified
+            digest for digest in self._inventory.blobs if digest not in read_only and digest not in unverified
         ]
         self.remove_blobs([digest for digest in missing if not self.may_exist(digest)])
 
     def _scan_blobs(self) -> tuple[dict[Digest, int], dict[Digest, int]]:
         """Return two maps of blob sizes: trusted blobs, and blobs that need verification."""
-        sealed: dict[Digest, int] = {}
+        read_only: dict[Digest, int] = {}
         unverified: dict[Digest, int] = {}
         corrupt = {digest for digest in list(self._corrupt) if self._is_known_corrupt(digest)}
         for digest in sorted(self._layout.content.digests() - corrupt):
-            size = self._layout.sealed_size(digest)
+            size = self._layout.read_only_size(digest)
             if size is not None:
-                sealed[digest] = size
+                read_only[digest] = size
             elif (size := self._layout.content.blob_size(digest)) is not None:
                 unverified[digest] = size
         changed = {
-            digest: size for digest, size in sealed.items() if self._inventory.blobs.get(digest) != size
+            digest: size for digest, size in read_only.items() if self._inventory.blobs.get(digest) != size
         }
         if changed:
-            unverified |= {digest: sealed.pop(digest) for digest in self._wrong_sized(changed)}
-        return sealed, unverified
+            unverified |= {digest: read_only.pop(digest) for digest in self._wrong_sized(changed)}
+        return read_only, unverified
 
     def _wrong_sized(self, blobs: Mapping[Digest, int]) -> list[Digest]:
         """Return the blobs whose size differs from their descriptor in the index or a manifest."""
@@ -214,11 +217,11 @@ class LayoutFollower:
         if not self._is_index_read:
             # A name without a registry is ambiguous, so it is not advertised.
             short = [name for entry in index.entries if entry.tag is None for name in entry.names[:1]]
-            more = {"without_registry": short[:MAX_FAULTS]} if short else {}
+            more = {"without_registry": short[:MAX_LOGGED_ENTRIES]} if short else {}
             log.info("watching image layout", root=str(self._layout.path), tags=len(records), **more)
         if index.faults != self._index_faults:
             self._index_faults = index.faults
-            for fault in index.faults[:MAX_FAULTS]:
+            for fault in index.faults[:MAX_LOGGED_ENTRIES]:
                 log.warning("skipping an invalid image in the layout", reason=f"{INDEX_NAME}: {fault}")
         self._is_index_read = True
         self._index_signature = signature
@@ -244,12 +247,12 @@ class LayoutFollower:
         )
 
     async def _load(self, records: list[ImageRecord]) -> None:
-        held = self._inventory.blobs
+        stored = self._inventory.blobs
         try:
             await in_thread(
                 lambda: self._manifests.load(
                     [record.target.digest for record in records],
-                    is_held=held.__contains__,
+                    is_stored=stored.__contains__,
                     read=self._layout.content.read_manifest,
                 )
             )
@@ -265,7 +268,7 @@ class LayoutFollower:
             await self._has_unverified.wait()
 
     def _start_verification(self, digest: Digest, nursery: trio.Nursery) -> trio.Event:
-        """Start verifying a blob unless that is under way, and return the completion event."""
+        """Start a blob's digest check unless one is running. Return an event that is set when it ends."""
         verified = self._verifying.get(digest)
         if verified is None:
             verified = self._verifying[digest] = trio.Event()
@@ -296,7 +299,7 @@ class LayoutFollower:
             log.info("a file in blobs/ does not match its digest and is not shared", digest=str(digest))
 
     def _on_blob_file(self, digest: Digest) -> None:
-        size = self._layout.sealed_size(digest)
+        size = self._layout.read_only_size(digest)
         if size is not None:
             self._unverified.pop(digest, None)
             self._add(digest, size)
@@ -304,7 +307,7 @@ class LayoutFollower:
             self.reverify(digest)
 
     def may_exist(self, digest: Digest) -> bool:
-        """Return False only if the blob's file is known to be missing.
+        """Return whether the blob's file exists, or True if a disk error prevents the check.
 
         This calls stat on the event loop: most requests are misses, and a worker thread costs ten times as
         much.

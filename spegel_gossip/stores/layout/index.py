@@ -26,7 +26,7 @@ REF_NAME = "org.opencontainers.image.ref.name"
 """The standard name annotation, by which skopeo finds an image."""
 
 CONTAINERD_NAME = "io.containerd.image.name"
-"""containerd's name annotation, which always holds a full name. `ctr image import` prefers it."""
+"""The annotation in which containerd stores an image's fully qualified name. `ctr image import` reads it."""
 
 UPDATED_AT = "dev.spegel-gossip.updated-at"
 """The annotation in which this program records when an image was tagged, as a Unix timestamp."""
@@ -36,11 +36,11 @@ MAX_INDEX_BYTES = 16 * 1024 * 1024
 
 
 MAX_QUOTED = 40
-"""Maximum length of an invalid value quoted in a message."""
+"""The maximum number of characters of an invalid value to include in an error message."""
 
 
 class InvalidIndexError(ValueError):
-    """`index.json` is malformed. Handled within this package."""
+    """`index.json` is malformed or too large."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,14 +49,14 @@ class NamedEntry:
 
     target: Descriptor
     names: tuple[str, ...]
-    """Names from the annotations, containerd's first. Empty for an unnamed image."""
+    """The image's names from the entry's annotations, starting with containerd's. Empty if it has none."""
 
     updated_at: float | None
     """The Unix time at which the image was tagged, or None if another program wrote the entry."""
 
     @property
     def tag(self) -> TagName | None:
-        """The first fully qualified name, or None if there is none."""
+        """The first of the image's names that parses as a tag with a repository path, or else None."""
         return next((tag for name in self.names if (tag := tag_of(name)) is not None), None)
 
 
@@ -97,14 +97,14 @@ class ImageIndex:
 
     @cached_property
     def entries(self) -> tuple[NamedEntry, ...]:
-        """The valid entries, in file order."""
+        """The valid entries of the `manifests` list in `index.json`, in file order."""
         return tuple(
             entry for entry in map(_entry, self._document["manifests"]) if isinstance(entry, NamedEntry)
         )
 
     @property
     def faults(self) -> tuple[str, ...]:
-        """An error message for each invalid entry."""
+        """An error message for each invalid entry of the `manifests` list in `index.json`."""
         parsed = enumerate(map(_entry, self._document["manifests"]), start=1)
         return tuple(
             f"index entry {number} is skipped: {entry}" for number, entry in parsed if isinstance(entry, str)

@@ -1,7 +1,7 @@
-"""Pulls an image into the layout by running `spegel-gossip pull` through this node's mirror.
+"""Pulls an image into an OCI layout by running `spegel-gossip pull` through the local mirror.
 
-A subprocess keeps the registry client and its credentials (the Docker config of the node's user) out of the
-node, and releases the client's memory on exit.
+Using a subprocess keeps the registry credentials (the user's Docker config) out of the mirror's process, and
+frees the registry client's memory after each pull.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ class LayoutStore(InventoriedStore):
         return self._follower.ingests.open(self._layout.content, digest)
 
     async def resolve(self, name: TagName) -> TagChanged:
-        """Resolve a tag, provided that its image is complete."""
+        """Return the manifest descriptor that a tag points to, provided that the image is fully stored."""
         await trio.lowlevel.checkpoint()
         known = self._inventory.tags.get(name)
         if known is not None:

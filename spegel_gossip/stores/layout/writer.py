@@ -51,7 +51,7 @@ class LayoutIngest:
 
     @property
     def offset(self) -> int:
-        """Number of bytes written and hashed."""
+        """The number of bytes of the blob written so far."""
         return self._file.offset
 
     @property
@@ -63,7 +63,7 @@ class LayoutIngest:
         await in_thread(partial(self._file.write, data))
 
     async def commit(self) -> None:
-        """Verify the blob, sync it and add it to the store."""
+        """Verify the blob's size and digest, flush it to disk and add it to the layout."""
         await in_thread(self._file.commit)
 
     async def abort(self) -> None:
@@ -117,7 +117,7 @@ class LayoutWriter:
         await self._update_index(lambda index: index.without_tag(name))
 
     async def gc(self, *, grace: float = DEFAULT_GRACE) -> CollectionResult:
-        """Remove unreferenced blobs and abandoned ingests that are older than `grace` seconds.
+        """Delete unreferenced blobs and abandoned downloads that are older than `grace` seconds.
 
         Raises:
             ContentStoreUnavailableError: the layout cannot be read or written.
@@ -153,7 +153,7 @@ class IngestFile:
         self._is_open = True
 
     def rehash(self) -> bool:
-        """Hash the next chunk of the existing data, and return whether all of it is hashed."""
+        """Hash the next chunk of the data left by an interrupted download. Return True when none remains."""
         file_size = os.fstat(self._data).st_size
         if self.total and file_size > self.total:
             os.ftruncate(self._data, 0)
@@ -164,7 +164,7 @@ class IngestFile:
         return self.offset >= file_size
 
     def write(self, data: bytes | memoryview) -> None:
-        """Append bytes.
+        """Append bytes to the blob's file, and update the running hash.
 
         Raises:
             ContentMismatchError: the data exceeds the expected size. The ingest is aborted.
@@ -174,7 +174,9 @@ class IngestFile:
         remaining = memoryview(data).cast("B")
         if self.total and self.offset + len(remaining) > self.total:
             self.abort()
-            raise ContentMismatchError(self.digest, f"received more than the expected {self.total} bytes")
+            raise ContentMismatchError(
+                self.digest, f"the download is larger than the blob's expected size of {self.total} bytes"
+            )
         while remaining:
             try:
                 count = os.pwrite(self._data, remaining, self.offset)
@@ -237,11 +239,14 @@ class IngestFile:
 
     def _verify(self) -> None:
         if self.total and self.offset != self.total:
-            raise ContentMismatchError(self.digest, f"received {self.offset} of {self.total} bytes")
+            raise ContentMismatchError(
+                self.digest, f"the download ended after {self.offset} of {self.total} bytes"
+            )
         if self._hasher.hexdigest() != self.digest.hex:
             raise ContentMismatchError(
                 self.digest,
-                f"the received data has the digest {self.digest.algorithm}:{self._hasher.hexdigest()}",
+                "the downloaded blob is corrupt (its actual digest is "
+                f"{self.digest.algorithm}:{self._hasher.hexdigest()})",
             )
 
     def _end(self) -> None:
@@ -257,11 +262,11 @@ class IngestFile:
 
     def _check_open(self) -> None:
         if not self._is_open:
-            raise ValueError("cannot write to or commit an ingest that is already closed")
+            raise ValueError("cannot write to or commit a blob whose writer is already closed")
 
 
 def open_ingest_file(layout: LayoutDirectory, ref: str, digest: Digest, total: int) -> IngestFile | None:
-    """Create or reopen the file that receives a blob's download. Return None if the blob is stored.
+    """Create or reopen the file that a blob is downloaded to. Return None if the blob is already stored.
 
     Raises:
         LockedError: another writer has the ingest. Retry.

@@ -75,7 +75,7 @@ def test_an_archive_unpacks_to_the_original_layout(
     (entry,) = layout.read_index().entries
     assert (entry.tag, str(entry.target.digest)) == (NAME, IMAGE.root.digest)
     assert {str(digest) for digest in layout.content.digests()} >= IMAGE.digests
-    assert all(layout.sealed_size(digest) for digest in layout.content.digests())
+    assert all(layout.read_only_size(digest) for digest in layout.content.digests())
 
 
 def test_a_legacy_docker_archive_is_converted_to_a_layout(tmp_path: Path) -> None:

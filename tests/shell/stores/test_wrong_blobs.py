@@ -9,7 +9,7 @@ import trio
 from shell.stores.conformance import Witness
 from shell.stores.fake_containerd import FakeContainerd
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.containerd import wrong_blobs
+from spegel_gossip.stores.containerd import verifier
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.content import PartialRemoved
 
@@ -51,8 +51,8 @@ class Table:
 async def table(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Table]:
-    monkeypatch.setattr(wrong_blobs, "CHECK_INTERVAL", REST / 4)
-    monkeypatch.setattr(wrong_blobs, "COMMIT_TIMEOUT", REST)
+    monkeypatch.setattr(verifier, "CHECK_INTERVAL", REST / 4)
+    monkeypatch.setattr(verifier, "COMMIT_TIMEOUT", REST)
     containerd = FakeContainerd(tmp_path)
     containerd.start()
     table = Table(containerd, nursery)
@@ -118,7 +118,7 @@ async def test_only_the_corrupt_ingest_is_aborted(table: Table) -> None:
 async def test_abandoned_ingests_do_not_hide_a_corrupt_blob(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wrong_blobs, "MAX_OPEN", 2)
+    monkeypatch.setattr(verifier, "MAX_OPEN", 2)
     for number in range(3):
         left = Digest.of(bytes([number]))
         table.containerd.add_ingest(left, DATA[:100], total=len(DATA))

@@ -76,8 +76,8 @@ def test_a_list_is_read_only_without_the_transfer_service() -> None:
     ["use_local_image_pull = true", "discard_unpacked_layers = true", "max_concurrent_downloads = 10"],
 )
 def test_some_settings_disable_the_transfer_service(line: str) -> None:
-    assert from_files((2, 2), files(f"version = 3\n[{NEW}]\n{line}")).reads_lists
-    assert not from_files((2, 2), files("version = 3")).reads_lists
+    assert from_files((2, 2), files(f"version = 3\n[{NEW}]\n{line}")).accepts_path_list
+    assert not from_files((2, 2), files("version = 3")).accepts_path_list
 
 
 def test_the_default_config_path_depends_on_the_release() -> None:
@@ -135,7 +135,7 @@ def test_settings_reported_by_containerd_are_parsed() -> None:
     assert from_status(status) == RegistrySettings(config_path="/a", discards_layers=True)
     assert from_status({"containerd": {}}) is None
     assert from_exports(exports) == RegistrySettings(
-        config_path="/a:/b", reads_lists=True, discards_layers=True
+        config_path="/a:/b", accepts_path_list=True, discards_layers=True
     )
     assert from_exports({}) is None
 

@@ -9,7 +9,7 @@ from shell.routing.lookup.nodes import until_true
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import (
     MAX_CAMPAIGNS,
-    SILENCE_TIMEOUT,
+    UNREACHABLE_TIMEOUT,
     Campaign,
     Campaigns,
     TooManyCampaignsError,
@@ -82,7 +82,7 @@ async def test_a_missing_node_is_reported_as_unreachable_after_a_timeout(
 ) -> None:
     campaign = begin(nodes.campaigns(await nodes.start("a")), "gone")
 
-    await trio.sleep(SILENCE_TIMEOUT - 1)
+    await trio.sleep(UNREACHABLE_TIMEOUT - 1)
     assert campaign.nodes["gone"].state is PullState.WAITING
     await trio.sleep(2)
 

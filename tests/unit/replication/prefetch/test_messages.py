@@ -17,7 +17,7 @@ from spegel_gossip.replication.prefetch.messages import (
 )
 from spegel_gossip.stores.pulling import PullProblem
 
-ASK = PrefetchRequest(bytes(range(16)), Reference.parse("registry.example.com:5000/team/app:v1"))
+REQUEST = PrefetchRequest(bytes(range(16)), Reference.parse("registry.example.com:5000/team/app:v1"))
 STATUS = PullStatus(
     state=PullState.FAILED,
     here=1,
@@ -37,12 +37,12 @@ values = st.recursive(
 
 
 def test_messages_round_trip() -> None:
-    assert decode_request_untrusted(encode_request(ASK)) == ASK
+    assert decode_request_untrusted(encode_request(REQUEST)) == REQUEST
     assert decode_status_untrusted(encode_status(STATUS)) == STATUS
 
 
 def test_the_wire_format_is_stable() -> None:
-    assert encode_request(ASK).hex() == (
+    assert encode_request(REQUEST).hex() == (
         "92c410000102030405060708090a0b0c0d0e0fd925"
         "72656769737472792e6578616d706c652e636f6d3a353030302f7465616d2f6170703a7631"
     )
@@ -52,8 +52,8 @@ def test_the_wire_format_is_stable() -> None:
 def test_unknown_trailing_fields_are_ignored() -> None:
     later = msgpack.packb([*msgpack.unpackb(encode_status(STATUS)), {"more": [1]}])
     assert decode_status_untrusted(later) == STATUS
-    later = msgpack.packb([*msgpack.unpackb(encode_request(ASK)), "more"])
-    assert decode_request_untrusted(later) == ASK
+    later = msgpack.packb([*msgpack.unpackb(encode_request(REQUEST)), "more"])
+    assert decode_request_untrusted(later) == REQUEST
 
 
 def test_an_unknown_state_means_pulling_and_an_unknown_problem_means_failed() -> None:
@@ -81,3 +81,8 @@ def test_arbitrary_bytes_decode_or_raise_decode_error(body: bytes) -> None:
 def test_an_invalid_image_name_is_rejected(image: str) -> None:
     with pytest.raises(DecodeError):
         decode_request_untrusted(msgpack.packb([bytes(16), image]))
+
+
+def test_short_id_is_rejected_with_the_expected_length():
+    with pytest.raises(DecodeError, match="16 bytes"):
+        decode_request_untrusted(msgpack.packb([bytes(15), str(REQUEST.image)]))

@@ -55,7 +55,7 @@ Downloads that do not fit in the queue are not checked.
 
 
 @dataclass(slots=True, eq=False)
-class _Watched:
+class _WatchedDownload:
     """A download in progress whose data file is kept open, so that it can be hashed after deletion."""
 
     ingest: IngestDirectory
@@ -63,7 +63,7 @@ class _Watched:
     written_at: int = 0
     idle_since: float = 0.0
     is_valid: bool | None = None
-    """Whether the digest matches; None if the current content has not been hashed."""
+    """Whether the downloaded data matches the expected digest, or None if it has not been hashed yet."""
 
     @property
     def digest(self) -> Digest:
@@ -81,21 +81,21 @@ class IngestVerifier:
         """Create a verifier that calls `on_wrong_blob` for each corrupt download before aborting it."""
         self._link = link
         self._on_wrong_blob = on_wrong_blob
-        self._watched: dict[str, _Watched] = {}
-        self._deleted_send, self._deleted = trio.open_memory_channel[_Watched](MAX_WAITING)
+        self._watched: dict[str, _WatchedDownload] = {}
+        self._deleted_send, self._deleted = trio.open_memory_channel[_WatchedDownload](MAX_WAITING)
 
     def on_data_created(self, root: ContentRoot, ingest: IngestDirectory) -> None:
-        """Open a new ingest's data file, so that it can be hashed even after containerd deletes it."""
+        """Open a new download's data file, so that it can be hashed even after containerd deletes it."""
         with suppress(OSError):
             file = os.open(root.ingest_data(ingest.id), os.O_RDONLY | os.O_CLOEXEC)
-            self._watched[ingest.id] = _Watched(ingest, file)
+            self._watched[ingest.id] = _WatchedDownload(ingest, file)
         if len(self._watched) > MAX_OPEN:
             os.close(self._watched.pop(next(iter(self._watched))).file)
 
     def on_data_removed(self, ingest: IngestDirectory, *, is_committed: bool) -> None:
-        """Handle the end of a download by closing its data file.
+        """Stop tracking a download that has ended.
 
-        A download that was complete but not committed is queued for a digest check instead.
+        If containerd received all bytes but discarded them, the data is queued for a digest check.
         """
         watched = self._watched.pop(ingest.id, None)
         if watched is None:
@@ -132,7 +132,7 @@ class IngestVerifier:
             finally:
                 os.close(watched.file)
 
-    async def _check(self, watched: _Watched, now: float) -> None:
+    async def _check(self, watched: _WatchedDownload, now: float) -> None:
         written_at = os.fstat(watched.file).st_mtime_ns
         if written_at != watched.written_at:
             watched.written_at, watched.idle_since, watched.is_valid = written_at, now, None
@@ -146,8 +146,8 @@ class IngestVerifier:
             except ContentStoreUnavailableError as exc:
                 log.warning("cannot abort a corrupt download in containerd; retrying", reason=str(exc))
 
-    async def _verify(self, watched: _Watched) -> None:
-        """Hash an ingest's data, and report the blob as corrupt if the digest does not match."""
+    async def _verify(self, watched: _WatchedDownload) -> None:
+        """Hash a download's data, and report the blob as corrupt if the digest does not match."""
         try:
             # Duplicate the descriptor, because the original is closed when the ingest ends.
             file = os.dup(watched.file)
@@ -164,7 +164,8 @@ class IngestVerifier:
         if watched.is_valid is False:
             metrics.WRONG_BLOBS.inc()
             log.warning(
-                "downloaded blob does not match its digest; banning its senders", digest=str(watched.digest)
+                "downloaded blob does not match its digest; the peers that sent it are banned for this blob",
+                digest=str(watched.digest),
             )
             self._on_wrong_blob(watched.digest)
 
