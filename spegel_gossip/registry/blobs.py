@@ -26,7 +26,7 @@ class Blobs:
         self._fetcher = fetcher
 
     async def head(self, digest: Digest) -> RegistryResponse:
-        """Return the response headers for the whole blob.
+        """Return the response to a `HEAD` request for a blob.
 
         Raises:
             RoutingError: no node can serve the blob.

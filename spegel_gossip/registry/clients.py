@@ -14,9 +14,9 @@ from spegel_gossip.registry.resolve.decision import is_runtime
 _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
 
 _SCRIPTS: Final = re.compile(r"curl|wget|python|spegel-gossip", re.IGNORECASE)
-"""User agents of command-line tools and scripts, which are never treated as lazy-loading snapshotters.
+"""Matches the user agents of command-line tools, so that `is_lazy_probe` can exclude them.
 
-The snapshotters themselves cannot be listed, because they may send a generic user agent.
+Lazy-loading snapshotters cannot be matched directly, because they may send a generic user agent.
 """
 
 # A repository name cannot contain a colon, so an underscore may separate the port.
@@ -42,9 +42,9 @@ class Client(Enum):
     """
 
     STICKY_UNQUALIFIED = auto()
-    """A client that pulls a whole image from one host, and whose request names no upstream registry.
+    """A podman-like client whose request does not say which upstream registry the image belongs to.
 
-    The mirror therefore has no registry to probe.
+    The mirror therefore cannot ask the registry whether the image is public.
     """
 
     OTHER = auto()

@@ -2,9 +2,8 @@
 
 A manifest is verified before it is served or cached, because a client acts on it immediately.
 
-An *observation* is the digest that the upstream registry returned for a tag, with the time of that response.
-A tag resolves to its newest observation in the cluster. When the mirror resolves a tag for a pull, the pulled
-image keeps the time of the original observation.
+A tag resolves to the digest that the upstream registry most recently returned to any node. An image that is
+pulled through the mirror inherits the time of that response, so copying an image never makes it look newer.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ MAX_CACHED_BYTES = 4 * 1024 * 1024
 """Size of the manifest cache. At a few KiB per image, it holds hundreds of images."""
 
 MAX_CACHED_MANIFEST_BYTES = 256 * 1024
-"""Larger manifests are not cached, so that one image cannot evict all others."""
+"""The size of the largest manifest to cache, so that one image cannot evict all others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +48,7 @@ class VerifiedManifest:
     content: bytes
     media_type: str
     children: Mapping[Digest, int]
-    """The size in bytes of each referenced digest, in the order in which clients request them."""
+    """Maps each digest that the manifest references to its size in bytes, in download order."""
 
     outcome: ResponseOutcome
     """Whether the manifest came from the local store or from a peer."""
@@ -72,8 +71,8 @@ class Manifests:
     async def get(self, digest: Digest, *, may_lease: bool) -> VerifiedManifest:
         """Return a manifest from the cache, the local store or a peer.
 
-        With `may_lease`, a miss may make this node the one that fetches the manifest from the registry for
-        the whole cluster.
+        Pass `may_lease=True` if the client will fetch the manifest from the upstream registry after a miss.
+        Other nodes can then wait for that copy instead of fetching their own.
 
         Raises:
             RoutingError: no node can serve the digest.
@@ -166,7 +165,9 @@ class Tags:
         accepted = [observation for observation in known if policy.accepts(observation.observed_at, now)]
         if not accepted:
             raise TagPolicyError(
-                name, f"the cluster's digest is too old ({policy.reason(known[0].observed_at, now)})"
+                name,
+                "the digest that the cluster has for the tag is too old "
+                f"({policy.reason(known[0].observed_at, now)})",
             )
         return accepted
 

@@ -36,13 +36,13 @@ for _kind in ("blob", "manifest"):
 
 DELIVERIES = Counter(
     "spegel_gossip_registry_blob_deliveries",
-    "Blob responses, by how they ended. Early disconnects by clients are normal.",
+    "Blob responses sent to clients, by how they ended. Client disconnects are normal for cancelled pulls.",
     ["ending"],
 )
 
 TAGS_REFUSED = Counter(
     "spegel_gossip_registry_tags_refused",
-    "Tag requests that --tag-policy left to the upstream registry, by policy.",
+    "Tag requests that the mirror declined because of --tag-policy, by policy.",
     ["policy"],
 )
 
@@ -72,7 +72,7 @@ CORRUPT_MANIFESTS = Counter(
 
 
 def count_store_failure(failure: ContentStoreError) -> None:
-    """Count a store error. Missing content is not a failure."""
+    """Increment the store failure metric, unless the error only means that the content is missing."""
     if not isinstance(failure, ContentNotFoundError):
         STORE_FAILURES.inc()
 

@@ -39,13 +39,10 @@ from spegel_gossip.transfer.interface import BlobFetcher
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_MISSING = 256
-"""Maximum number of missing blobs reported to the router per manifest. An image has at most 127 layers."""
+"""Maximum number of an image's missing blobs to pass to `Router.pull_started`. Images have fewer layers."""
 
 MAX_UNSERVED_MANIFESTS = 16
-"""Maximum number of manifests that the mirror could not serve and now expects in the local store.
-
-Once containerd has fetched one from upstream, the blobs that it lacks are reported to the router.
-"""
+"""Maximum number of manifest misses to remember while containerd fetches the manifests from upstream."""
 
 MAX_CACHED_RESPONSES = 256
 """Maximum number of entries in the cache of manifest responses."""
@@ -55,8 +52,8 @@ MAX_CACHED_RESPONSE_BYTES = 16 * 1024
 
 _BY_DIGEST = {
     **dict.fromkeys(ResponseOutcome, "digest"),
-    ResponseOutcome.LOCAL: "digest held here",
-    ResponseOutcome.PEER: "digest held by another member",
+    ResponseOutcome.LOCAL: "the requested digest is on this node",
+    ResponseOutcome.PEER: "the requested digest is on a peer",
 }
 _API_HEADERS = {"Content-Type": "application/json", "Docker-Distribution-Api-Version": "registry/2.0"}
 
@@ -94,7 +91,7 @@ class Mirror:
         )
 
     def cached_response(self, target: str) -> RegistryResponse | None:
-        """Return the cached response for a request target, if the whole image is still on this node."""
+        """Return the cached manifest response for a URL, if the manifest and its children are still local."""
         if (cached := self._responses.get(target)) is None:
             return None
         manifest, response = cached
@@ -193,7 +190,9 @@ class Mirror:
         if name.digest is not None and self._sticky.is_promised(name):
             with suppress(RoutingError, DeferredToRegistryError):
                 if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
-                    return await load(name.digest), "listed in an image index that the mirror just served"
+                    return await load(
+                        name.digest
+                    ), "the manifest belongs to an image index that the mirror just served"
             self._sticky.record_failure(name.digest)
             raise MissingPlatformError(name)
         is_unqualified = client is Client.STICKY_UNQUALIFIED
@@ -228,7 +227,7 @@ class Mirror:
             self._reach.add(request.registry, request.repository, digests)
 
     async def _manifest(self, reference: Digest | TagName, *, is_head: bool) -> tuple[VerifiedManifest, str]:
-        """Return a manifest and the reason for choosing it."""
+        """Load a manifest by digest or tag. Return it with the text for the decision response header."""
         if isinstance(reference, Digest):
             manifest = await self._manifests.get(reference, may_lease=not is_head)
             return manifest, _BY_DIGEST[manifest.outcome]
@@ -261,9 +260,9 @@ class Mirror:
         raise failures[-1]
 
     async def _report_unserved_manifests(self) -> None:
-        """Tell the router which blobs are missing for the manifests that the mirror could not serve.
+        """Tell the router which blobs to expect for manifests that containerd fetched from upstream.
 
-        A manifest is handled once containerd has fetched it from the upstream registry and stored it.
+        The mirror returned 404 for these manifests, so it can read them only once containerd has stored them.
         """
         for digest in [digest for digest in self._unserved_manifests if digest in self._store.blobs()]:
             with suppress(SpegelGossipError):

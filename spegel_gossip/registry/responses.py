@@ -76,7 +76,7 @@ def content_headers(digest: Digest, media_type: str, length: int, *, source: str
 
 @dataclass(frozen=True, slots=True)
 class BlobBody:
-    """A byte range of an open blob. The code that sends the response must close `source`."""
+    """A response body that is a byte range of an open blob. The sender must close `source`."""
 
     source: BlobReader | BlobStream
     part: ByteRange
@@ -91,10 +91,10 @@ class RegistryResponse:
     outcome: ResponseOutcome
 
     reason: str = ""
-    """The HTTP reason phrase. For a `HEAD` request, containerd shows no other text in its error."""
+    """The HTTP reason phrase, which is the only error text that containerd shows for a failed `HEAD`."""
 
     def because(self, decision: str) -> Self:
-        """Return a copy with `DECISION_HEADER` set."""
+        """Return a copy of the response with `decision` in the `Spegel-Gossip-Decision` header."""
         return replace(self, headers={**self.headers, DECISION_HEADER: decision})
 
 
@@ -148,7 +148,6 @@ class NotInRegistryError(NoHolderError):
     """A standalone registry does not have the requested content."""
 
     def __str__(self) -> str:
-        """Return a message that mentions no peers or upstream, since a standalone registry has neither."""
         key = self.key
         name = f"{key.repository}:{key.tag}" if isinstance(key, TagName) else key
         return f"{name} is not in this registry"
@@ -165,7 +164,9 @@ class InvalidPageError(SpegelGossipError):
 
     def __init__(self, count: str) -> None:
         self.count = count
-        super().__init__(f"n={count!r} is not a valid page size")
+        super().__init__(
+            f"invalid page size n={count!r}: expected a non-negative integer of at most 9 digits"
+        )
 
 
 class MethodNotAllowedError(SpegelGossipError):
@@ -176,7 +177,7 @@ class MethodNotAllowedError(SpegelGossipError):
 
 @dataclass(frozen=True, slots=True)
 class ErrorResponse:
-    """The response for one class of exception."""
+    """The HTTP status, error code and advice to send for one exception type."""
 
     status: int
     code: str
@@ -192,16 +193,19 @@ class ErrorResponse:
 
 
 _UPSTREAM = "the client should fall back to the registry"
-_FIX_REQUEST = "correct the request"
+_FIX_REQUEST = "correct the request URL and retry"
 
-_FILL_LAYOUT = "add images to the layout with `spegel-gossip pull`"
+_FILL_LAYOUT = "add the image to the served OCI layout directory with `spegel-gossip pull`"
 
 ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
     (NotInRegistryError, ErrorResponse(404, "", _FILL_LAYOUT)),
     (UnknownRepositoryError, ErrorResponse(404, "NAME_UNKNOWN", _FILL_LAYOUT)),
     (InvalidPageError, ErrorResponse(400, "PAGINATION_NUMBER_INVALID", _FIX_REQUEST, ResponseOutcome.ERROR)),
     (NoHolderError, ErrorResponse(404, "", _UPSTREAM)),
-    (OwnersUnreachableError, ErrorResponse(404, "", f"{_UPSTREAM}; check `spegel-gossip members`")),
+    (
+        OwnersUnreachableError,
+        ErrorResponse(404, "", f"{_UPSTREAM}; run `spegel-gossip members` to find unreachable nodes"),
+    ),
     (AllHoldersFailedError, ErrorResponse(404, "", f"{_UPSTREAM}; `detail` lists the failed attempts")),
     (NotAManifestError, ErrorResponse(404, "MANIFEST_UNKNOWN", "request this digest under /blobs/ instead")),
     (TagPolicyError, ErrorResponse(404, "MANIFEST_UNKNOWN", _UPSTREAM)),
@@ -213,7 +217,9 @@ ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
     ),
     (
         MissingPlatformError,
-        ErrorResponse(404, "MANIFEST_BLOB_UNKNOWN", "retry the pull, which then uses the registry"),
+        ErrorResponse(
+            404, "MANIFEST_BLOB_UNKNOWN", "retry the pull; the next attempt will use the upstream registry"
+        ),
     ),
     (InvalidTagError, ErrorResponse(404, "MANIFEST_UNKNOWN", _FIX_REQUEST, ResponseOutcome.ERROR)),
     (OutOfScopeError, ErrorResponse(404, "", _UPSTREAM, ResponseOutcome.FILTERED)),

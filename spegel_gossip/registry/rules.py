@@ -33,7 +33,7 @@ class FilteredError(ExcludedError):
 
 
 class OutOfScopeError(ExcludedError):
-    """No local image of the repository references the digest."""
+    """`--repository-scope` forbids a digest, because no local image in the repository references it."""
 
     remedy = "pull the image by its tag, or remove --repository-scope"
 
@@ -88,7 +88,7 @@ class RegistryConfig:
         """Normalize the default registry.
 
         Raises:
-            ConfigError: it is not a valid registry name.
+            ConfigError: `default_registry` is not a valid registry name.
         """
         try:
             normal = normalize_registry(self.default_registry)

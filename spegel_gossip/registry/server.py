@@ -102,7 +102,7 @@ class RegistryServer:
         self._server = HttpServer(listener, self._serve)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, or until drained."""
+        """Serve HTTP requests until cancelled, or until `drain` completes."""
         await self._quart.serve_through(self._server, task_status=task_status)
 
     async def drain(self) -> None:
@@ -110,7 +110,7 @@ class RegistryServer:
         await self._server.drain()
 
     async def _serve(self, exchange: Exchange) -> None:
-        """Handle one request. The search for a source is cancelled if the client disconnects."""
+        """Respond to one HTTP request and record its metrics. Stop early if the client disconnects."""
         request, begun_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
         client = identify(request.headers.get("user-agent", ""))
@@ -127,7 +127,7 @@ class RegistryServer:
         counts = metrics.counts(response.kind.value, method, response.outcome.value)
         counts.requests.inc()
         counts.first_byte_seconds.observe(trio.current_time() - begun_at)
-        log.debug("answered", method=method, target=request.target, status=response.status)
+        log.debug("sending response", method=method, target=request.target, status=response.status)
         # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
         exchange.is_chunked = client is Client.RUNTIME and response.status == 206
@@ -153,7 +153,7 @@ class RegistryServer:
             # Clients disconnect whenever a pull is cancelled.
             write = log.debug if delivery.ending is Ending.CLIENT_GONE else log.info
             write(
-                "blob response ended early",
+                "blob response ended before all bytes were sent",
                 path=exchange.request.path,
                 ending=delivery.ending.value,
                 sent=delivery.moved,

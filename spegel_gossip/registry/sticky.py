@@ -30,7 +30,7 @@ CHECK_TIMEOUT: Final = 3.0
 CONCURRENT_CHECKS: Final = 8
 
 PROMISE_INTERVAL: Final = 60.0
-"""Seconds after serving an image index during which its manifests are served without a registry probe."""
+"""Seconds after serving an image index during which its manifests need no further upstream check."""
 
 RETRY_INTERVAL: Final = 60.0
 """Seconds for which the mirror declines an image after a pull of it from the cluster failed."""
@@ -84,7 +84,9 @@ class StickyPulls:
                 blobs.update(manifest.children)
             for entry in [entry for entry in entries if _matches_platform(entry, platform)] or entries:
                 if len(manifests) >= MAX_MANIFESTS_VISITED:
-                    raise DeferredToRegistryError("the image has too many manifests")
+                    raise DeferredToRegistryError(
+                        f"the image has more than {MAX_MANIFESTS_VISITED} manifests"
+                    )
                 manifests.append(await self._manifests.get(entry.descriptor.digest, may_lease=False))
         return blobs
 
@@ -115,7 +117,7 @@ def _entries(manifest: VerifiedManifest) -> Sequence[IndexEntry]:
 
 
 def _matches_platform(entry: IndexEntry, platform: Platform | None) -> bool:
-    """Return whether an index entry matches the OS and architecture. The client may choose any variant."""
+    """Return whether an index entry has the OS and architecture of `platform`, ignoring the variant."""
     if platform is None or entry.platform is None:
         return True
     offered, wanted = normalize(entry.platform), normalize(platform)

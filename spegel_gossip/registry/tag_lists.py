@@ -21,7 +21,7 @@ _PATH = re.compile(r"/v2/(.+)/tags/list", re.DOTALL)
 _COUNT = re.compile(r"[0-9]{1,9}")
 
 TagsOf = Callable[[str, str], Awaitable[Iterable[str]]]
-"""Returns the tags of a registry's repository, in any order."""
+"""A callback that takes (registry, repository) and returns the repository's tags in any order."""
 
 
 async def tag_list_response(

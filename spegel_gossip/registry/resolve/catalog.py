@@ -34,7 +34,7 @@ from spegel_gossip.stores.content import (
 )
 
 PullSources = Callable[[Digest], Awaitable[Collection[str]]]
-"""Returns each `host/repository`, without a port, from which the store pulled a manifest."""
+"""A callback that returns the `host/repository` names (without ports) that a manifest was pulled from."""
 
 # Ranks order the images that the registry has not confirmed; the highest rank wins. The rank of an imported
 # image is its import time in Unix milliseconds, so it exceeds both of these.
@@ -58,7 +58,7 @@ class Candidate:
     """Whether `confirmed_at_ms` is an estimate, because the mirror did not see the image being pulled."""
 
     is_contested: bool = False
-    """Whether this imported image has the same tag as an older image that was probably pulled."""
+    """Whether the image was imported under a tag that an older, probably pulled, image also has."""
 
     @property
     def origin(self) -> Origin:
@@ -140,9 +140,9 @@ class Catalog:
             self.router.tag_answered(name.tag_name, at_ms / 1000)
 
     async def copy_confirmation(self, name: Reference) -> Fact | None:
-        """Republish and return the digest that the registry last returned for a name, if it is known.
+        """Look up the digest that the upstream registry last returned for `name`, and republish it.
 
-        The digest then stays known when the node that pulled the image leaves.
+        The entry then survives when the node that pulled the image leaves. Return the entry, or None.
         """
         confirmed = await self.facts.lookup(FactKey(FactKind.CONFIRMED, str(name)))
         if confirmed is not None:
@@ -205,9 +205,10 @@ class Catalog:
         return Origin.RETAGGED if sources else Origin.IMPORTED
 
     async def describe(self, image: ImageChanged, origin: Origin) -> dict[FactKey, Fact]:
-        """Publish an image's manifests and origin, and return the directory entries to publish for its tag.
+        """Publish a local image's manifests and origin, and return the entries that describe its tag.
 
-        The image need not be complete: containerd skips a layer whose unpacked form it already has.
+        The caller publishes the returned entries. The image may lack layers, because containerd does not
+        download a layer that it has already unpacked.
         """
         manifests = await self._stored_manifests(image.digest)
         held = self.store.blobs()
@@ -232,9 +233,9 @@ class Catalog:
         return {key: fact for key, fact in facts.items() if key.platform or not has_platforms}
 
     def _record_origin(self, image: ImageChanged, origin: Origin) -> int:
-        """Publish an image's origin if it was imported or retagged, and return the image's rank.
+        """Publish that an image was imported or retagged, if so, and return the image's priority.
 
-        Among images with the same tag that the upstream registry has not confirmed, the highest rank wins.
+        The priority decides between images with the same tag that the upstream registry has never resolved.
         """
         key = _local_key(image.name, image.digest)
         if origin is Origin.IMPORTED:
@@ -283,9 +284,9 @@ class Catalog:
 def _choose(found: Collection[Candidate]) -> Candidate:
     """Choose among the images that share a name, preferring the most recently pulled one.
 
-    Imported images compete only if no mirror has seen the registry resolve the name, because an unseen pull
-    may really be a copy of an import. An import of the same digest then wins. A newer import of another
-    digest wins too, but is served only while the registry is down or lacks the tag.
+    If any mirror saw the upstream registry resolve the name, the pulled image wins. Otherwise the supposed
+    pull may be a copy of an import, so the latest import wins if it has the same digest or is newer. A newer
+    import with a different digest is served only while the registry is down or lacks the tag.
     """
     pulled = max(found, key=lambda image: (image.confirmed_at_ms, image.rank, str(image.digest)))
     imported = max(found, key=lambda image: (image.rank, str(image.digest)))

@@ -38,7 +38,7 @@ class Origin(Enum):
     IMPORTED = auto()
 
     RETAGGED = auto()
-    """Pulled from another repository and tagged on a node, or of unknown origin."""
+    """The image was pulled under another repository name and retagged locally, or its origin is unknown."""
 
     ABSENT = auto()
 
@@ -76,15 +76,19 @@ def decide(state: RegistryState, origin: Origin) -> Action:
 
 
 def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -> Action:
-    """Like `decide`, but serve only public images.
+    """Like `decide`, but let the cluster serve only images pulled from a public repository.
 
-    This is for clients such as podman, whose credentials the registry does not check if the mirror responds.
+    Clients such as podman never contact the registry once the mirror responds, so their credentials are never
+    checked.
     """
     return decide(state, origin) if is_public and origin is Origin.PULLED else Action.DEFER
 
 
 def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
-    """Return the resolve policy for an image name. An explicit `--tag-policy` rule replaces the default."""
+    """Return the `--resolve-policy` that applies to an image name.
+
+    The default policy, `fallback`, becomes `cluster` for a tag that has an explicit `--tag-policy` rule.
+    """
     policy, tag = config.resolve_policies.policy_of(name), name.tag_name
     if policy is ResolvePolicy.FALLBACK and tag is not None and config.tag_policies.has_rule_for(tag):
         return ResolvePolicy.CLUSTER
@@ -92,5 +96,5 @@ def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
 
 
 def is_runtime(user_agent: str) -> bool:
-    """Whether the client resolves a name as containerd does, trying one host after another."""
+    """Return whether a User-Agent header identifies containerd, Docker, BuildKit or nerdctl."""
     return _RUNTIME.search(user_agent) is not None

@@ -90,7 +90,7 @@ class ProbeResult:
     """A description for operators, such as `registry.example: connection refused`."""
 
     server: ProbeResult | None = None
-    """The result from the registry's own server, or None if an earlier hosts.toml entry ended the probe."""
+    """The result for the last endpoint, the registry itself. None if an earlier endpoint ended the probe."""
 
     digest: Digest | None = None
     """The digest in the registry's `Docker-Content-Digest` response header, if any."""

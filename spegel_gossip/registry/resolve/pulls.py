@@ -17,7 +17,7 @@ MAX_PULL_MS: Final = 2 * 3_600_000
 """Maximum time between a pull's first request and the image appearing in the store."""
 
 MAX_UNCHANGED_PULL_MS: Final = 30_000
-"""Maximum duration of a pull that requests no manifest, because the node already has the image."""
+"""Maximum duration of a pull that downloads nothing because the node already has the image."""
 
 MAX_REPOSITORIES: Final = 1_024
 
@@ -78,7 +78,7 @@ class PullTracker:
         repository.is_deferred = False
 
     def are_all_confirmed(self, name: Reference, now_ms: int) -> bool:
-        """Return whether the upstream registry resolved all running pulls of a repository.
+        """Return whether every running pull from a repository was resolved by the upstream registry.
 
         All pulls are checked because a blob request does not say which pull it belongs to.
         """
@@ -94,9 +94,9 @@ class PullTracker:
                     pull.fetched.add(digest)
 
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
-        """Match a newly stored image to a pull that the registry resolved, and return that pull, if any.
+        """Find the pull that produced a newly stored image, and stop tracking it and earlier attempts.
 
-        The pull and any earlier attempts for the same name are no longer tracked.
+        Return None if no pull that the upstream registry resolved matches the image.
         """
         repository = self._get(name)
         repository.fallbacks.pop(name, None)

@@ -61,13 +61,16 @@ _REASONS: Final = {
     Action.SERVE_RATE_LIMIT: "the registry is rate limiting a public repository",
 }
 _STRICT: Final = "--resolve-policy allows only the registry to resolve this image"
-_REGISTRY_DECIDES: Final = "the registry resolves names and checks credentials while it is up"
+_REGISTRY_DECIDES: Final = (
+    "the upstream registry resolves image names and checks credentials unless it is down"
+)
 
 
 class Resolver:
-    """Resolves the image names whose `--resolve-policy` is `fallback` or `registry`.
+    """Decides whether the upstream registry or the cluster resolves an image name to a digest.
 
-    Each name has either a tag or a digest, never both.
+    It implements the `fallback` and `registry` values of `--resolve-policy`. Every name passed to it must
+    have either a tag or a digest, not both.
     """
 
     def __init__(
@@ -122,7 +125,7 @@ class Resolver:
             RegistryDownError: the registry is down and no node has the image.
         """
         if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
-            self._defer(name, Assessment(RegistryState.UNDISCLOSED, "not probed"))
+            self._defer(name, Assessment(RegistryState.UNDISCLOSED, "the registry was not probed"))
             raise DeferredToRegistryError(_STRICT)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.upstreams.refresh, name.registry)
@@ -149,7 +152,7 @@ class Resolver:
     async def resolve_anonymously(
         self, name: Reference, load: Callable[[Digest], Awaitable[VerifiedManifest]]
     ) -> tuple[VerifiedManifest, str]:
-        """Resolve an image name for a client, such as podman, that downloads from the resolving host.
+        """Resolve an image name for a client, such as podman, that pulls the whole image from one host.
 
         The client never contacts the registry, so the mirror checks that the image is public with an
         anonymous request of its own.
@@ -220,7 +223,8 @@ class Resolver:
         """Check that a `/blobs/` request does not bypass the access rules for manifests.
 
         Raises:
-            DeferredToRegistryError: the request resolves a digest after `/manifests/` has failed.
+            DeferredToRegistryError: the request is a `HEAD`, which containerd can use to resolve an image
+                name.
             ForeignManifestError: the blob is a manifest of another repository.
         """
         if is_head:
@@ -231,9 +235,9 @@ class Resolver:
         self._confirmed_blobs[digest] = name.registry if is_confirmed else None
 
     def confirming_registry(self, digest: Digest) -> str | None:
-        """Return the upstream registry from which containerd could download a blob instead of from peers.
+        """Return the upstream registry to fall back to if a blob's peers are slow.
 
-        Return None unless that registry resolved the pull that last requested the blob.
+        Return None if the pull was not resolved by that registry, which may then be down or lack the blob.
         """
         return self._confirmed_blobs.get(digest)
 

@@ -1,8 +1,8 @@
-"""Serves a manifest only under a repository for which some node holds it.
+"""Restricts each manifest to the repositories under which some node has stored it.
 
-A registry can authorize access only to its own repositories. Without this check, a pod could request a
-private digest under a registry that it controls, or under one that does not exist and is therefore always
-down.
+A registry authorizes access only to its own repositories. Without this check, a pod could obtain a private
+image by requesting its digest under another registry: one that the pod's author controls, or one that does
+not exist and therefore always appears to be down.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from spegel_gossip.util.bounded import BoundedTable
 MAX_REQUESTED: Final = 4_096
 
 COMMIT_TIMEOUT: Final = 60.0
-"""Maximum seconds between a request for a manifest and its arrival in the local store.
+"""Seconds for which a manifest request is remembered while containerd downloads the manifest.
 
-Within this time, the manifest is assumed to belong to the repository that the last request named.
+A manifest that is stored within this time is attributed to the repository in the request.
 """
 
 RETRY_DELAYS: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
-"""Seconds between lookups for a manifest that a peer has only just fetched from the registry."""
+"""Seconds between retries while waiting for a peer to publish a newly fetched manifest's repository."""
 
 RETRY_TIMEOUT: Final = 3.0
 """Seconds after which to stop retrying the lookup of whether a manifest belongs to a repository.
@@ -38,7 +38,7 @@ A single lookup takes over a second if the nodes that store the answer are unrea
 """
 
 SETTLED_DELAY: Final = 0.1
-"""Longest retry delay once some node is known to have published the manifest."""
+"""The longest retry delay, in seconds, for a manifest that is already known under another repository."""
 
 BLOB_LOOKUP_TIMEOUT: Final = 0.25
 """Seconds that a `/blobs/` request waits to learn from the cluster whether its digest is a manifest."""
@@ -54,7 +54,7 @@ class _BlobLookup:
 
 class ManifestScope:
     def __init__(self, facts: Facts, router: Router, is_legacy: Callable[[str], bool]) -> None:
-        """`is_legacy` tells whether a member's release is too old to publish its manifests' repositories."""
+        """`is_legacy(name)` returns whether a member runs an old release that publishes no repositories."""
         self._facts = facts
         self._router = router
         self._is_legacy = is_legacy
@@ -72,7 +72,7 @@ class ManifestScope:
         self._requested[digest] = name, trio.current_time()
 
     def blob_added(self, digest: Digest) -> None:
-        """If a newly stored blob was requested as a manifest, publish the repository of that request.
+        """Publish the repository of a newly stored manifest, taking it from the last request for `digest`.
 
         Concurrent pulls on other nodes need this before the image is complete. containerd locks a digest
         while fetching it, so the last request is the one that succeeded.

@@ -32,7 +32,7 @@ UNREACHABLE_INTERVAL: Final = 5.0
 """Seconds after a connect timeout during which a registry counts as down without another probe."""
 
 FLAPPING_INTERVAL_MS: Final = 60_000
-"""For this long after a successful pull, a registry's 5xx responses to probes do not count as an outage.
+"""Milliseconds after a successful pull during which 5xx responses to probes do not count as an outage.
 
 This applies only to a registry that probes have reached before.
 """
@@ -69,7 +69,7 @@ class _Probe:
 
 @dataclass(slots=True)
 class _Failure:
-    """The latest probe of a registry, if it failed."""
+    """The details of a registry's most recent probe failure, kept until a probe gets a response."""
 
     result: ProbeResult
     failed_at: float
@@ -97,9 +97,9 @@ class Upstreams:
                 nursery.start_soon(self._run_probe, probe)
 
     async def refresh(self, registry: str) -> None:
-        """Look up whether any node's mirror is unable to reach a registry that its containerd can reach.
+        """Fetch from the cluster whether probes of `registry` are known to fail even though pulls work.
 
-        Call this before `assess`.
+        Call this before `assess`, so that a firewall that blocks only the mirror is not taken for an outage.
         """
         blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
         if blocked is None:
@@ -138,9 +138,9 @@ class Upstreams:
         return Assessment(state, result.detail, digest=result.digest if is_exact else None)
 
     async def assess_for_import(self, name: Reference) -> Assessment:
-        """Probe the registry for an image that was imported or retagged on a node.
+        """Check whether the upstream registry has an image with the same name as a local import.
 
-        Once the registry has returned 200 for the image, it is assumed to have it until it returns 404.
+        If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
         """
         assessment, key = await self.assess(name, is_exact=True), FactKey(FactKind.LISTED, str(name))
         if assessment.state is RegistryState.HAS_IMAGE:
@@ -188,7 +188,7 @@ class Upstreams:
         self._start(name, is_exact=True)
 
     def considered_down(self) -> list[str]:
-        """Return the registries that `last_assessment` reports as down."""
+        """Return the upstream registries that recent probes found to be down."""
         return [
             name for name in self._recent_failures() if self.last_assessment(name).state is RegistryState.DOWN
         ]

@@ -1,8 +1,8 @@
-"""Advertises this node's content to the ring owners: the members that track who holds each key.
+"""Advertises this node's blobs and tags to their ring owners, which track the nodes that have them.
 
-For each owner, this node keeps the unacknowledged keys and a summary (checksum) of all the records that the
-owner should have. Only changes are sent, and a ring change sends records only to their new owners. A full
-resync happens only if the summaries differ, so an idle cluster sends nothing.
+For each owner, this node keeps the unacknowledged keys and a checksum of all records that the owner should
+have. Only changes are sent, and a ring change sends records only to their new owners. All records are resent
+only if the owner's checksum differs, so an idle cluster sends nothing.
 """
 
 from __future__ import annotations
@@ -33,27 +33,27 @@ from spegel_gossip.routing.directory.messages import (
 from spegel_gossip.util.backoff import Timers, backoff
 
 RESYNC_INTERVAL: Final = 5.0
-"""Minimum seconds between full resends to one ring owner. Doubles while the checksums keep differing."""
+"""Minimum seconds between two full resends of the records to one peer. Doubles until the peer is in sync."""
 
 MAX_RESYNC_INTERVAL: Final = 300.0
 
 COALESCE_INTERVAL: Final = 0.01
-"""Seconds to batch changes. A pull commits manifest, config and layers in quick succession."""
+"""Seconds to batch changes before sending them, since a pull stores several blobs in quick succession."""
 
 SPREAD_INTERVAL: Final = 2.0
 """Maximum random delay in seconds before sending records to a new ring owner, to avoid a burst."""
 
 REPEAT_END_INTERVAL: Final = 10.0
-"""Seconds after a member joins during which every ring change resends the end-of-sync marker to it.
+"""Seconds after a member joins during which each ring change sends it another `EndOfSync` marker.
 
-The member accepts the marker only if its ring matches the sender's, and rings differ just after a join.
+A marker counts only if both nodes have the same ring, which is unlikely just after a join.
 """
 
 ACK_TIMEOUT: Final = 0.5
 """Seconds to wait for an acknowledgement of a datagram."""
 
 BATCH_TIMEOUT: Final = 20.0
-"""Seconds to wait for the response to a TCP batch. The driver normally reports a timeout earlier."""
+"""Seconds to wait for the acknowledgement of records sent over TCP. The HTTP timeout is shorter."""
 
 RETRY_INTERVAL: Final = 0.5
 """Initial retry delay in seconds, doubled after each failure."""
@@ -106,20 +106,20 @@ class Advertisement:
         self.moved = 0
         """Number of records sent to new owners after ring changes."""
         self.held = 0
-        """Number of advertised keys, excluding pending withdrawals."""
+        """Number of keys that this node currently advertises."""
 
     @property
     def records(self) -> Mapping[PackedKey, Record]:
-        """A live view of all records, including pending withdrawals."""
+        """This node's records by key, including withdrawals that are not acknowledged yet. Not a copy."""
         return self._own
 
     def held_record(self, key: PackedKey) -> Record | None:
-        """Return a key's record, unless it is missing or being withdrawn."""
+        """Return the record that this node advertises for `key`, or None if there is none."""
         record = self._own.get(key)
         return None if record is None or record.is_withdrawn else record
 
     def delivers_promptly(self, owner: str, key: PackedKey) -> bool:
-        """Return whether a ring owner has this node's record for a key, or is about to receive it."""
+        """Return whether the node `owner` has the local record for `key`, or is about to receive it."""
         is_told = self.held_record(key) is not None and owner in self._ring.preference_list(token_of(key))
         return is_told and self._deliveries[owner].delivers_promptly(key)
 
@@ -127,7 +127,7 @@ class Advertisement:
         self, key: PackedKey, now: float, *, size: int = 0, digest: PackedKey | None = None,
         observed_at_ms: int = 0,
     ) -> None:  # fmt: skip
-        """Advertise a key whose content is complete on this node. An unchanged record is not resent."""
+        """Advertise a blob or tag that this node has. An unchanged record is not resent."""
         old = self._own.get(key)
         record = Record(key, RecordKind.COMPLETE, self._sequence + 1, size, digest, observed_at_ms)
         if old is None and len(self._own) >= MAX_OWN_RECORDS:
@@ -151,7 +151,7 @@ class Advertisement:
             self._publish(replace(old, sequence=self._sequence + 1), now)
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Switch to a new boot number (the ID of this process run), and resend all records under it."""
+        """Resend all records under a new boot ID, as if this process had restarted."""
         self._boot = boot
         for name in self._deliveries:
             self._timers.clear(name)
@@ -159,7 +159,7 @@ class Advertisement:
         self.ring_changed(RingChange(Ring(), self._ring), now)
 
     def ring_changed(self, change: RingChange, now: float) -> None:
-        """Queue each record for the members that now own its key, and dequeue it for the former owners."""
+        """Queue records for their new ring owners after a ring change, and stop sending to the old ones."""
         self._ring, zones = change.after, change.after.zones
         for name in [name for name in self._deliveries if name not in zones]:
             del self._deliveries[name]
@@ -198,7 +198,7 @@ class Advertisement:
             self._stale_notes[name] = None
 
     def acknowledged(self, owner: str, id_: int, status: int, now: float) -> None:
-        """Handle a ring owner's acknowledgement of message `id_`, and resync if the checksums differ."""
+        """Mark message `id_` as delivered, and resend all records if `owner` reports being out of sync."""
         delivery = self._deliveries.get(owner)
         if delivery is None or delivery.in_flight is None or delivery.in_flight.id != id_:
             return
@@ -213,7 +213,7 @@ class Advertisement:
         self._reschedule(owner, delivery, now)
 
     def failed(self, owner: str, id_: int, now: float) -> None:
-        """Handle a failed delivery by scheduling a retry."""
+        """Schedule a retry, with backoff, of the records in the undelivered message `id_`."""
         delivery = self._deliveries.get(owner)
         if delivery is None or delivery.in_flight is None or delivery.in_flight.id != id_:
             return
@@ -251,10 +251,10 @@ class Advertisement:
         return outgoing
 
     def notes(self) -> list[tuple[str, bytes]]:
-        """Return the record checksums to attach to SWIM pings, as (member, payload) pairs.
+        """Return the changed payloads to piggyback on SWIM pings, as (member, payload) pairs.
 
-        Only those that changed since the last call are returned. The payload is empty while records are
-        pending, because the member would see a difference that is only transient.
+        Each payload is a checksum of the records that this node has sent to that member. It is empty while
+        records are still in transit, to avoid a false mismatch.
         """
         stale, self._stale_notes = self._stale_notes, {}
         epoch = self._ring.epoch
@@ -321,7 +321,7 @@ class Advertisement:
                 del self._own[key]
 
     def _schedule_with_jitter(self, owner: str, now: float) -> None:
-        """Schedule a ring owner's pending records and an end-of-sync marker, after a random delay."""
+        """Schedule sending the queued records and an `EndOfSync` marker to `owner` after a random delay."""
         delivery = self._deliveries[owner]
         delivery.must_end_sync = True
         if delivery.in_flight is None:
@@ -329,7 +329,7 @@ class Advertisement:
             self._timers.set_earlier(owner, now + pause)
 
     def _schedule_soon(self, owner: str, now: float) -> None:
-        """Schedule a prompt send to a ring owner, unless an acknowledgement or retry is pending.
+        """Send the queued records to `owner` soon, unless an acknowledgement or retry is pending.
 
         This overrides the random delay after a ring change. This node may have the only copy of a blob that
         it just pulled, and until the record arrives the owner would report that no node has the blob.
@@ -371,14 +371,14 @@ class OwnerDelivery:
 
     pending: dict[PackedKey, None] = field(default_factory=dict)
     must_end_sync: bool = False
-    """Whether the end-of-sync marker (`EndOfSync`) still has to be sent."""
+    """Whether the recipient still has to be told, with `EndOfSync`, that all records have been sent."""
     repeat_end_until: float = 0.0
-    """Until this time, each ring change resends the end-of-sync marker, which is valid for one ring only."""
+    """The monotonic time until which every ring change sends the recipient another `EndOfSync` marker."""
     in_flight: InFlightMessage | None = None
     failures: int = 0
     round: int = 0
     round_sequence: int = 0
-    """This node's record sequence number at the start of the current resync."""
+    """This node's highest record sequence number at the time when the latest full resend began."""
     resync_at: float = 0.0
     """The earliest monotonic time, in seconds, at which all records may be resent to this member again."""
     resync_interval: float = RESYNC_INTERVAL
@@ -395,7 +395,7 @@ class OwnerDelivery:
         return key in self.pending or (self.in_flight is not None and key in self.in_flight.keys)
 
     def delivers_promptly(self, key: PackedKey) -> bool:
-        """Return whether the ring owner has a key's latest record, or should get it within a round trip."""
+        """Return whether the record for `key` is acknowledged, or should arrive within one round trip."""
         is_prompt = self.failures == 0 and (self.in_flight is None or not self.in_flight.by_stream)
         return is_prompt or not self.is_unacknowledged(key)
 
@@ -412,9 +412,9 @@ class OwnerDelivery:
             self.in_flight.keys.pop(record.key, None)
 
     def next_batch(self, id_: int, own: Mapping[PackedKey, Record]) -> list[PackedKey]:
-        """Mark as many pending keys as fit in one message as in flight, and return them.
+        """Move as many queued keys as fit in one message to `in_flight`, and return them.
 
-        The last batch also carries the end-of-sync marker, if one is due.
+        The batch that empties the queue also carries the `EndOfSync` marker, if one is due.
         """
         keys: dict[PackedKey, None] = {}
         size = 0

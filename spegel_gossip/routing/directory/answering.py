@@ -1,8 +1,8 @@
-"""Answers lookups for the keys that the hash ring assigns to this node (their *owner*).
+"""Responds to lookups for the keys that the hash ring assigns to this node.
 
-An owner is *young* for a key while it may be missing records: a new member has not finished advertising, or
-the ring has only just assigned the key. A young owner's miss is not authoritative. This state lasts seconds
-and costs the requester only one more request, so an owner reports it whenever in doubt.
+Shortly after a member joins or the ring changes, some records may not have arrived yet. Responses then set
+`is_young`, which tells the requester to confirm a miss with another ring owner. That costs only one more
+request, so the flag is set whenever there is doubt.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from spegel_gossip.routing.directory.shard import Holder, Shard
 from spegel_gossip.swim.names import name_hash
 
 YOUNG_INTERVAL: Final = 30.0
-"""Seconds after a join or ring change at which this node assumes that all advertisements have arrived."""
+"""Maximum seconds after a join or ring change during which lookup results are flagged as incomplete."""
 
 HolderRecords = Sequence[tuple[Holder, Record]]
 TagRecords = Sequence[tuple[Holder, Record, PackedKey]]
 
 DescribeSwarm = Callable[[PackedKey, str, float, int], SwarmState | None]
-"""Returns a blob's downloads in progress, for `explain`. Arguments: key, requester, now, unix_ms."""
+"""A callback that lists a blob's running downloads. Its arguments are (key, requester, now, unix_ms)."""
 
 OnHolder = Callable[[PackedKey, str, float], None]
-"""Called with (key, member name, now) when a member advertises a complete copy, possibly repeatedly."""
+"""A callback that receives (key, member name, now) each time a member advertises a blob or tag."""
 
 
 class KeyOwner:
-    """Stores the records of the keys that this member owns, and answers lookups from them."""
+    """Stores the records for the keys that the hash ring assigns to this node, and serves lookups."""
 
     def __init__(self, roster: Roster, rings: RingHistory, purges: Purges, *, rng: random.Random) -> None:
         self._roster = roster
@@ -57,12 +57,9 @@ class KeyOwner:
         self._rng = rng
         self._awaited = AwaitedHolders(roster.name, rings)
         self.describe_swarm: DescribeSwarm = lambda *_: None
-        """Describes a blob's downloads in progress.
-
-        The swarm engine, which tracks them, sets this callback.
-        """
+        """The callback that lists a blob's running downloads for the `explain` command."""
         self.on_holder: OnHolder = lambda _key, _name, _now: None
-        """Lets the swarm know that a member has a blob and no longer needs a source."""
+        """The callback that tells the download coordinator that a member now has a whole blob."""
 
     def member_alive(self, name: str, boot: int, zone: str, now: float, *, is_new_boot: bool) -> None:
         """Include a live member in lookup results. If it has just started, wait for its advertisements."""
@@ -99,11 +96,11 @@ class KeyOwner:
         now: float,
         unix_ms: int,
     ) -> KeyAnswer:
-        """Return the nodes that hold a key, in response to a lookup.
+        """Build the lookup result for one key, listing the nodes that have the content.
 
-        `owners` are the members responsible for the key on the local ring. This node may be asked without
-        being one of them, when rings differ or the owners do not respond. It then lists itself if it holds
-        the key, using its own record `own`.
+        `owners` are the key's owners on the local ring, and `own` is the record that this node itself
+        advertises for the key. If this node is not an owner, it adds itself to the result from `own`.
+        Non-owners are queried when rings differ or the owners do not respond.
         """
         key, is_explained = queried.key, purpose == LookupPurpose.EXPLAIN
         purged_at_ms = self._purges.purged_at_ms(key, now)
@@ -147,7 +144,7 @@ class KeyOwner:
         return tuple(name_hash(holder.name) for holder in holders[:MAX_HOLDERS_ANSWERED])
 
     def _sample_holders(self, found: HolderRecords, zone: str) -> tuple[int, ...]:
-        """Return the name hashes of a random sample of a key's holders, those in `zone` first."""
+        """Return the hashed names of a random sample of the nodes in `found`, those in `zone` first."""
         # Sample at random, so that a thousand requesters do not all get the same 64 holders.
         holders = [holder for holder, record in found if record.kind == RecordKind.COMPLETE]
         names = self._sample([holder.name for holder in holders if holder.zone == zone], MAX_HOLDERS_ANSWERED)
@@ -161,11 +158,11 @@ class KeyOwner:
 
 @dataclass(slots=True)
 class _Awaited:
-    """A member whose advertisements may be incomplete."""
+    """A newly joined member that may not have sent all of its directory records yet."""
 
     until: float
     synced_epoch: int | None = None
-    """The ring epoch (version) for which the member last finished advertising, if any."""
+    """The version of the hash ring for which the member has sent all of its records, or None."""
 
 
 class AwaitedHolders:
@@ -178,12 +175,12 @@ class AwaitedHolders:
         self._epoch = 0
 
     def member_joined(self, name: str, now: float) -> None:
-        """Start waiting for a new member's advertisements."""
+        """Start waiting for a newly joined member to send its directory records."""
         self._unsynced.pop(name, None)
         self._unsynced[name] = _Awaited(now + YOUNG_INTERVAL)
 
     def member_synced(self, name: str, epoch: int) -> None:
-        """Record that a member has finished advertising for the ring with this epoch (version).
+        """Record that a member has sent all of its records for version `epoch` of the hash ring.
 
         The wait ends only once the local ring has the same epoch. With a different ring, the member may have
         skipped keys that this node owns.
@@ -198,7 +195,7 @@ class AwaitedHolders:
         self._unsynced.pop(name, None)
 
     def ring_changed(self, epoch: int) -> None:
-        """Stop waiting for the members that have already finished advertising for the new ring."""
+        """Record the new ring version, and stop waiting for members that have already synced with it."""
         self._epoch = epoch
         self._drop_synced()
 
@@ -247,12 +244,10 @@ def _tag_versions(records: TagRecords) -> tuple[TagVersion, ...]:
 
 
 def _newest(records: TagRecords) -> tuple[PackedKey | None, int, HolderRecords]:
-    """Return a tag's newest digest, its confirmation time, and the records of the nodes that have it.
+    """Return a tag's newest digest, its timestamp in Unix ms, and the records that have that digest.
 
-    The confirmation time is when the upstream registry last returned the digest, in Unix milliseconds.
-
-    Ties, including unknown times, go to the digest with the most holders and then to the smaller digest, so
-    that all owners agree.
+    Ties go to the digest that the most nodes report and then to the smaller digest, so that every node
+    computes the same result.
     """
     if not records:
         return None, 0, []

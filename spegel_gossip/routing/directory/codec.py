@@ -49,28 +49,28 @@ from spegel_gossip.routing.directory.messages import (
 from spegel_gossip.swim.fields import U8, U32, U64, integer
 
 MAX_ARRAY: Final = 1 << 16
-"""Default limit on an array's length."""
+"""Default maximum number of items in a decoded array."""
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 
 MAX_BATCH_RECORDS: Final = 4_096
-"""Maximum number of records per advertisement, about 200 kB of digests."""
+"""Maximum number of records in one `Advertise` message. That many blob records take about 200 kB."""
 
 MAX_BATCH_BYTES: Final = 512 << 10
-"""Maximum size of the records in one advertisement. Long tag names reach this limit first."""
+"""Maximum total size of the records in one `Advertise` message. Only long tag names reach it."""
 
 RECORD_OVERHEAD: Final = 32
-"""Upper bound on a record's encoded size, excluding its key and digest."""
+"""Maximum bytes in an encoded record, excluding its key and digest."""
 
 ADVERTISE_OVERHEAD: Final = 80
-"""Upper bound on an advertisement's encoded size, excluding its records."""
+"""Maximum bytes in an encoded `Advertise` message, excluding its records."""
 
 _FLAG_YOUNG = 1
 _FLAG_SAME_VIEW = 2
 _HASH_BYTES = 8
 
 _EXPLAINED_FIELDS = 8
-"""Index of the last mandatory field in a lookup response that carries details for `explain`."""
+"""An encoded lookup result with more fields than this includes the details for the `explain` command."""
 
 _DECODE_FAILURES = (ValueError, TypeError, OverflowError, msgpack.exceptions.UnpackException)
 
@@ -121,10 +121,10 @@ def encode(message: Message) -> bytes:
 
 
 def encode_answer_within(answer: LookupResponse, max_bytes: int) -> bytes:
-    """Encode a lookup response in at most `max_bytes`, truncating its lists of nodes if necessary.
+    """Encode a lookup response in at most `max_bytes`, truncating it if necessary.
 
-    The best holders come first and are kept. If that is not enough, trailing keys are dropped, because a
-    crafted request could make the answer arbitrarily large.
+    Each list of nodes is shortened first, keeping the best nodes. If the response is still too large, the
+    results for the last keys are dropped.
     """
     limit = MAX_HOLDERS_ANSWERED
     encoded = encode(answer)
@@ -162,11 +162,11 @@ def unpack_untrusted(data: bytes, max_bytes: int) -> tuple[int, int, Sequence[ob
         DecodeError: the message is malformed or exceeds `max_bytes`.
     """
     if not data or len(data) > max_bytes:
-        raise DecodeError(f"invalid message size: {len(data)} bytes")
+        raise DecodeError(f"invalid routing message size: {len(data)} bytes, expected 1 to {max_bytes}")
     try:
         unpacked = msgpack.unpackb(data, max_ext_len=0)
     except _DECODE_FAILURES as exc:
-        raise DecodeError(f"malformed message: {exc}") from exc
+        raise DecodeError(f"routing message is not valid msgpack: {exc}") from exc
     fields = array(unpacked, at_least=2)
     return integer(fields[0], U8), integer(fields[1], U64), fields[2:]
 
@@ -357,7 +357,9 @@ def _swarm_state(value: object) -> SwarmState:
 
 def _advice(sources: object, must_wait: object, why: object) -> Advice:
     if not isinstance(why, str) or len(why) > MAX_WHY:
-        raise DecodeError(f"expected a reason string of at most {MAX_WHY} characters")
+        raise DecodeError(
+            f"the explanation in a lookup response must be a string of at most {MAX_WHY} characters"
+        )
     return Advice(_unpack_hashes(sources), bool(integer(must_wait, 2)), why)
 
 
@@ -368,7 +370,7 @@ def _pack_hashes(hashes: Sequence[int]) -> bytes:
 
 def _unpack_hashes(value: object) -> tuple[int, ...]:
     if not isinstance(value, bytes) or len(value) % _HASH_BYTES:
-        raise DecodeError("expected a byte string of 8-byte name hashes")
+        raise DecodeError("a node list in a lookup response must be a byte string of 8-byte hashes")
     count = len(value) // _HASH_BYTES
     if count > MAX_HOLDERS_ANSWERED:
         raise DecodeError(f"lookup response lists too many nodes: {count}")

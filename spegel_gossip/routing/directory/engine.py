@@ -1,8 +1,7 @@
 """The directory's state machine: advertises local content, stores peers' records and answers lookups.
 
-The engine does no I/O. Its driver (the node or the simulator) feeds in messages and the time, and sends the
-resulting messages and ping payloads. The driver also applies ring changes, so it chooses when, and in which
-thread, a ring is built.
+It does no I/O. The caller passes in messages and the current time, and sends the resulting messages. The
+caller also builds each new hash ring, so that it can do this slow step in a worker thread.
 """
 
 from __future__ import annotations
@@ -41,9 +40,9 @@ from spegel_gossip.routing.directory.purges import OWNER_DELAY, Purges
 from spegel_gossip.swim.names import name_hash
 
 MAX_RECHECKS: Final = 1_024
-"""Maximum number of keys queued for a check in the local store after peers reported them missing.
+"""Maximum number of blobs queued for an existence check after peers got a 404 for them from this node.
 
-Further keys are dropped, so their records stay hidden from lookups until the report expires.
+Further blobs are not checked, and reappear in lookup results after `HIDDEN_INTERVAL`.
 """
 
 
@@ -84,17 +83,14 @@ class Directory:
         self._resyncs_requested = 0
 
     def start(self, now: float) -> None:
-        """Begin as the only member, which owns every key."""
+        """Initialize the hash ring with the local node as its only member."""
         self._shard.member_alive(self.name, self._roster.own_boot, self.members[self.name], now)
         self.change_ring(Ring.of(self.members), now)
         # Let the first ring change apply at once. Until then every remote key looks like a miss.
         self._ring_changed_at = now - RING_CHANGE_INTERVAL
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Switch to a higher boot number (the ID of this process run).
-
-        Peers treat this as a restart, so all records are resent.
-        """
+        """Adopt a higher boot ID and resend all records, because peers treat the new ID as a restart."""
         self._roster.raise_boot(boot)
         self._shard.member_alive(self.name, boot, self.members[self.name], now)
         self._advertisement.boot_raised(boot, now)
@@ -123,25 +119,25 @@ class Directory:
 
     @property
     def members(self) -> Mapping[str, str]:
-        """A live mapping from the names of live members, including this one, to their zones."""
+        """Maps the name of each live member, including the local node, to its zone. Not a copy."""
         return self._roster.zones
 
     @property
     def ring(self) -> Ring:
-        """The ring in use. Callers must not modify it."""
+        """The current consistent-hash ring. Callers must not modify it."""
         return self._ring
 
     def ring_change_at(self) -> float | None:
-        """Return when the driver should rebuild the ring from `members`, or None if it is current."""
+        """Return the monotonic time at which to rebuild the hash ring, or None if it is up to date."""
         return self._ring_change_at
 
     def change_to(self, ring: Ring) -> RingChange:
-        """Prepare a ring change. Precompute it with `compare_batch`, then pass it to `apply`."""
+        """Return the `RingChange` from the current hash ring to `ring`, to be passed to `apply`."""
         keys = [*self._advertisement.records, *self._shard.keys]
         return RingChange(self._ring, ring, keys)
 
     def apply(self, change: RingChange, now: float) -> None:
-        """Switch to the new ring, and schedule another change if the members have changed since."""
+        """Switch to the new hash ring, and schedule another rebuild if it is already out of date."""
         before = change.before.zones
         self._rings.replaced(change.before, now)
         self._ring = change.after
@@ -168,7 +164,10 @@ class Directory:
         digest: PackedKey | None = None,
         observed_at_ms: int = 0,
     ) -> None:
-        """Advertise a key. For a tag, pass its digest and when the registry last confirmed it."""
+        """Advertise that this node has a blob or tag.
+
+        For a tag, also pass its digest and the Unix time at which the upstream registry returned that digest.
+        """
         if is_tag(key) and self.purges.covers(key, observed_at_ms, now):
             # The registry confirmed this digest before the tag was purged, so it must not be advertised.
             self._advertisement.withdraw(key, now)
@@ -180,7 +179,7 @@ class Directory:
         self._advertisement.withdraw(key, now)
 
     def rechecked(self, key: PackedKey, *, is_here: bool, now: float) -> None:
-        """Readvertise a key that a peer reported missing here, or withdraw it if the store lacks it."""
+        """Advertise a key again if the local store has it, or else withdraw it. See `keys_to_recheck`."""
         if is_here:
             self._advertisement.repeat(key, now)
         else:
@@ -225,13 +224,13 @@ class Directory:
         return tuple(name for name in self.owners(key) if name in self.members)
 
     def former_owner(self, key: PackedKey, now: float) -> str | None:
-        """Return the key's first owner on the ring of a minute ago, if that member is still live."""
+        """Return the key's primary owner on the hash ring of a minute ago, skipping dead members."""
         return next(
             (name for name in self._rings.owners_a_minute_ago(key, now) if name in self.members), None
         )
 
     def lookup_request(self, key: PackedKey, purpose: LookupPurpose) -> tuple[int, bytes]:
-        """Build a lookup request for a key's owner. Return it with the id that the response will carry."""
+        """Return the message ID and the encoded bytes of a new lookup request for `key`."""
         queried = LookupKey(key, view_of(self.owners(key)))
         self._next_id += 1
         return self._next_id, encode(LookupRequest(self._next_id, purpose, (queried,)))
@@ -244,7 +243,7 @@ class Directory:
         return self._answer_key(queried, purpose, self.name, now, unix_ms)
 
     def attach_swarm(self, describe: DescribeSwarm, on_holder: OnHolder) -> None:
-        """Register the swarm's callbacks for describing a blob's transfers and learning of new holders."""
+        """Register callbacks that list a blob's running downloads and are notified of new copies."""
         self._answering.describe_swarm, self._answering.on_holder = describe, on_holder
 
     def name_of(self, hashed: int) -> str | None:
@@ -295,9 +294,9 @@ class Directory:
         return None
 
     def receive_note(self, sender: str, data: bytes) -> bool:
-        """Compare the record checksum in a member's ping with that member's records on this node.
+        """Check that a member's records on this node match the checksum piggybacked on its SWIM ping.
 
-        If they differ, queue a resync request and return True.
+        On a mismatch, queue a request for the member to resend its records, and return True.
         """
         note = Note.decode_untrusted(data)
         boot = self._roster.boot_of(sender)
@@ -311,12 +310,12 @@ class Directory:
         return True
 
     def failed(self, to: str, id_: int, now: float) -> None:
-        """Handle a failed delivery of message `id_`."""
+        """Schedule a retry of message `id_`, which could not be delivered to the member `to`."""
         if not self.purges.failed(to, id_, now):
             self._advertisement.failed(to, id_, now)
 
     def next_timer_at(self) -> float | None:
-        """Return when `handle_timer` is due. Ring changes are scheduled by `ring_change_at`."""
+        """Return the monotonic time at which to call `handle_timer` next, or None if no timer is set."""
         timers = (
             self._advertisement.next_timer_at(),
             self._shard.next_timer_at(),
@@ -358,7 +357,7 @@ class Directory:
         return rechecks
 
     def notes_to_set(self) -> list[tuple[str, bytes]]:
-        """Return and clear the changed record checksums for SWIM pings, as (member, payload) pairs."""
+        """Return the changed payloads to piggyback on SWIM pings, as (member, payload) pairs."""
         return self._advertisement.notes()
 
     def _answer(self, question: LookupRequest, requester: str, now: float, unix_ms: int) -> bytes:

@@ -1,7 +1,7 @@
 """Facts: small versioned values about images and registries that nodes share through the directory.
 
-A fact is encoded as a tag record, under a key that no image name can produce. Older releases therefore handle
-facts too: they store them, drop them when the publisher leaves, and return the highest version.
+A fact is stored as a tag record, under a key that cannot collide with an image name. Older releases can
+therefore store and serve facts without knowing what they mean.
 """
 
 from __future__ import annotations
@@ -19,43 +19,43 @@ NO_DIGEST: Final = Digest.of(b"")
 
 
 class FactKind(StrEnum):
-    """The kinds of statement that a node can publish. The values appear on the wire and in `facts.json`."""
+    """The kinds of metadata that nodes share. The values are part of the wire format and of `facts.json`."""
 
     MANIFEST = "manifest"
-    """The publishing node holds this manifest. Published for both `repository@digest` and the bare digest."""
+    """The publishing node has the manifest. Published under both `repository@digest` and the bare digest."""
 
     HELD = "held"
-    """The publishing node holds an image with this tag.
+    """The publishing node has an image with this tag.
 
-    The version is a priority: imported images rank above pulled ones, and pulled above retagged ones.
+    `Fact.version` holds a priority: imported images rank highest, then pulled images, then retagged images.
     """
 
     LOCAL = "local"
-    """`repository@digest` was imported or retagged on a node. The version is a priority, as for `HELD`."""
+    """The image was imported or retagged on a node instead of pulled. `Fact.version` holds its priority."""
 
     CONFIRMED = "confirmed"
-    """The registry resolved this tag or `repository@digest` for a pull."""
+    """The upstream registry resolved this image name to `Fact.digest`, at the Unix time in `Fact.version`."""
 
     PRESUMED = "presumed"
-    """This tag was probably pulled from the registry, but the mirror did not see the pull.
+    """The tag was probably pulled from the upstream registry, but the mirror did not see the pull.
 
-    The version is the estimated pull time, or 0 if the image came from a peer.
+    `Fact.version` holds the estimated pull time, or 0 if the image came from a peer.
     """
 
     LISTED = "listed"
     """The registry publicly serves an image with the same name as one that a node has imported."""
 
     PUBLIC = "public"
-    """The repository granted an anonymous request."""
+    """The upstream registry allowed anonymous access to this repository."""
 
     PRIVATE = "private"
-    """The repository denied an anonymous request."""
+    """The upstream registry denied anonymous access to this repository."""
 
     REACHED = "reached"
-    """A probe for this registry got a response, possibly from a pull-through cache."""
+    """The upstream registry, or a pull-through cache in front of it, responded to a health probe."""
 
     SERVER_REACHED = "server-reached"
-    """A probe got a response from the registry's own server."""
+    """The upstream registry itself, not just a pull-through cache, responded to a health probe."""
 
     PROBES_BLOCKED = "probes-blocked"
     """containerd on the publishing node reached this registry, although the mirror's probes fail."""
@@ -67,17 +67,17 @@ class FactKind(StrEnum):
     """The publishing node pulled or imported this image. Used by `--min-copies`."""
 
     COMPLETE = "complete"
-    """The publishing node has the whole image, and not merely as an extra copy made for `--min-copies`."""
+    """The publishing node has the whole image for its own use, not as a replica for `--min-copies`."""
 
     SPARE = "spare"
-    """The publishing node holds an extra copy of this image, made to satisfy `--min-copies`.
+    """The publishing node stores a replica of this image to satisfy `--min-copies`.
 
-    The version is the time since which no node has used the image, or 0 while it is in use.
+    `Fact.version` holds the time at which the image became unused, or 0 while some node uses it.
     """
 
     @property
     def is_durable(self) -> bool:
-        """Whether facts of this kind are saved across restarts, instead of rebuilt from the content store."""
+        """Whether entries of this kind are saved to disk. The others are rebuilt after a restart."""
         return self not in {
             FactKind.MANIFEST,
             FactKind.HELD,
@@ -92,7 +92,7 @@ class FactKey:
     kind: FactKind
     subject: str
     platform: str = ""
-    """`os/architecture`, for a fact that applies to one platform only."""
+    """The `os/architecture` that the entry applies to, or empty for all platforms."""
 
     def packed(self) -> PackedKey:
         text = f"{self.kind} {self.subject} {self.platform}"

@@ -1,7 +1,7 @@
-"""Asks a key's ring owners which nodes hold the key, using hedged requests.
+"""Looks up a key on its ring owners with hedged requests.
 
-One owner is asked first. The next is asked if the first is slow or reports a miss that is not authoritative.
-The lookup ends when an owner returns holders or an authoritative miss, or when all owners report a miss.
+One owner is queried first. The next is queried if the first is slow, or finds nothing while its records may
+be incomplete. The lookup ends at the first conclusive response, or when all owners have found nothing.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def query_order(owners: Sequence[str], requester: str) -> tuple[str, ...]:
 
 
 class HedgedLookup:
-    """The state of one lookup of one key."""
+    """Decides when to query each ring owner during one lookup, and when the lookup is finished."""
 
     def __init__(self, order: Sequence[str], now: float) -> None:
         """`order` lists the key's live ring owners, in the order in which to query them."""
@@ -117,9 +117,10 @@ class HedgedLookup:
                 self._give_up()
 
     def answered(self, owner: str, answer: KeyAnswer) -> None:
-        """Handle a ring owner's response.
+        """Record a ring owner's response, and finish the lookup if the result is conclusive.
 
-        The lookup ends on a hit, on an authoritative miss, or once all owners have reported a miss.
+        A hit is always conclusive. A miss is conclusive if the owner's records are complete, or if all owners
+        have reported a miss.
         """
         if owner not in self._order or self.outcome is not None:
             return

@@ -30,7 +30,7 @@ _TOKEN_BYTES = 8
 
 MIN_PACKED_KEY = 2
 MAX_PACKED_KEY = 700
-"""Maximum key size in bytes: the kind, a registry (253 plus port), a repository (255) and a tag (128)."""
+"""Maximum key size in bytes. It fits a type byte and the longest valid `registry/repository:tag`."""
 
 
 def pack_key(key: Key) -> PackedKey:
@@ -51,7 +51,7 @@ def unpack_key_untrusted(packed: bytes) -> Key:
         DecodeError: the key is malformed or of an unknown kind.
     """
     if not MIN_PACKED_KEY <= len(packed) <= MAX_PACKED_KEY:
-        raise DecodeError(f"invalid key length: {len(packed)} bytes")
+        raise DecodeError(f"invalid directory key length: {len(packed)} bytes")
     kind, rest = packed[0], packed[1:]
     try:
         if kind == _TAG:
@@ -70,10 +70,9 @@ def is_tag(packed: PackedKey) -> bool:
 
 
 def token_of(packed: PackedKey) -> int:
-    """Return a key's position (token) on the hash ring.
+    """Return a key's position on the hash ring.
 
-    For a digest, this is its first 8 bytes. Any other key, even of an unknown kind, is hashed without its
-    kind byte.
+    The position of a digest is its first 8 bytes. All other keys are hashed, without their type byte.
     """
     if packed[0] in _DIGEST_BYTES:
         return int.from_bytes(packed[1 : 1 + _TOKEN_BYTES], "big")

@@ -1,8 +1,7 @@
-"""The directory's view of membership: live members, ring changes and recent rings.
+"""Tracks the live members and the recent hash rings, and finds the keys that a ring change moves.
 
-Comparing a key's owners on two rings takes about 4 microseconds, and a node has thousands of keys. In one
-pass that would block the event loop, and delay pings, for tens of milliseconds. Rings are not modified once
-in use, so the driver can compare the keys in batches before it applies the change.
+Checking one key takes about 4 microseconds, so checking thousands at once would block the event loop for tens
+of milliseconds. `RingChange` therefore works in batches, which is safe because rings are never modified.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ RING_CHANGE_INTERVAL: Final = 1.0
 """Minimum seconds between ring changes. Membership changes in between are batched."""
 
 COMPARE_BATCH: Final = 256
-"""Keys compared before yielding to the event loop, about 1 ms of work."""
+"""Number of keys to check for a change of owner before yielding to the event loop (about 1 ms)."""
 
 REMEMBERED_INTERVAL: Final = 60.0
 """Seconds for which a replaced ring is kept, so that a key's former owner can be found."""
 
 SETTLED_INTERVAL: Final = 5.0
-"""Seconds that a ring must have been in use to assume that all members saw it."""
+"""Seconds for which a hash ring must stay unchanged before all members are assumed to be using it."""
 
 MAX_REMEMBERED_RINGS: Final = 10
 """Maximum number of past rings kept. With 1,000 members each takes 1.3 MB."""
@@ -45,7 +44,7 @@ class Roster:
 
     @property
     def zones(self) -> Mapping[str, str]:
-        """A live mapping of member names to zones."""
+        """Maps the name of each live member to its zone. Not a copy."""
         return self._zones
 
     @property
@@ -53,7 +52,7 @@ class Roster:
         return self._boots[self.name]
 
     def boot_of(self, name: str) -> int | None:
-        """Return the number that identifies a member's current process run, or None if it is not live."""
+        """Return a member's boot ID, which changes on every restart, or None if the member is not alive."""
         return self._boots.get(name)
 
     def name_of(self, hashed: int) -> str | None:
@@ -94,7 +93,7 @@ class RingChange:
     """Finds the keys whose owners differ between two rings."""
 
     def __init__(self, before: Ring, after: Ring, keys: Iterable[PackedKey] = ()) -> None:
-        """`keys` can be compared in advance, in batches. Other keys are compared on demand."""
+        """`keys` are the keys for `compare_batch` to precompute. Other keys are compared on demand."""
         self.before = before
         self.after = after
         self._found: dict[PackedKey, Handover] = {}
@@ -102,14 +101,14 @@ class RingChange:
         self._waiting = list(dict.fromkeys(keys))
 
     def compare_batch(self) -> bool:
-        """Compare the next batch of keys, and return whether any remain."""
+        """Compute the ownership changes for the next batch of keys, and return whether keys remain."""
         batch = self._waiting[-COMPARE_BATCH:]
         del self._waiting[-COMPARE_BATCH:]
         self._compare(batch)
         return bool(self._waiting)
 
     def among(self, keys: Collection[PackedKey]) -> Iterator[tuple[PackedKey, Handover]]:
-        """Yield those of `keys` whose owners change."""
+        """Yield each key in `keys` whose ring owners change, with the owners added and removed."""
         self._compare([key for key in keys if key not in self._seen])
         for key in list(keys):
             handover = self._found.get(key)
@@ -138,7 +137,7 @@ class _PastRing:
 
 
 class RingHistory:
-    """The rings that this member used recently."""
+    """The hash rings that this node used in the last minute, for finding a key's previous owners."""
 
     def __init__(self) -> None:
         self._rings: deque[_PastRing] = deque()
@@ -158,13 +157,13 @@ class RingHistory:
         self._since = now
 
     def has_gained(self, name: str, token: int, since: float) -> bool:
-        """Return whether any ring in use after `since` assigned `token` only to members other than `name`."""
+        """Return whether, at some time after `since`, the member `name` did not own position `token`."""
         return any(name not in past.ring.preference_list(token) for past in self._rings if past.until > since)
 
     def owners_a_minute_ago(self, key: PackedKey, now: float) -> tuple[str, ...]:
-        """Return a key's owners on the ring that was in use a minute ago.
+        """Return a key's owners on the hash ring that was in use a minute ago.
 
-        The list is empty during this member's first minute, since its initial ring has it owning every key.
+        The result is empty during the first minute after startup, when no meaningful earlier ring exists.
         """
         self._drop_old(now)
         oldest = next((past for past in self._rings if past.has_settled), None)

@@ -1,8 +1,7 @@
-"""Directory records, checksums and messages, and the engine's output types.
+"""The directory's record and message types.
 
-A *holder* is a node that has some content, and an *owner* is a node that the ring makes responsible for
-tracking its holders. Only a holder writes records about itself. The highest (boot number, sequence number)
-wins, so records may arrive in any order. A reply carries the `id` of its request.
+A record says that a node has a blob or tag, and only that node writes it. The record with the highest (boot
+ID, sequence number) wins, so records may arrive in any order. A reply carries the `id` of its request.
 """
 
 from __future__ import annotations
@@ -20,9 +19,9 @@ MAX_U64: Final = (1 << 64) - 1
 
 
 class RecordKind(IntEnum):
-    """How much of a key's content the advertising node has.
+    """Whether a record announces content or withdraws it.
 
-    Values are append-only. Records of unknown kinds are stored and counted, but left out of lookup results.
+    Existing values must not change. Records of unknown kinds are stored, but left out of lookup results.
     """
 
     WITHDRAWN = 0
@@ -44,7 +43,7 @@ class Record:
     digest: PackedKey | None = None
     """For a tag, the digest that it points to."""
     observed_at_ms: int = 0
-    """For a tag, when the registry last confirmed the digest, in Unix milliseconds. 0 if unknown."""
+    """For a tag, the Unix time in ms at which the upstream registry last returned `digest`, or 0."""
 
     @property
     def is_withdrawn(self) -> bool:
@@ -99,11 +98,11 @@ class Note:
     """
 
     epoch_low: int
-    """The low 32 bits of the sender's ring epoch (version). Checksums for a different ring are ignored."""
+    """The low 32 bits of the sender's hash ring version. A recipient with another ring ignores the note."""
     summary: Summary
 
     def is_of(self, epoch: int) -> bool:
-        """Return whether the checksum was computed for the ring with this epoch (version)."""
+        """Return whether the sender was using version `epoch` of the hash ring."""
         return self.epoch_low == epoch & _LOW_EPOCH
 
     @classmethod
@@ -116,9 +115,9 @@ class Note:
 
 
 def encode_note(epoch: int, summary: Summary) -> bytes:
-    """Encode a ring epoch and a record checksum as the 16-byte payload of a SWIM ping.
+    """Encode the fields of a `Note` as the 16-byte payload of a SWIM ping.
 
-    This skips building a `Note`, because every ring change encodes one for each member.
+    For speed, no `Note` object is created: every ring change calls this once per member.
     """
     return _NOTE.pack(epoch & _LOW_EPOCH, min(summary.count, _LOW_EPOCH), summary.xor)
 
@@ -142,7 +141,7 @@ MAX_PURGES_PER_MESSAGE: Final = 512
 """Maximum number of tags in one `Purge` message."""
 
 MAX_LOOKUP_KEYS: Final = 24
-"""Maximum number of keys per lookup request, so that a response with a few nodes each fits a datagram."""
+"""Maximum number of keys in one lookup request, chosen so that the response fits in a datagram."""
 
 
 class DirectoryKind(IntEnum):
@@ -159,7 +158,7 @@ class DirectoryKind(IntEnum):
 
 
 class LookupPurpose(IntEnum):
-    """The purpose of a lookup. Values are append-only."""
+    """Whether a lookup is a normal read or asks for diagnostic details. Existing values must not change."""
 
     READ = 0
     FETCH = 1
@@ -170,24 +169,27 @@ class LookupPurpose(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class EndOfSync:
-    """The end-of-sync marker, with a checksum of all records that the recipient should have received."""
+    """Tells the recipient that the sender has sent all of its records, with a checksum to verify them."""
 
     epoch: int
-    """The sender's ring epoch (version). A recipient with a different ring does not compare checksums."""
+    """The version of the sender's hash ring. The recipient verifies `summary` only if its ring matches."""
     summary: Summary
     last_sequence: int
-    """The sender's sequence number when the resync began. Older records that were not resent are deleted."""
+    """The sender's highest record sequence number when it began to resend all of its records.
+
+    The recipient deletes the records up to this number that were not resent.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Advertise:
-    """Carries a node's new or changed records to a member that the ring makes responsible for their keys."""
+    """Sends a node's new or changed directory records to one of their ring owners."""
 
     id: int
     boot: int
-    """Identifies the sender's current process run. Records from a later run replace all earlier ones."""
+    """The sender's boot ID, which increases on restart. A higher ID invalidates its earlier records."""
     round: int
-    """The number of full resyncs that the sender has begun with this recipient."""
+    """How many times the sender has started to resend all of its records to this recipient."""
     records: tuple[Record, ...]
     end_of_sync: EndOfSync | None = None
 
@@ -198,7 +200,7 @@ class ReceiptStatus(IntEnum):
     OK = 0
     DIFFERS = 1
     REFUSED = 2
-    """The purge was rejected because it has expired by the receiver's clock. Older releases reply `OK`."""
+    """The recipient rejected a `Purge` message as expired. Older releases reply `OK` instead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,11 +213,11 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """Asks a node to resend its directory records, because the sender's copy fails the node's checksum."""
+    """Asks a node to resend all of its directory records, because the requester's copy is out of sync."""
 
     id: int
     boot: int
-    """Identifies the recipient's process run. A recipient that has since restarted ignores the request."""
+    """The recipient's expected boot ID. A recipient that has restarted since ignores the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +272,7 @@ class Advice:
     sources: tuple[int, ...]
     """Name hashes of the peers to read from."""
     must_wait: bool
-    """Whether to wait for a source. With no sources and no wait, the pull goes to the registry."""
+    """Whether the pull would wait for a peer. If False and `sources` is empty, it would use the registry."""
     why: str
 
 
@@ -290,7 +292,7 @@ class SwarmState:
 
 @dataclass(frozen=True, slots=True)
 class KeyAnswer:
-    """The result of looking up one key. It is a miss if it has no holders and no digest."""
+    """The result of looking up one blob or tag: the nodes that have it and, for a tag, its digest."""
 
     is_young: bool
     """Whether the responder's records may be incomplete after a recent join or ring change."""
@@ -307,7 +309,7 @@ class KeyAnswer:
     hidden: tuple[int, ...] = ()
     """Name hashes of nodes omitted from `holders` because they returned a 404. Set only for `explain`."""
     purged_at_ms: int = 0
-    """When the tag was purged, in Unix milliseconds, or 0. Set only for `explain`."""
+    """The Unix time in ms at which an operator purged the tag, or 0. Set only for `explain`."""
     swarm: SwarmState | None = None
     """The blob's current or recent downloads. Set only for `explain`."""
 
@@ -318,7 +320,7 @@ class KeyAnswer:
 
     @property
     def is_authoritative(self) -> bool:
-        """Whether a miss can be trusted without querying the key's other ring owners."""
+        """Whether a "not found" result is reliable, so that no other node needs to be queried."""
         return self.has_same_view and not self.is_young
 
 
@@ -350,7 +352,7 @@ class Recheck:
 
 @dataclass(frozen=True, slots=True)
 class PurgeItem:
-    """A tag to purge. Digests that the registry returned for it up to Unix time `at_ms` are discarded."""
+    """Invalidates all digests that the tag `key` resolved to up to the Unix time `at_ms`."""
 
     key: PackedKey
     at_ms: int
@@ -369,13 +371,13 @@ Message = Advertise | Receipt | Resync | LookupRequest | LookupResponse | Miss |
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
-    """An encoded message for the driver to send to another member."""
+    """An encoded message that is waiting to be sent to another member."""
 
     to: str
     id: int
     body: bytes
     by_stream: bool
-    """Whether to use `POST /directory/batch` instead of UDP. Its response is handled like a datagram."""
+    """Whether to send the message over HTTP instead of UDP."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,10 +398,10 @@ class EngineCounts:
     """Number of keys that this node advertises."""
 
     moved: int
-    """Records queued for new owners after ring changes."""
+    """Number of records queued for new ring owners because the hash ring changed."""
 
     refused: int
     """Records not stored or not advertised because a table was full."""
 
     resyncs: int
-    """Number of resyncs requested because the checksum in a ping did not match the stored records."""
+    """Number of times this node asked a peer to resend its records after a checksum mismatch."""

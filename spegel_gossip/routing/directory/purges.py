@@ -18,7 +18,7 @@ from spegel_gossip.routing.directory.messages import Purge, PurgeItem, ReceiptSt
 from spegel_gossip.util.backoff import Timers, backoff
 
 PURGE_INTERVAL: Final = 86_400.0
-"""Seconds for which a purge is kept. A node that was offline for longer may bring a purged digest back."""
+"""Seconds for which a tag purge stays in effect. A node that is offline for longer misses the purge."""
 
 MAX_PURGES: Final = 4_096
 """Maximum number of purges kept. The one closest to expiry is evicted first."""
@@ -33,7 +33,7 @@ ACK_TIMEOUT: Final = 0.5
 MAX_RETRY_INTERVAL: Final = 60.0
 STREAM_AFTER_FAILURES: Final = 2
 SPREAD_PER_MEMBER: Final = 0.002
-"""Seconds of send jitter per recipient, so that 1,000 members are reached within 2 s."""
+"""Seconds of random send delay per recipient. Spreads a broadcast to 1,000 members over 2 s."""
 
 OWNER_DELAY: Final = 2.0
 """Seconds before a tag's ring owner resends a purge to all members, in case the initiator has died."""
@@ -74,16 +74,15 @@ class Purges:
         self._timers = Timers()
         self._added: list[PurgeItem] = []
         self.clock_lead_ms = 0
-        """How far the local clock is ahead of the other members' clocks, as measured by the driver.
+        """Milliseconds by which the local clock is ahead of the cluster's median clock.
 
-        Purge times are corrected by this offset ("cluster time"), whereas local tag records use the local
-        clock.
+        Purges are timestamped with the cluster's clock, whereas local tag records use the local clock.
         """
 
     def add(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> bool:
-        """Add a purge and return whether it is new.
+        """Store a tag purge. Return False if it has expired, or if the same or a later one is stored.
 
-        `at_ms` is in cluster time, and `unix_ms` is the current local time.
+        `at_ms` is the purge time on the cluster's median clock. `unix_ms` is the current local time.
         """
         unix_ms -= self.clock_lead_ms
         if at_ms > unix_ms + MAX_CLOCK_LEAD_MS:
@@ -112,7 +111,7 @@ class Purges:
         return at_ms + self.clock_lead_ms
 
     def covers(self, key: PackedKey, observed_at_ms: int, now: float) -> bool:
-        """Return whether a purge invalidates a tag record dated `observed_at_ms` by the local clock."""
+        """Return whether the tag `key` was purged at or after the local Unix time `observed_at_ms`."""
         at_ms = self.purged_at_ms(key, now)
         return at_ms > 0 and observed_at_ms <= self.to_local_time(at_ms)
 
@@ -123,7 +122,7 @@ class Purges:
         return {key: at_ms for key, (at_ms, _) in self._known.items()}
 
     def enqueue(self, members: Iterable[str], keys: Iterable[PackedKey], now: float, *, delay: float) -> None:
-        """Queue purges for members, to be sent after `delay` plus jitter."""
+        """Queue the purges of the tags `keys` for sending to `members` after `delay` seconds plus jitter."""
         names, queued = list(members), dict.fromkeys(keys)
         for name in names if queued else ():
             delivery = self._deliveries.setdefault(name, _Delivery())
@@ -134,7 +133,7 @@ class Purges:
             self._timers.set_earlier(name, now + delay + pause)
 
     def unacknowledged(self, key: PackedKey) -> int:
-        """Return how many members have not acknowledged a purge, or refused it."""
+        """Return the number of members that have not yet accepted the purge of the tag `key`."""
         return sum(
             key in delivery.pending
             or key in delivery.refused
@@ -143,12 +142,12 @@ class Purges:
         )
 
     def member_gone(self, name: str) -> None:
-        """Drop the deliveries queued for a member."""
+        """Stop sending purges to a member that died or left."""
         self._deliveries.pop(name, None)
         self._timers.clear(name)
 
     def acknowledged(self, name: str, id_: int, status: int, now: float) -> bool:
-        """Handle an acknowledgement. Return False if it does not belong to a purge message."""
+        """Mark message `id_` as delivered to a member. Return False if it is not a pending purge message."""
         delivery = self._deliveries.get(name)
         if delivery is None or delivery.in_flight is None or delivery.in_flight[0] != id_:
             return False
@@ -198,7 +197,10 @@ class Purges:
         return outgoing
 
     def _settled(self, name: str, delivery: _Delivery, now: float) -> None:
-        """Drop a member's delivery state, keeping its rejections of purges that are still active."""
+        """Discard the delivery state of a member with nothing left to send.
+
+        The state is kept if the member rejected a purge that is still active, so that it can be reported.
+        """
         delivery.refused = {key: None for key in delivery.refused if self.purged_at_ms(key, now)}
         if not delivery.refused:
             del self._deliveries[name]

@@ -27,10 +27,7 @@ from spegel_gossip.routing.directory.messages import (
 )
 
 MAX_RECORDS: Final = 500_000
-"""Maximum number of records stored on one node.
-
-If each member advertises 2,000 keys, about 6,000 are used.
-"""
+"""Maximum number of records stored on one node. A node typically stores three times what it advertises."""
 
 MAX_RECORDS_PER_HOLDER: Final = 100_000
 """Maximum number of records from one member, so that a broken member cannot fill the table."""
@@ -39,13 +36,13 @@ MAX_HOLDERS: Final = 10_000
 """Maximum number of members, live or not, whose records are stored."""
 
 FORMER_OWNER_INTERVAL: Final = 60.0
-"""Seconds to keep and serve the records of a key that the ring does not currently assign to this node."""
+"""Seconds for which a node keeps serving a key's records after the hash ring moves the key elsewhere."""
 
 TOMBSTONE_INTERVAL: Final = 60.0
 """Seconds to remember that a record was withdrawn, so that a delayed packet cannot restore it."""
 
 HIDDEN_INTERVAL: Final = 30.0
-"""Seconds for which a record is hidden after a peer reports a 404, unless it is advertised again."""
+"""Seconds for which lookups omit a node that returned 404 for a blob, unless it readvertises the blob."""
 
 GONE_HOLDER_INTERVAL: Final = 600.0
 """Seconds to keep the records of a member that died or left, in case it returns."""
@@ -53,11 +50,11 @@ GONE_HOLDER_INTERVAL: Final = 600.0
 
 @dataclass(slots=True)
 class StoredRecord:
-    """A stored record, with the state needed to resync it and to hide it from lookups."""
+    """A directory record received from a member, with local bookkeeping."""
 
     record: Record
     round: int
-    """The number of full resends that the advertising node had begun when it last sent this record."""
+    """The latest `Advertise.round` that included this record, used to find stale records after a resync."""
     hidden_until: float = 0.0
 
 
@@ -72,9 +69,9 @@ class Holder:
     has_synced: bool = False
     entries: dict[PackedKey, StoredRecord] = field(default_factory=dict)
     summary: Summary = field(default_factory=Summary)
-    """The checksum of the member's records for keys that this node owns.
+    """A checksum of the member's records stored here, to compare with the one that the member reports.
 
-    The member's pings should match it.
+    It covers only the keys that the current hash ring assigns to this node.
     """
 
 
@@ -92,10 +89,7 @@ class Shard:
         self._records = 0
         self._kinds: Counter[int] = Counter()
         self.refused = 0
-        """Number of records rejected because the table was full.
-
-        Their senders keep seeing checksum mismatches.
-        """
+        """Number of records rejected because the table was full."""
         self._ring = Ring()
 
     def member_alive(self, name: str, boot: int, zone: str, now: float) -> None:
@@ -153,7 +147,7 @@ class Shard:
         return Summary() if holder is None or boot not in {None, holder.boot} else holder.summary
 
     def has_synced(self, name: str, boot: int) -> bool:
-        """Return whether a member has finished its initial advertisements in the process run `boot`."""
+        """Return whether a member has sent its full set of records since it started with boot ID `boot`."""
         holder = self._holders.get(name)
         return holder is not None and holder.boot == boot and holder.has_synced
 
@@ -166,7 +160,7 @@ class Shard:
         return True
 
     def live_records(self, key: PackedKey, now: float) -> Iterator[tuple[Holder, Record]]:
-        """Yield a key's records from live holders, except withdrawn and hidden ones."""
+        """Yield the records that a lookup of `key` may return: from live nodes, not withdrawn or hidden."""
         for name, entry in self._by_key.get(key, {}).items():
             holder = self._holders[name]
             if holder.is_live and not entry.record.is_withdrawn and entry.hidden_until <= now:
@@ -186,7 +180,7 @@ class Shard:
         return self._by_key.keys()
 
     def owns(self, key: PackedKey) -> bool:
-        """Return whether this member owns the key on the current ring."""
+        """Return whether the current hash ring assigns `key` to this node."""
         return key not in self._foreign if key in self._by_key else self._owns(key)
 
     def counts(self) -> dict[str, int]:

@@ -56,9 +56,9 @@ async def test_the_decision_header_explains_the_response(
     async def decision(path: str) -> str:
         return (await client.ask(f"/v2/library/nginx/{path}?ns=docker.io")).headers["spegel-gossip-decision"]
 
-    assert await decision(f"manifests/{held}") == "digest held here"
+    assert await decision(f"manifests/{held}") == "the requested digest is on this node"
     assert await decision("manifests/1.27") == "tag policy cluster, seen 12 s ago"
-    assert await decision(f"blobs/{elsewhere}") == "digest held by another member"
+    assert await decision(f"blobs/{elsewhere}") == "the requested digest is on a peer"
 
 
 class TestRepositoryScope:
