@@ -132,7 +132,7 @@ class Mirror:
         if isinstance(reference, Digest):
             # Record the digest even on a miss: this node can share it once containerd has fetched it from the
             # registry.
-            self._note_reach(request, (reference,))
+            self._record_references(request, (reference,))
         resolver = None if client is Client.OTHER else self._resolver
         if isinstance(request, BlobRequest):
             response = await self._blob(request, client, is_head=is_head, range_header=range_header)
@@ -146,7 +146,7 @@ class Mirror:
             manifest, why = await self._manifest_for_sticky_client(request, resolver, client)
         else:
             manifest, why = await self._manifest_for_runtime(request, resolver, is_head=is_head)
-        self._note_reach(request, (manifest.digest, *manifest.children))
+        self._record_references(request, (manifest.digest, *manifest.children))
         if starts_pull:
             self._unserved_manifests.pop(manifest.digest, None)
             self._report_missing(manifest)
@@ -172,7 +172,7 @@ class Mirror:
             return await resolver.resolve(name, self._manifests)
         except DeferredToRegistryError as deferred:
             # With --repository-scope, the tag still brings its image into scope for the fetch that follows.
-            self._note_reach(request, () if deferred.known is None else (deferred.known,))
+            self._record_references(request, () if deferred.known is None else (deferred.known,))
             raise
 
     async def _manifest_for_sticky_client(
@@ -222,7 +222,7 @@ class Mirror:
                 self._sticky.record_failure(digest)
             raise
 
-    def _note_reach(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
+    def _record_references(self, request: ManifestRequest | BlobRequest, digests: Sequence[Digest]) -> None:
         if self._reach is not None:
             self._reach.add(request.registry, request.repository, digests)
 

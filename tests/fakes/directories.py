@@ -223,7 +223,7 @@ class SimDirectories:
         engine = self.members[asker].engine
         order = query_order(engine.live_owners(key), asker)
         lookup = HedgedLookup(order, self.now)
-        while owners := lookup.owners_to_ask(self.now):
+        while owners := lookup.owners_to_query(self.now):
             for owner in owners:
                 if owner not in self.members:
                     lookup.failed(owner)
@@ -334,9 +334,9 @@ class SimDirectories:
         engine.handle_timer(self.now)
         for message in engine.messages_to_send():
             self._send(member, message)
-        engine.answers_received()
+        engine.responses_received()
         for key in engine.keys_to_recheck():
-            engine.rechecked(key, is_here=key in member.held, now=self.now)
+            engine.rechecked(key, is_present=key in member.held, now=self.now)
         member.notes.update(engine.notes_to_set())
         self._wake_at(member)
 

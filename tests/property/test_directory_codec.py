@@ -16,7 +16,7 @@ from spegel_gossip.routing.directory.codec import (
     ADVERTISE_OVERHEAD,
     decode_untrusted,
     encode,
-    encode_answer_within,
+    encode_response_within,
     record_bytes,
 )
 from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of, unpack_key_untrusted
@@ -184,7 +184,7 @@ def test_an_advertisement_is_never_longer_than_its_estimate(
 
 @given(answers, st.integers(1_000, 1_200))
 def test_a_response_is_truncated_to_fit(answer: LookupResponse, max_bytes: int) -> None:
-    encoded = encode_answer_within(answer, max_bytes)
+    encoded = encode_response_within(answer, max_bytes)
     decoded = decode_untrusted(encoded)
     assert isinstance(decoded, LookupResponse)
     assert len(encoded) <= max_bytes

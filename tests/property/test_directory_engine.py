@@ -78,11 +78,11 @@ class Fuzzer:
             self.in_flight.append(message)
             self.trace.append(message)
         for key in engine.keys_to_recheck():
-            engine.rechecked(key, is_here=self.rng.random() < 0.5, now=self.now)
+            engine.rechecked(key, is_present=self.rng.random() < 0.5, now=self.now)
         for name, note in engine.notes_to_set():
             assert len(note) in {0, 16}
             self.trace.append((name, note))
-        engine.answers_received()
+        engine.responses_received()
         engine.purges.take_added()
         assert all(count >= 0 for count in engine.counts().records.values())
 

@@ -7,12 +7,12 @@ is holder, owner and requester at once.
     engine         combines the three roles, without I/O
     advertisement  holder: sends records to their owners until they are acknowledged
     shard          owner: stores the records
-    answering      owner: answers lookups, and says whether a miss is authoritative
+    key_owner      owner: answers lookups, and says whether a miss is authoritative
     hedged_lookup  requester: chooses the owners to ask and interprets their answers
     purges         invalidates a tag on every member
     facts          versioned values for name resolution, stored as tag records
     keys           binary keys and their ring tokens
-    messages       records, summaries and message types
+    messages       records, checksums and message types
     codec          their wire format
     membership     live members, and the current and recent rings
 """

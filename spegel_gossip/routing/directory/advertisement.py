@@ -120,8 +120,10 @@ class Advertisement:
 
     def delivers_promptly(self, owner: str, key: PackedKey) -> bool:
         """Return whether the node `owner` has the local record for `key`, or is about to receive it."""
-        is_told = self.held_record(key) is not None and owner in self._ring.preference_list(token_of(key))
-        return is_told and self._deliveries[owner].delivers_promptly(key)
+        is_advertised = self.held_record(key) is not None and owner in self._ring.preference_list(
+            token_of(key)
+        )
+        return is_advertised and self._deliveries[owner].delivers_promptly(key)
 
     def put(
         self, key: PackedKey, now: float, *, size: int = 0, digest: PackedKey | None = None,

@@ -108,10 +108,14 @@ def encode(message: Message) -> bytes:
             return pack(DirectoryKind.RESYNC, id_, [boot])
         case LookupRequest(id_, purpose, keys):
             return pack(
-                DirectoryKind.QUESTION, id_, [purpose, [[queried.key, queried.view] for queried in keys]]
+                DirectoryKind.LOOKUP_REQUEST,
+                id_,
+                [purpose, [[queried.key, queried.view] for queried in keys]],
             )
         case LookupResponse(id_, epoch, answers):
-            return pack(DirectoryKind.ANSWER, id_, [epoch, [_answer_fields(answer) for answer in answers]])
+            return pack(
+                DirectoryKind.LOOKUP_RESPONSE, id_, [epoch, [_answer_fields(answer) for answer in answers]]
+            )
         case Miss(id_, key, holder):
             return pack(DirectoryKind.MISS, id_, [key, holder])
         case Recheck(id_, key):
@@ -120,7 +124,7 @@ def encode(message: Message) -> bytes:
             return pack(DirectoryKind.PURGE, id_, [[[item.key, item.at_ms] for item in items]])
 
 
-def encode_answer_within(answer: LookupResponse, max_bytes: int) -> bytes:
+def encode_response_within(answer: LookupResponse, max_bytes: int) -> bytes:
     """Encode a lookup response in at most `max_bytes`, truncating it if necessary.
 
     Each list of nodes is shortened first, keeping the best nodes. If the response is still too large, the
@@ -238,8 +242,8 @@ _DECODERS: Final[dict[int, Callable[[int, Sequence[object]], Message]]] = {
     DirectoryKind.ADVERTISE: _decode_advertise,
     DirectoryKind.ACK: _decode_ack,
     DirectoryKind.RESYNC: _decode_resync,
-    DirectoryKind.QUESTION: _decode_lookup_request,
-    DirectoryKind.ANSWER: _decode_lookup_response,
+    DirectoryKind.LOOKUP_REQUEST: _decode_lookup_request,
+    DirectoryKind.LOOKUP_RESPONSE: _decode_lookup_response,
     DirectoryKind.MISS: _decode_miss,
     DirectoryKind.RECHECK: _decode_recheck,
     DirectoryKind.PURGE: _decode_purge,

@@ -12,9 +12,9 @@ from typing import Final
 
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL, Advertisement
-from spegel_gossip.routing.directory.answering import DescribeSwarm, KeyOwner, OnHolder
-from spegel_gossip.routing.directory.codec import decode_untrusted, encode, encode_answer_within
+from spegel_gossip.routing.directory.codec import decode_untrusted, encode, encode_response_within
 from spegel_gossip.routing.directory.hedged_lookup import view_of
+from spegel_gossip.routing.directory.key_owner import DescribeSwarm, KeyOwner, OnHolder
 from spegel_gossip.routing.directory.keys import PackedKey, is_tag, token_of
 from spegel_gossip.routing.directory.membership import RING_CHANGE_INTERVAL, RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
@@ -71,14 +71,14 @@ class Directory:
         self.purges = Purges(max_datagram=max_datagram, rng=rng)
         """The active tag purges. Callers may read them, but must add new ones through `Directory.purge`."""
         self._rings = RingHistory()
-        self._answering = KeyOwner(self._roster, self._rings, self.purges, rng=rng)
-        self._shard = self._answering.shard
+        self._key_owner = KeyOwner(self._roster, self._rings, self.purges, rng=rng)
+        self._shard = self._key_owner.shard
         self._ring = Ring()
         self._ring_change_at: float | None = None
         self._ring_changed_at = -RING_CHANGE_INTERVAL
         self._outbox: list[Outgoing] = []
         self._rechecks: list[PackedKey] = []
-        self._answered: list[ReceivedResponse] = []
+        self._responses: list[ReceivedResponse] = []
         self._next_id = rng.getrandbits(32)
         self._resyncs_requested = 0
 
@@ -102,7 +102,7 @@ class Directory:
         if name == self.name:
             return
         is_new_boot, changes_ring = self._roster.put(name, boot, zone)
-        self._answering.member_alive(name, boot, zone, now, is_new_boot=is_new_boot)
+        self._key_owner.member_alive(name, boot, zone, now, is_new_boot=is_new_boot)
         if changes_ring:
             self._schedule_ring_change(now)
         if is_new_boot:
@@ -113,7 +113,7 @@ class Directory:
         """Remove a member that died or left, and exclude it from lookup results."""
         if not self._roster.remove(name):
             return
-        self._answering.member_gone(name, now)
+        self._key_owner.member_gone(name, now)
         self.purges.member_gone(name)
         self._schedule_ring_change(now)
 
@@ -141,7 +141,7 @@ class Directory:
         before = change.before.zones
         self._rings.replaced(change.before, now)
         self._ring = change.after
-        self._answering.ring_changed(change, now)
+        self._key_owner.ring_changed(change, now)
         self._advertisement.ring_changed(change, now)
         self._advertisement.restarted([name for name in self._roster.take_restarted() if name in before], now)
         self._ring_changed_at = now
@@ -178,9 +178,9 @@ class Directory:
         """Stop advertising a key."""
         self._advertisement.withdraw(key, now)
 
-    def rechecked(self, key: PackedKey, *, is_here: bool, now: float) -> None:
+    def rechecked(self, key: PackedKey, *, is_present: bool, now: float) -> None:
         """Advertise a key again if the local store has it, or else withdraw it. See `keys_to_recheck`."""
-        if is_here:
+        if is_present:
             self._advertisement.repeat(key, now)
         else:
             self._advertisement.withdraw(key, now)
@@ -244,7 +244,7 @@ class Directory:
 
     def attach_swarm(self, describe: DescribeSwarm, on_holder: OnHolder) -> None:
         """Register callbacks that list a blob's running downloads and are notified of new copies."""
-        self._answering.describe_swarm, self._answering.on_holder = describe, on_holder
+        self._key_owner.describe_swarm, self._key_owner.on_holder = describe, on_holder
 
     def name_of(self, hashed: int) -> str | None:
         """Return the live member whose name has this hash."""
@@ -273,7 +273,7 @@ class Directory:
             case None:
                 pass
             case Advertise():
-                return encode(Receipt(message.id, self._answering.advertised(sender, message, now)))
+                return encode(Receipt(message.id, self._key_owner.advertised(sender, message, now)))
             case Receipt(id_, status):
                 if not self.purges.acknowledged(sender, id_, status, now):
                     self._advertisement.acknowledged(sender, id_, status, now)
@@ -283,7 +283,7 @@ class Directory:
             case LookupRequest():
                 return self._answer(message, sender, now, unix_ms)
             case LookupResponse(id_, _, answers):
-                self._answered.append(ReceivedResponse(sender, id_, answers))
+                self._responses.append(ReceivedResponse(sender, id_, answers))
             case Miss():
                 self._miss(message, now)
             case Recheck(_, key):
@@ -331,7 +331,7 @@ class Directory:
             self._outbox.append(Outgoing(sent.to, sent.message.id, encode(sent.message), sent.by_stream))
         for advert in self._advertisement.handle_timer(now):
             if advert.owner == self.name:
-                status = self._answering.advertised(self.name, advert.message, now)
+                status = self._key_owner.advertised(self.name, advert.message, now)
                 self._advertisement.acknowledged(self.name, advert.message.id, status, now)
             else:
                 body = encode(advert.message)
@@ -343,10 +343,10 @@ class Directory:
         outbox, self._outbox = self._outbox, []
         return outbox
 
-    def answers_received(self) -> list[ReceivedResponse]:
+    def responses_received(self) -> list[ReceivedResponse]:
         """Return and clear the responses received for this node's lookups."""
-        answered, self._answered = self._answered, []
-        return answered
+        responses, self._responses = self._responses, []
+        return responses
 
     def keys_to_recheck(self) -> list[PackedKey]:
         """Return and clear the keys that peers reported missing on this node.
@@ -360,19 +360,19 @@ class Directory:
         """Return the changed payloads to piggyback on SWIM pings, as (member, payload) pairs."""
         return self._advertisement.notes()
 
-    def _answer(self, question: LookupRequest, requester: str, now: float, unix_ms: int) -> bytes:
+    def _answer(self, request: LookupRequest, requester: str, now: float, unix_ms: int) -> bytes:
         answers = tuple(
-            self._answer_key(queried, question.purpose, requester, now, unix_ms) for queried in question.keys
+            self._answer_key(queried, request.purpose, requester, now, unix_ms) for queried in request.keys
         )
-        return encode_answer_within(
-            LookupResponse(question.id, self._ring.epoch, answers), self._max_datagram
+        return encode_response_within(
+            LookupResponse(request.id, self._ring.epoch, answers), self._max_datagram
         )
 
     def _answer_key(
         self, queried: LookupKey, purpose: int, requester: str, now: float, unix_ms: int
     ) -> KeyAnswer:
         own = None if requester == self.name else self._advertisement.held_record(queried.key)
-        return self._answering.answer(
+        return self._key_owner.answer(
             queried, purpose, requester, self.owners(queried.key), own, now, unix_ms
         )
 

@@ -17,7 +17,7 @@ from spegel_gossip.swim.names import name_hash
 HEDGE_AFTER: Final = (0.025, 0.1)
 """Seconds after the start of a lookup at which the key's second and third ring owners are also asked."""
 
-REPEAT_AFTER: Final = 0.4
+RETRY_AFTER: Final = 0.4
 """Seconds after the start of a lookup at which unanswered requests are repeated over TCP."""
 
 LOOKUP_TIMEOUT: Final = 1.0
@@ -72,7 +72,7 @@ class HedgedLookup:
         """The number of ring owners that were queried in addition to the first."""
         return max(0, len(self._queried) - 1)
 
-    def owners_to_ask(self, now: float) -> list[str]:
+    def owners_to_query(self, now: float) -> list[str]:
         """Return the ring owners whose first request is now due, and mark them as queried."""
         owners = []
         due = 1 + sum(self._is_after(delay, now) for delay in HEDGE_AFTER)
@@ -86,9 +86,9 @@ class HedgedLookup:
             owners.append(owner)
         return owners
 
-    def owners_to_repeat(self, now: float) -> list[str]:
+    def owners_to_retry(self, now: float) -> list[str]:
         """Return the unresponsive ring owners to retry over TCP. This happens once per lookup."""
-        if self._repeated or not self._is_after(REPEAT_AFTER, now) or self.outcome is not None:
+        if self._repeated or not self._is_after(RETRY_AFTER, now) or self.outcome is not None:
             return []
         self._repeated = True
         return [owner for owner in self._queried if owner not in self._answered]
@@ -98,7 +98,7 @@ class HedgedLookup:
         queried = len(self._queried)
         after = [delay for count, delay in enumerate(HEDGE_AFTER, 1) if queried <= count < len(self._order)]
         if not self._repeated:
-            after.append(REPEAT_AFTER)
+            after.append(RETRY_AFTER)
         after.append(LOOKUP_TIMEOUT)
         return self._started_at + min(after)
 

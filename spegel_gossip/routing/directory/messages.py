@@ -150,8 +150,8 @@ class DirectoryKind(IntEnum):
     ADVERTISE = 1
     ACK = 2
     RESYNC = 3
-    QUESTION = 4
-    ANSWER = 5
+    LOOKUP_REQUEST = 4
+    LOOKUP_RESPONSE = 5
     MISS = 6
     RECHECK = 7
     PURGE = 8

@@ -263,7 +263,7 @@ class FetchDriver:
         now = trio.current_time()
         for message in self._directory.messages_to_send():
             self._transport.send(message, now)
-        for answer in self._directory.answers_received():
+        for answer in self._directory.responses_received():
             self.directory_client.answered(answer)
         for name, note in self._directory.notes_to_set():
             self._set_note(name, note)
@@ -333,9 +333,9 @@ class FetchDriver:
 
     async def _recheck(self, key: PackedKey) -> None:
         digest = unpack_key_untrusted(key)  # one of our own keys
-        is_here = isinstance(digest, Digest) and await self._has(digest)
-        metrics.MISSES.labels("false" if is_here else "true").inc()
-        self._directory.rechecked(key, is_here=is_here, now=trio.current_time())
+        is_present = isinstance(digest, Digest) and await self._has(digest)
+        metrics.MISSES.labels("false" if is_present else "true").inc()
+        self._directory.rechecked(key, is_present=is_present, now=trio.current_time())
         self.wake()
 
     def _schedule_metrics(self) -> None:

@@ -180,10 +180,10 @@ class DirectoryClient:
                 lookup.answered(owner, answer)
 
         def step(now: float) -> float | None:
-            while due := lookup.owners_to_ask(now):
+            while due := lookup.owners_to_query(now):
                 for owner in due:
                     self._send(_Request(owner, receive), key, purpose, sent)
-            for owner in lookup.owners_to_repeat(now):
+            for owner in lookup.owners_to_retry(now):
                 self._send(_Request(owner, receive, by_stream=True), key, purpose, sent)
             lookup.handle_timer(now)
             return None if lookup.outcome else lookup.next_timer_at()

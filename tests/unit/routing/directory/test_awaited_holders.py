@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from spegel_gossip.ring.ring import Ring
-from spegel_gossip.routing.directory.answering import YOUNG_INTERVAL, AwaitedHolders
+from spegel_gossip.routing.directory.key_owner import YOUNG_INTERVAL, AwaitedHolders
 from spegel_gossip.routing.directory.membership import RingHistory
 
 TOKEN = 12345

@@ -24,7 +24,7 @@ def verdict(lookup: HedgedLookup) -> LookupOutcome | None:
 
 def begun(now: float = 0.0) -> HedgedLookup:
     lookup = HedgedLookup(OWNERS, now)
-    assert lookup.owners_to_ask(now) == ["a"]
+    assert lookup.owners_to_query(now) == ["a"]
     return lookup
 
 
@@ -32,7 +32,7 @@ def test_a_hit_from_any_owner_ends_the_lookup() -> None:
     lookup = begun()
     lookup.answered("a", FOUND)
     assert verdict(lookup) is LookupOutcome.FOUND
-    assert lookup.owners_to_ask(9.0) == []
+    assert lookup.owners_to_query(9.0) == []
     assert lookup.hedges == 0
 
 
@@ -47,7 +47,7 @@ def test_a_non_authoritative_miss_queries_the_next_owner_at_once(doubtful: KeyAn
     lookup = begun()
     lookup.answered("a", doubtful)
     assert verdict(lookup) is None
-    assert lookup.owners_to_ask(0.001) == ["b"]
+    assert lookup.owners_to_query(0.001) == ["b"]
     lookup.answered("b", NOT_FOUND)
     assert verdict(lookup) is LookupOutcome.NOT_FOUND
 
@@ -56,7 +56,7 @@ def test_a_unanimous_miss_ends_the_lookup() -> None:
     lookup = begun()
     for owner in OWNERS:
         lookup.answered(owner, YOUNG)
-        lookup.owners_to_ask(0.001)
+        lookup.owners_to_query(0.001)
     assert verdict(lookup) is LookupOutcome.NOT_FOUND
 
 
@@ -70,15 +70,15 @@ def test_duplicate_responses_count_once() -> None:
 def test_slow_owners_are_hedged_then_retried_until_the_timeout() -> None:
     lookup = begun(now=10.0)
     assert lookup.next_timer_at() == pytest.approx(10.025)
-    assert lookup.owners_to_ask(10.024) == []
-    assert lookup.owners_to_ask(10.025) == ["b"]
+    assert lookup.owners_to_query(10.024) == []
+    assert lookup.owners_to_query(10.025) == ["b"]
     assert lookup.next_timer_at() == pytest.approx(10.1)
-    assert lookup.owners_to_ask(10.1) == ["c"]
+    assert lookup.owners_to_query(10.1) == ["c"]
     assert lookup.next_timer_at() == pytest.approx(10.4)
     lookup.answered("b", YOUNG)
-    assert lookup.owners_to_repeat(10.39) == []
-    assert lookup.owners_to_repeat(10.4) == ["a", "c"]
-    assert lookup.owners_to_repeat(10.5) == []
+    assert lookup.owners_to_retry(10.39) == []
+    assert lookup.owners_to_retry(10.4) == ["a", "c"]
+    assert lookup.owners_to_retry(10.5) == []
     assert lookup.next_timer_at() == pytest.approx(10.0 + LOOKUP_TIMEOUT)
     lookup.handle_timer(10.0 + LOOKUP_TIMEOUT)
     # The only response was a non-authoritative miss.
@@ -88,9 +88,9 @@ def test_slow_owners_are_hedged_then_retried_until_the_timeout() -> None:
 
 def test_the_lookup_ends_when_all_remaining_owners_are_unreachable() -> None:
     lookup = begun(now=10.0)
-    lookup.owners_to_ask(10.1)
+    lookup.owners_to_query(10.1)
     lookup.answered("b", YOUNG)
-    lookup.owners_to_ask(10.1)
+    lookup.owners_to_query(10.1)
     lookup.failed("a")
     assert verdict(lookup) is None
     lookup.failed("c")
@@ -105,7 +105,7 @@ def test_a_timeout_is_not_a_miss() -> None:
 
 def test_a_lookup_without_owners_ends_as_unreachable() -> None:
     lookup = HedgedLookup((), 0.0)
-    assert lookup.owners_to_ask(0.0) == []
+    assert lookup.owners_to_query(0.0) == []
     lookup.handle_timer(0.0)
     assert verdict(lookup) is LookupOutcome.UNREACHABLE
 
@@ -113,7 +113,7 @@ def test_a_lookup_without_owners_ends_as_unreachable() -> None:
 def test_an_owner_that_cannot_be_reached_is_followed_by_the_next_at_once() -> None:
     lookup = begun()
     lookup.failed("a")
-    assert lookup.owners_to_ask(0.001) == ["b"]
+    assert lookup.owners_to_query(0.001) == ["b"]
 
 
 def test_a_response_from_a_non_owner_is_ignored() -> None:
@@ -124,7 +124,7 @@ def test_a_response_from_a_non_owner_is_ignored() -> None:
 
 def test_a_late_timer_queries_all_owners_that_are_due() -> None:
     lookup = HedgedLookup(OWNERS, 0.0)
-    assert lookup.owners_to_ask(5.0) == ["a", "b", "c"]
+    assert lookup.owners_to_query(5.0) == ["a", "b", "c"]
 
 
 def test_an_owner_asks_itself_first() -> None:
