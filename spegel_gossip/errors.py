@@ -23,7 +23,7 @@ class ConfigError(SpegelGossipError):
 
 
 class DecodeError(SpegelGossipError):
-    """A network message is malformed. The receiver counts it and drops it."""
+    """A network message is malformed. The receiver drops the message and increments an error counter."""
 
 
 def first_of(group: BaseExceptionGroup) -> BaseException:

@@ -47,7 +47,7 @@ cleanup.add_command(cleanup_wait)
 @cleanup.command("content")
 @setting_options(*CONTAINERD_SETTINGS)
 def cleanup_content(**flags: object) -> None:
-    """Release the layers and spare image copies that the mirror keeps in containerd.
+    """Let containerd delete the layers and spare image copies that it keeps only for the mirror.
 
     Stop the mirror first. Images that containerd pulled stay usable.
     """
@@ -63,7 +63,7 @@ def cleanup_content(**flags: object) -> None:
     "--remove-content",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_REMOVE_CONTENT",
-    help="Also release the layers and spare image copies that the mirror keeps in containerd.",
+    help="Also let containerd delete the layers and spare image copies that it keeps only for the mirror.",
 )
 @click.option("--remove-state", is_flag=True, help="Also empty the state directory.")
 @click.option(
@@ -91,7 +91,11 @@ def cleanup_node(
             _release_content(containerd)
         else:
             # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
-            print_line(f"{containerd.address} does not exist, so no content was released", err=True)
+            print_line(
+                f"containerd's socket {containerd.address} does not exist, so no content was released: "
+                "check --containerd-address",
+                err=True,
+            )
     if remove_state:
         _empty(state_dir)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
@@ -105,8 +109,8 @@ def remove_hosts_until_stable(config: HostsConfig) -> None:
     """Remove the mirror from hosts.toml, and repeat the removal if a running mirror adds itself again.
 
     In a large cluster it takes a minute to stop every mirror. Until then a mirror restores its entry with
-    exponential backoff, so each wait here must be longer than that backoff. A mirror that is still running
-    after two minutes is assumed to have been reinstalled, and is left alone.
+    exponential backoff, so each wait here must be longer than that backoff. Once the backoff reaches its
+    maximum, the mirror is assumed to have been reinstalled, and is left alone.
     """
     remove_and_report(config)
     repairs = 0
@@ -116,7 +120,11 @@ def remove_hosts_until_stable(config: HostsConfig) -> None:
         if not changes:
             return
         repairs += 1
-    print_line("a mirror still runs on this node and keeps restoring hosts.toml", err=True)
+    print_line(
+        "a mirror still runs on this node and keeps restoring hosts.toml: stop the mirror, then run "
+        "`spegel-gossip hosts remove`",
+        err=True,
+    )
 
 
 def _containerd(flags: Mapping[str, object]) -> ContainerdConfig:

@@ -21,9 +21,9 @@ from spegel_gossip.config.values import SeedAddress
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 
 QUIET_ROUNDS = 3
-"""Number of consecutive DNS responses that must list only cleaned nodes before the wait ends.
+"""Number of consecutive DNS lookups that must find no unfinished node before `cleanup wait` succeeds.
 
-One response is not enough, because more cleanup pods may still be starting.
+One lookup is not enough, because more cleanup pods may still be starting.
 """
 
 ROUND_INTERVAL = 2.0
@@ -49,7 +49,7 @@ class NotCleanedError(SpegelGossipError):
     default=120.0,
     show_default=True,
     metavar="DURATION",
-    help="How long to wait for the nodes before failing.",
+    help="How long to wait for all nodes to finish their cleanup before failing.",
 )
 def cleanup_wait(nodes: str, timeout: float) -> None:
     """Wait until `cleanup node` has finished on every node that a DNS name resolves to."""

@@ -106,7 +106,7 @@ def _print_problems(problems: Sequence[ProblemShape]) -> None:
 @click.option(
     "--at-risk",
     is_flag=True,
-    help="List only images that have a single copy, or fewer copies than --min-copies.",
+    help="List only images that are stored on a single node, or on fewer nodes than --min-copies.",
 )
 @admin_options
 def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -> None:
@@ -133,7 +133,11 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -
         missing = some_of([f"{name} ({reason})" for name, reason in catalog["missing"].items()])
         print_line(f"warning: images on these members are not counted: {missing}", err=True)
     if catalog["truncated"]:
-        print_line("warning: the cluster has too many images to list them all; use `holders IMAGE`", err=True)
+        print_line(
+            "warning: the cluster has too many images to list them all; look up a single image with "
+            "`spegel-gossip holders IMAGE`",
+            err=True,
+        )
 
 
 def _image_row(image: ClusterImageShape) -> tuple[object, ...]:

@@ -51,9 +51,9 @@ _CHECKS = [check.value for check in Check]
 def doctor(image: str | None, cluster: bool, as_json: bool, bundle: Path | None, **flags: Any) -> None:  # noqa: ANN401 - unparsed flag values
     """Diagnose this node or the cluster, and suggest remedies.
 
-    The checks run in the node. If no node is running, the host is checked instead: pass the same flags or
-    --config as to `run`. With IMAGE, also report which nodes hold it, where a pull would get it, and why it
-    would bypass the mirror.
+    The running mirror performs the checks. If no mirror is running, check whether one could start on this
+    machine; pass the same flags or --config as to `run`. With IMAGE, also report which nodes hold the image,
+    where a pull would get it, and any reason why the pull would bypass the mirror.
 
     The exit code is 1 if a check fails.
     """

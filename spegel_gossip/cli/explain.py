@@ -28,7 +28,7 @@ _SHOWN_HOLDERS = 4
 @click.argument("image", metavar="IMAGE|DIGEST")
 @admin_options
 def explain(image: str, as_json: bool, **flags: object) -> None:
-    """Show what a pull of IMAGE on this node would do now, for its tag and each of its blobs, and why."""
+    """Show where a pull of IMAGE on this node would resolve the tag and get each blob, and why."""
     key_argument(image)
     response: ExplainShape = node_get(flags, "/explain", {"image": without_transport(image)})
     if as_json:
@@ -72,7 +72,7 @@ def _print_part(part: ExplainedPartShape, *, has_tag_decision: bool) -> None:
             reads_from = f"the registry (fetch lease held for {ages[download['name']]:.1f} s)"
         print_line(f"  arriving at {node}: {progress} from {reads_from}")
     if part["waiting"]:
-        print_line(f"  {part['waiting']} more waiting for this blob")
+        print_line(f"  nodes waiting for a download source: {part['waiting']}")
 
 
 def _print_tag(tag: ExplainedTagShape) -> None:

@@ -33,7 +33,11 @@ def hosts() -> None:
 
 @hosts.command("write")
 @setting_options(*HOSTS_SETTINGS, "containerd_address")
-@click.option("--lenient", is_flag=True, help="Report files that cannot be edited, but do not fail.")
+@click.option(
+    "--lenient",
+    is_flag=True,
+    help="Exit with 0 even if a hosts.toml file or the --link symlink cannot be written.",
+)
 @click.option(
     "--link",
     is_flag=True,
@@ -42,7 +46,7 @@ def hosts() -> None:
 )
 @click.pass_context
 def write(context: click.Context, /, lenient: bool, link: bool, **flags: object) -> None:
-    """Add this mirror as the first host of every registry, keeping other entries.
+    """Add this mirror as the first host in each mirrored registry's hosts.toml, keeping other entries.
 
     If containerd is running, also check that it reads the files, and print the fix if it does not.
     """
@@ -82,7 +86,9 @@ def show(as_json: bool, **flags: object) -> None:
     config = hosts_config(flags)
     entries = show_hosts(config)
     if as_json:
-        print_json({"hosts_dir": str(config.hosts_dir), "entries": [_as_json(entry) for entry in entries]})
+        print_json(
+            {"hosts_dir": str(config.hosts_dir), "entries": [dataclasses.asdict(entry) for entry in entries]}
+        )
         return
     is_list = len({entry.directory for entry in entries}) > 1
     print_table(
@@ -163,7 +169,3 @@ def print_changes(config: HostsConfig, changes: list[Change]) -> None:
 
 def _registry(entry: HostsEntry) -> str:
     return "all others (_default)" if entry.folder == "_default" else entry.folder
-
-
-def _as_json(entry: HostsEntry) -> dict[str, object]:
-    return dataclasses.asdict(entry)

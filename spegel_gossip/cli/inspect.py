@@ -42,7 +42,7 @@ from spegel_gossip.routing.interface import parse_key
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 SHOWN_CLOCK_OFFSET = 5.0
-"""The smallest difference between a member's clock and this node's that `members` shows, in seconds."""
+"""`members` reports a peer's clock skew only if it is at least this many seconds."""
 
 _SIZE_ATTEMPTS = 3
 _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}
@@ -102,7 +102,7 @@ def _print_status(response: StatusShape) -> None:
             "records": _counts(response["records"]),
             "listens": ", ".join(f"{name} {address}" for name, address in response["listen"].items()),
             "memory": human_bytes(response["resident_bytes"]),
-            "zero copy": "yes" if response["zero_copy"] else "no: blobs are copied through Python",
+            "zero copy": "yes" if response["zero_copy"] else "no (blobs are copied in user space)",
         }
     )
     # Older releases send no findings.
@@ -158,7 +158,12 @@ def members(as_json: bool, **flags: object) -> None:
 
 def _member_note(member: MemberShape, alive: Mapping[str, str], *, local_health: int) -> str:
     if member["is_self"]:
-        return "this node" if local_health == 0 else f"this node, local health {local_health}"
+        return (
+            "this node"
+            if local_health == 0
+            else f"this node, overloaded or missing probe responses (local health {local_health}, where 0 is "
+            "best)"
+        )
     notes = []
     if member["state"] == "dead" and member["address"] in alive:
         notes.append(f"now called {alive[member['address']]}")
@@ -237,9 +242,9 @@ def holders(key: str, as_json: bool, **flags: object) -> None:
 
 
 def _image_size(response: HoldersShape, flags: Mapping[str, object]) -> int | None:
-    """Return an image's total size as reported by a node that holds it, or None if no node reports it.
+    """Ask the nodes that hold an image for its total size in bytes. Return None if none reports it.
 
-    The response to a holder lookup includes only the size of the manifest.
+    The extra request is needed because `response` contains only the size of the manifest.
     """
     digest = response.get("digest", response["key"])
     with suppress(AdminError):  # The node may run an older release.
@@ -294,7 +299,7 @@ def _lease_totals(response: LeasesShape) -> dict[str, str]:
         "leases granted": f"{counts['granted']}; lost: {lost}; refused {counts['refused']}",
         "referred to peers": f"{counts['attached']}",
         "requests waiting": f"{held['now']} now, {held['total']} in total; "
-        f"slots yielded {response['yields']}",
+        f"{response['yields']} ended early to let containerd start another download",
         "from the registry": human_bytes(received["upstream"]),
         "from peers": f"{human_bytes(received['complete'])} from complete copies, "
         f"{human_bytes(received['partial'])} from partial copies",
@@ -318,6 +323,6 @@ def purge(tag: str, as_json: bool, **flags: object) -> None:
     print_line(f"{response['tag']} purged: {response['told']} of {response['members']} members acknowledged")
     if response["told"] < response["members"]:
         print_line(
-            "the other members receive the purge once they are reachable; a node whose clock is off by a "
-            "day rejects the purge (see `members`)"
+            "the other members receive the purge once they are reachable, unless their clock is wrong by a "
+            "day or more; `spegel-gossip members` shows both problems"
         )

@@ -61,9 +61,9 @@ def add(file: BinaryIO, as_json: bool, **flags: object) -> None:
     """Add the key in FILE to the running node, for decryption. Use `-` for standard input."""
     # The key is not an argument, because it would show in the process list and the shell history.
     try:
-        key = decode_text(file.read(_MAX_KEY_TEXT))
+        key = decode_text(file.read(_MAX_KEY_TEXT), name=getattr(file, "name", "the input"))
     except TextFileError as exc:
-        raise click.BadParameter(f"{file.name} {exc}", param_hint="FILE") from exc
+        raise click.BadParameter(str(exc), param_hint="FILE") from exc
     _print(node_post(flags, "/keyring/add", {"key": key}), as_json=as_json)
 
 

@@ -1,4 +1,4 @@
-"""Opens the layout or archive given on the command line, finds an image in it, and implements `gc`."""
+"""Opens OCI image layouts and archives for the commands, finds images in them, and implements `gc`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from spegel_gossip.stores.layout.index import NamedEntry, images_of
 STANDARD_INPUT = Path("/dev/stdin")
 
 HUB_PREFIX = "library/"
-"""Docker Hub's implicit namespace for single-component repositories."""
+"""The prefix that Docker Hub adds to short repository names: `nginx` means `library/nginx`."""
 
 NOTICE_DELAY = 5.0
 """Seconds after which a "still waiting" notice is printed while an archive is being unpacked."""
@@ -170,7 +170,8 @@ def mount_candidates(layout: Path, entry: NamedEntry, reference: Reference) -> l
     type=Duration(min=0),
     default=DEFAULT_GRACE,
     show_default=True,
-    help="Keep untagged blobs added or reused within this time, as a pull may be in progress.",
+    help="Keep unreferenced blobs that were added or reused within this time, because a running pull may "
+    "need them.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def gc(layout: Path, grace: float, as_json: bool) -> None:
@@ -187,7 +188,7 @@ def gc(layout: Path, grace: float, as_json: bool) -> None:
 
     collected = run_interruptible(
         lambda: LayoutWriter(layout, time.time).gc(grace=grace),
-        interrupt_message=lambda: "interrupted: no referenced content was removed",
+        interrupt_message=lambda: "garbage collection was interrupted: no referenced content was removed",
     )
     if as_json:
         print_json(

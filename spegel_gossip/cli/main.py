@@ -78,7 +78,11 @@ COMMANDS: Final = {
         "holders nginx:1.27",
         "holders ghcr.io/team/app:v1 --json",
     ),
-    "leases": Command("inspect", "Show the fetch leases that this node has granted or holds.", "leases"),
+    "leases": Command(
+        "inspect",
+        "Show the leases that let one node fetch a blob from the registry for the cluster.",
+        "leases",
+    ),
     "explain": Command(
         "explain",
         "Show what a pull of an image would do on this node, and why.",

@@ -75,7 +75,7 @@ def _print_aligned(rows: Sequence[Sequence[object]]) -> None:
 
 
 def print_line(text: object = "", *, err: bool = False, mark: str = "", colour: str | None = None) -> None:
-    """Print one line with control characters escaped. Commands print all text through this function.
+    """Print one line with control characters escaped.
 
     `mark` is a prefix that is printed unescaped. `colour` applies to the prefix, or to the whole line if
     there is no prefix.
@@ -132,10 +132,10 @@ class Duration(click.FloatRange):
         return super().convert(value if seconds is None else seconds, param, ctx)
 
 
-def print_fields(facts: Mapping[str, str]) -> None:
+def print_fields(fields: Mapping[str, str]) -> None:
     """Print one `name: value` per line, with the values aligned."""
-    width = max(len(name) for name in facts) + 1
-    for name, value in facts.items():
+    width = max(len(name) for name in fields) + 1
+    for name, value in fields.items():
         print_line(f"{name + ':':<{width}} {value}")
 
 
@@ -162,7 +162,10 @@ class ProgressView(Protocol):
     """Shows progress on standard error, leaving standard output for the result."""
 
     def update(self, name: str, detail: str, *, completed: int, total: int | None, is_done: bool) -> None:
-        """Update one item's progress. `total` is None while the size is unknown."""
+        """Show that `completed` of `total` bytes of the transfer `name` are done.
+
+        `total` is None while the size is unknown.
+        """
 
     def note(self, text: str) -> None:
         """Print a message without disturbing the progress display."""
@@ -170,7 +173,7 @@ class ProgressView(Protocol):
 
 @contextmanager
 def view(*, is_silent: bool) -> Iterator[ProgressView]:
-    """Yield a progress display: bars on a terminal, and otherwise one line per finished item."""
+    """Yield a progress display: progress bars on a terminal, otherwise one line per finished transfer."""
     if is_silent or not sys.stderr.isatty():
         yield _Lines(is_silent=is_silent)
         return

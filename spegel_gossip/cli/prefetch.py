@@ -36,7 +36,7 @@ _CREDENTIALS = (
     type=click.IntRange(min=1, max=256),
     default=64,
     show_default=True,
-    help="How many nodes pull at the same time.",
+    help="Maximum number of nodes that pull the image at the same time.",
 )
 @admin_options
 def prefetch(image: str, nodes: str, at_once: int, as_json: bool, **flags: object) -> None:

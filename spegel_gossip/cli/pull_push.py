@@ -48,13 +48,17 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 _OPTIONS = (
     click.option("--plain-http", is_flag=True, help="Connect to the registry without TLS."),
-    click.option("--username", metavar="NAME", help="Log in as NAME, and prompt for the password."),
+    click.option(
+        "--username",
+        metavar="NAME",
+        help="Log in as NAME. Prompts for the password if none is supplied.",
+    ),
     click.option("--password-stdin", is_flag=True, help="Read the password from standard input."),
     click.option(
         "--auth-file",
         metavar="FILE",
         type=click.Path(path_type=Path),
-        help="Read credentials from this config.json instead of Docker's and Podman's.",
+        help="Read registry credentials from this config.json instead of Docker's and Podman's files.",
     ),
     click.option("--quiet", "-q", is_flag=True, help="Print only the image name and digest."),
     click.option("--json", "as_json", is_flag=True, help="Print the result as JSON."),
@@ -90,7 +94,7 @@ def platform_option(text: str | None) -> Platform:
 def credential_source(
     registry: str, flags: Mapping[str, Any], environment: Mapping[str, str] | None = None
 ) -> CredentialSource:
-    """Build the credential source that the flags select.
+    """Return the source of registry credentials: `--username` if given, then the credential files.
 
     Raises:
         ConfigError: the auth file is missing, or only one of username and password is given.
@@ -103,14 +107,14 @@ def credential_source(
     if auth_file is not None and (auth_file.is_dir() or not auth_file.exists()):
         raise ConfigError(f"--auth-file: there is no file {auth_file}: specify a docker config.json")
     files = _login_files(environment) if auth_file is None else [auth_file]
-    kept = CredentialChain([DockerConfig(file) for file in files])
+    stored = CredentialChain([DockerConfig(file) for file in files])
     username: str | None = flags["username"]
     if username is None:
         if flags["password_stdin"]:
             raise ConfigError("--password-stdin needs --username")
-        return kept
+        return stored
     password = _password(username, environment, from_stdin=flags["password_stdin"])
-    return GivenCredentials(registry, Login(username, password), kept)
+    return GivenCredentials(registry, Login(username, password), stored)
 
 
 def _login_files(environment: Mapping[str, str]) -> list[Path]:
@@ -132,13 +136,13 @@ def _login_files(environment: Mapping[str, str]) -> list[Path]:
 def _password(username: str, environment: Mapping[str, str], *, from_stdin: bool) -> str:
     if from_stdin:
         try:
-            password = decode_text(sys.stdin.buffer.read(MAX_PASSWORD_BYTES)).rstrip("\n")
+            password = decode_text(sys.stdin.buffer.read(MAX_PASSWORD_BYTES), name="the input").rstrip("\n")
         except TextFileError as exc:
-            raise ConfigError(f"--password-stdin: the input {exc}") from exc
+            raise ConfigError(f"--password-stdin: {exc}") from exc
         if not password:
             raise ConfigError(
-                "--password-stdin: no password on standard input: check for an empty variable, or set "
-                f"{PASSWORD_ENVVAR} if the archive is piped in"
+                "--password-stdin: no password on standard input: check that the piped value is not empty, "
+                f"or set {PASSWORD_ENVVAR} instead if standard input carries the image archive"
             )
         return password
     if environment.get(PASSWORD_ENVVAR):
@@ -198,8 +202,10 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
         return await puller.pull(reference, endpoints, platform)
 
     def interrupt_message(progress: TransferProgress) -> str:
-        kept = f"{human_bytes(progress.unfinished)} of unfinished blobs stay in {layout / 'ingest'}"
-        return f"interrupted: {kept}; run the same command to resume"
+        return (
+            f"interrupted: {human_bytes(progress.unfinished)} of unfinished blobs stay in "
+            f"{layout / 'ingest'}; run the same command to resume"
+        )
 
     _transfer(reference, layout, flags, "from", work, interrupt_message, done=f"is in {layout}")
 
@@ -210,7 +216,7 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
 @click.option(
     "--image",
     metavar="NAME|DIGEST",
-    help="Image to push. Required if the layout has several and none matches IMAGE.",
+    help="Which image in the layout to push. Required if there are several and none is named IMAGE.",
 )
 @click.option(
     "--platform", metavar="OS/ARCH[/VARIANT]", help="Push only this platform of a multi-platform image."
@@ -219,7 +225,7 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
     "--mount-from",
     metavar="REPOSITORY",
     multiple=True,
-    help="Repository in the same registry to mount existing blobs from. Repeatable.",
+    help="Reuse blobs from this repository of the same registry instead of uploading them. Repeatable.",
 )
 @registry_options
 def push(layout: Path, ref: str, **flags: Any) -> None:  # noqa: ANN401 - click's own types vary
@@ -292,14 +298,14 @@ class BlobProgress:
     role: Role
     resumed_at: int = 0
     completed: int = 0
-    """Number of bytes of this blob that the destination of the pull or push has so far."""
+    """The current byte position in the blob, including bytes resumed from an earlier run."""
 
     transferred: int = 0
     """Number of bytes of this blob transferred so far, including bytes that a retry transferred again."""
 
     source: str = ""
     outcome: str | None = None
-    """How this blob reached its destination ("moved", "held" or "mounted"), or None while in progress."""
+    """The result: "moved" (transferred), "held" (already present) or "mounted". None while in progress."""
 
 
 class TransferProgress:
@@ -351,7 +357,7 @@ class TransferProgress:
 
     @property
     def transferred(self) -> int:
-        """Total bytes transferred."""
+        """Total number of bytes downloaded or uploaded by this command, including retries."""
         return sum(self.by_source.values())
 
     @property
@@ -376,7 +382,7 @@ class TransferProgress:
         return ", ".join(parts)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the `--json` result. Keys may be added but never removed."""
+        """Return the transfer statistics for `--json`. For compatibility, keys must never be removed."""
         return {
             "bytes": self.transferred,
             "seconds": round(self.seconds, 3),

@@ -1,4 +1,4 @@
-"""`spegel-gossip run`, and the logging and signal handling shared by all commands."""
+"""`spegel-gossip run`, and the logging setup and signal handling that other commands share."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def run(**flags: object) -> None:
 
 
 def termination_signals() -> list[signal.Signals]:
-    """Return the signals that stop a command. SIGHUP is included unless `nohup` ignores it."""
+    """Return the signals that stop a command. SIGHUP is left out if it is ignored, as under `nohup`."""
     signals = [signal.SIGINT, signal.SIGTERM]
     return signals if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [*signals, signal.SIGHUP]
 

@@ -111,10 +111,10 @@ def _health(store: ServedLayout) -> Health:
 
 
 class ServedNames:
-    """Looks up a layout's images by full name, short name or bare tag."""
+    """Looks up the images of an OCI layout by name, with or without the registry, or by tag alone."""
 
     def __init__(self, images: Iterable[NamedEntry]) -> None:
-        """Build an index of the images' names, because a layout may have tens of thousands of them."""
+        """Index the images by name. A linear search would be too slow for tens of thousands of images."""
         self._images: dict[str, dict[str, list[NamedEntry]]] = {}
         """The images by repository and then by tag. Images named only by a tag are under `ANY_REPOSITORY`."""
         listed: list[str] = []
@@ -142,7 +142,7 @@ class ServedNames:
         return {tag for images in self._images_of(registry, repository) for tag in images}
 
     def _images_of(self, registry: str, repository: str) -> Iterator[Mapping[str, list[NamedEntry]]]:
-        """Yield each tag-to-images mapping that applies to a repository, most specific first."""
+        """Yield a `{tag: images}` table for each stored name that matches a repository, best match first."""
         spellings = [f"{registry}/{repository}"]
         if registry == ANY_REGISTRY:
             # Only for direct requests: a mirror of one registry must not serve another's image.
@@ -163,7 +163,7 @@ def _spellings(tag: TagName) -> Iterator[tuple[str, str]]:
 
 
 class ServedLayout(ImagesStore):
-    """The content store behind `serve`, which finds an image by its full name, short name or bare tag.
+    """The content store behind `serve`. It finds images with or without the registry in their name.
 
     The store does not wait for the layout to be scanned. Blobs written by other programs are verified on
     demand, and resolving a tag verifies only its manifest.
@@ -176,7 +176,9 @@ class ServedLayout(ImagesStore):
         self._read: tuple[object, ServedNames] = None, ServedNames(())
 
     def names(self) -> ServedNames:
-        """Return the name index, rebuilt if `index.json` has changed. Call from a worker thread.
+        """Return the layout's images indexed by name, rereading `index.json` if it has changed.
+
+        This blocks on disk I/O, so async code must call it in a worker thread.
 
         Raises:
             ContentStoreUnavailableError: `index.json` cannot be read.

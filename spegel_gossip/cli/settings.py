@@ -84,9 +84,10 @@ def format_default(value: object) -> str:
 
 
 def load_settings(flags: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """Return the validated value of each setting in `flags`, from its highest-priority source.
+    """Return the validated value of each setting that `flags` has a key for.
 
-    `flags` holds click's values by field name, with None or () for flags that were not given.
+    `flags` holds click's values by field name, with None or () for flags that were not given. Such a setting
+    falls back to the environment, then to the TOML file, and then to its default.
 
     Raises:
         ConfigError: a value is invalid. The message names its flag and source.
@@ -150,7 +151,7 @@ def _from_file(setting: Setting, file: Mapping[str, object], path: str | None) -
 
 
 def _text(raw: object, where: str) -> str:
-    """Convert a TOML string or integer to flag text, so that 128 and "128" are equivalent."""
+    """Convert a TOML string or integer to a string, so that 128 and "128" are equivalent."""
     if isinstance(raw, (str, int)) and not isinstance(raw, bool):
         return str(raw)
     raise ConfigError(f"{where}: must be a string in quotes, not {_toml_type(raw)}")
@@ -189,9 +190,9 @@ def _read_file(path: Path) -> dict[str, object]:
             f"--config: {path} is larger than {MAX_CONFIG_BYTES} bytes: check that it is the settings file"
         )
     try:
-        table = parse_toml(decode_text(raw))
+        table = parse_toml(decode_text(raw, name=str(path)), name=str(path))
     except TextFileError as exc:
-        raise ConfigError(f"--config: {path} {exc}") from exc
+        raise ConfigError(f"--config: {exc}") from exc
     known = {setting.flag for setting in SETTINGS.values()}
     for key in table:
         if key not in known:
@@ -207,5 +208,5 @@ def _suggest_key(key: str, known: set[str]) -> str:
     return (
         f"did you mean {near[0]!r}?"
         if near
-        else "remove it; keys are the flags of `run` without their dashes"
+        else "remove it; the valid keys are the flags of `spegel-gossip run` without the leading dashes"
     )

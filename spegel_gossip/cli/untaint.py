@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from spegel_gossip.membership.discovery.taints import NodeTaints
 
 DEFAULT_TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip"
-"""The Cluster Autoscaler treats a node with this taint prefix as still starting."""
+"""The default taint key. Its prefix tells the Cluster Autoscaler that the node is still starting."""
 
 POLL_INTERVAL = 0.5
 STATUS_TIMEOUT = 1.0
@@ -37,7 +37,13 @@ MAX_RETRY_INTERVAL = 10.0
 
 @click.command("untaint")
 @setting_options("node_name", "status_listen")
-@click.option("--taint", metavar="KEY", default=DEFAULT_TAINT, show_default=True, help="The taint to remove.")
+@click.option(
+    "--taint",
+    metavar="KEY",
+    default=DEFAULT_TAINT,
+    show_default=True,
+    help="Key of the node taint to remove.",
+)
 @click.option(
     "--timeout",
     type=Duration(min=1),
@@ -49,7 +55,7 @@ MAX_RETRY_INTERVAL = 10.0
 @click.option(
     "--keep-running",
     is_flag=True,
-    help="Sleep afterwards instead of exiting, because a DaemonSet restarts containers that exit.",
+    help="Sleep after removing the taint, because a DaemonSet restarts containers that exit.",
 )
 def untaint(taint: str, timeout: float, keep_running: bool, **flags: object) -> None:
     """Remove this Kubernetes node's startup taint once its mirror is ready."""

@@ -1,4 +1,4 @@
-"""The OCI registry client behind the `pull` and `push` commands.
+"""The OCI registry client behind `pull`, `push` and the registry check of `doctor`.
 
 The node does not import this package. Nothing here logs or prints: progress goes to a `ProgressListener`, and
 each error message says what to do next.
@@ -14,7 +14,7 @@ each error message says what to do next.
     auth         authentication challenges and tokens
     credentials  logins from flags, config.json and credential helpers
     errors       error classes and the mapping from HTTP statuses
-    progress     progress reports and step timeouts
+    progress     progress reports and timeouts for slow operations
     config       timeouts and limits
 """
 

@@ -63,10 +63,13 @@ Scopes = tuple[str, ...]
 
 CLIENT_ID = "spegel-gossip"
 DEFAULT_LIFETIME = 60.0
-"""Seconds that a token is valid if the token server does not say, per the token specification."""
+"""Lifetime of a bearer token in seconds if the token server states none.
+
+Shorter lifetimes are raised to it.
+"""
 
 MAX_LIFETIME = 3600.0
-"""Upper limit on a token's lifetime, in seconds."""
+"""Maximum number of seconds for which a bearer token is cached."""
 
 EARLY = 10.0
 """Seconds before expiry at which a token is discarded, to allow for request latency."""
@@ -146,7 +149,10 @@ class Authenticator:
                 self._tokens[scopes] = token
                 return token.header
             if "basic" not in by_scheme:
-                raise DeniedError(f"{self.endpoint.host} requires an unsupported authentication scheme")
+                raise DeniedError(
+                    f"{self.endpoint.host} requires an unsupported authentication scheme (only Basic and "
+                    "Bearer are supported)"
+                )
             if credentials is None or not credentials.username or credentials.basic == refused:
                 raise self.denied()
             self._basic = credentials.basic
@@ -166,7 +172,9 @@ class Authenticator:
                 self.tell(f"{error}; continuing with other credentials")
             host = self.endpoint.host
             if self.endpoint.url.startswith("http:") and not is_loopback(host):
-                self.tell(f"sending credentials to {host} without TLS: they can be read in transit")
+                self.tell(
+                    f"sending credentials to {host} without TLS: anyone on the network path can read them"
+                )
         return found
 
     async def _token(
@@ -223,16 +231,18 @@ class Authenticator:
 
     def _parse(self, body: bytes) -> tuple[str, float]:
         try:
-            answer = json.loads(body)
+            document = json.loads(body)
         except (ValueError, RecursionError) as exc:
             raise RegistryProtocolError(
                 f"the token server of {self.endpoint.host} sent invalid JSON"
             ) from exc
-        answer = answer if isinstance(answer, dict) else {}
-        token = answer.get("token") or answer.get("access_token")
+        document = document if isinstance(document, dict) else {}
+        token = document.get("token") or document.get("access_token")
         if not isinstance(token, str) or _TOKEN.fullmatch(token) is None:
-            raise RegistryProtocolError(f"the token server of {self.endpoint.host} sent no token")
-        lifetime = answer.get("expires_in")
+            raise RegistryProtocolError(
+                f"the token server of {self.endpoint.host} sent no token, or a malformed token"
+            )
+        lifetime = document.get("expires_in")
         if not isinstance(lifetime, int | float) or isinstance(lifetime, bool):
             return token, DEFAULT_LIFETIME
         return token, min(float(lifetime), MAX_LIFETIME)

@@ -42,26 +42,26 @@ class ClientConfig:
     """Seconds allowed to connect, including the TLS handshake."""
 
     stall_timeout: float = 30.0
-    """Seconds without traffic in either direction before a connection times out."""
+    """Seconds that sending a request or reading a response body may stall before it times out."""
 
     stall_bytes: int = 10 * 1024
     """A transfer counts as stalled if fewer bytes than this arrive within `stall_timeout`."""
 
     step_timeout: float = 30.0
-    """Total seconds allowed to obtain a token or read a manifest."""
+    """Seconds allowed for a token server to respond, or to read a small body such as a manifest."""
 
     store_timeout: float = 300.0
-    """Seconds to wait for a response to begin.
+    """Seconds to wait for a registry's response headers, and then for the first byte of the body.
 
     Some registries copy an uploaded layer before responding, and a pull-through cache may fetch a whole layer
     before sending its first byte.
     """
 
     patient_for: float = 5.0
-    """Seconds that an operation, such as a token request, may take before a "still waiting" notice."""
+    """Seconds after which a slow operation shows the user a "still waiting" notice."""
 
     chunk_bytes: int = 16 * MIB
-    """Chunk size for chunked uploads, unless the registry announces a larger minimum."""
+    """Size in bytes of each chunk of a chunked upload, unless the registry requires larger chunks."""
 
     ca_files: tuple[Path, ...] = ()
     """Additional certificate authorities, trusted for every server."""

@@ -35,7 +35,7 @@ class Login:
     """An OAuth2 refresh token, typically from single sign-on."""
 
     registry_token: str = field(default="", repr=False)
-    """A bearer token that is sent to the registry directly."""
+    """A ready-made bearer token, sent to the registry without contacting a token server."""
 
     troubles: tuple[CredentialsError, ...] = field(default=(), repr=False, compare=False)
     """Errors from higher-priority credential sources that could not be read and were skipped."""
@@ -48,7 +48,7 @@ class Login:
 
 
 Credentials = Login
-"""Alias kept for compatibility with release 0.1."""
+"""The name of `Login` in release 0.1, kept for compatibility."""
 
 
 class CredentialSource(Protocol):
@@ -64,7 +64,7 @@ class RepositoryCredentialSource(ABC):
     """A credential source that supports per-repository credentials."""
 
     async def credentials_for(self, registry: str) -> Login | None:
-        """Return the registry-wide credentials."""
+        """Return the credentials that apply to the whole registry, or None for anonymous access."""
         return await self.credentials_for_repository(registry, "")
 
     @abstractmethod
@@ -79,10 +79,10 @@ async def find_credentials(source: CredentialSource, registry: str, repository: 
     return await source.credentials_for(registry)
 
 
-async def _first(lookups: Iterable[Callable[[], Awaitable[Login | None]]]) -> Login | None:
+async def _first_credentials(lookups: Iterable[Callable[[], Awaitable[Login | None]]]) -> Login | None:
     """Try the lookups in order and return the first credentials found, or None if there are none.
 
-    The errors of earlier lookups are attached to the result.
+    The errors of earlier lookups are stored in the result's `troubles` field.
 
     Raises:
         CredentialsError: a lookup failed, and no other lookup found credentials.
@@ -113,23 +113,23 @@ class CredentialChain(RepositoryCredentialSource):
         self._sources = sources
 
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
-        return await _first(
+        return await _first_credentials(
             partial(find_credentials, source, registry, repository) for source in self._sources
         )
 
 
 class GivenCredentials(RepositoryCredentialSource):
-    """Explicit credentials for one registry, with a fallback source for all others."""
+    """A credential source with fixed credentials for one registry, and a fallback for other registries."""
 
     def __init__(self, registry: str, credentials: Login, others: CredentialSource) -> None:
         self._registry = registry
         self._credentials = credentials
-        self._others = others
+        self._fallback = others
 
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
         if registry == self._registry:
             return self._credentials
-        return await find_credentials(self._others, registry, repository)
+        return await find_credentials(self._fallback, registry, repository)
 
 
 MAX_CONFIG_BYTES = 1024 * 1024
@@ -154,23 +154,25 @@ class DockerConfig(RepositoryCredentialSource):
         self._content: Mapping[str, Any] | None = None
 
     async def credentials_for_repository(self, registry: str, repository: str) -> Login | None:
-        """Return the credentials whose key is the longest prefix of `registry/repository`.
+        """Return the credentials of the config.json entry that best matches `registry/repository`.
 
-        Podman and Kubernetes use the same rule.
+        The longest matching prefix wins, as in Podman and Kubernetes.
         """
         if self._content is None:
             self._content = await trio.to_thread.run_sync(_read, self._path)
         entries = self._entries("auths", registry, repository)
-        parts = [partial(self._parse, key, entry) for key, path, entry in entries if path]
-        whole = [partial(self._parse, key, entry) for key, path, entry in entries if not path]
+        path_scoped = [partial(self._parse, key, entry) for key, path, entry in entries if path]
+        registry_wide = [partial(self._parse, key, entry) for key, path, entry in entries if not path]
         # A path-scoped entry is more specific than a registry-wide helper.
-        return await _first([*parts, partial(self._run_helper, registry, repository), *whole])
+        return await _first_credentials(
+            [*path_scoped, partial(self._run_helper, registry, repository), *registry_wide]
+        )
 
     async def _run_helper(self, registry: str, repository: str) -> Login | None:
         helpers = [(key, helper) for key, _, helper in self._entries("credHelpers", registry, repository)]
         for key, helper in [*helpers, ("credsStore", (self._content or {}).get("credsStore"))]:
             if helper:
-                return await _run_helper(helper, registry, named_by=f'{self._path}, "{key}"')
+                return await _run_helper(helper, registry, configured_at=f'{self._path}, "{key}"')
         return None
 
     def _entries(self, section: str, registry: str, repository: str) -> list[tuple[str, str, object]]:
@@ -191,13 +193,13 @@ class DockerConfig(RepositoryCredentialSource):
 
     async def _parse(self, key: str, entry: object) -> Login | None:
         try:
-            return _login_of(entry)
+            return _parse_auth_entry(entry)
         except ValueError:
-            what = '"auth" should be NAME:PASSWORD in base64: log in again, or correct it'
-            raise CredentialsError(f'{self._path}, "{key}": {what}') from None
+            problem = '"auth" should be NAME:PASSWORD in base64: log in again, or correct it'
+            raise CredentialsError(f'{self._path}, "{key}": {problem}') from None
 
 
-def _login_of(entry: object) -> Login | None:
+def _parse_auth_entry(entry: object) -> Login | None:
     """Parse one entry of the `auths` section of config.json.
 
     Return None for an empty entry, which Docker writes when a credential helper stores the secret.
@@ -213,14 +215,14 @@ def _login_of(entry: object) -> Login | None:
         decoded = base64.b64decode("".join(encoded.split()), validate=True).decode()
         username, colon, password = decoded.rstrip("\0\r\n").partition(":")
         if not colon:
-            raise ValueError("missing username or password")
+            raise ValueError('the decoded "auth" value has no colon between username and password')
     login = _credentials(
         username, password, _text(entry, "identitytoken"), registry_token=_text(entry, "registrytoken")
     )
     if login is None and any(
         entry.get(key) for key in ("auth", "password", "identitytoken", "registrytoken")
     ):
-        raise ValueError("missing username")
+        raise ValueError("the credentials entry has a secret but no username")
     return login
 
 
@@ -277,9 +279,13 @@ def _read(path: Path) -> Mapping[str, Any]:
         return {}
     try:
         # Allow the line breaks that `base64` inserts into long strings.
-        content = json.loads(decode_text(raw), strict=False) if len(raw) <= MAX_CONFIG_BYTES else None
+        content = (
+            json.loads(decode_text(raw, name=str(path)), strict=False)
+            if len(raw) <= MAX_CONFIG_BYTES
+            else None
+        )
     except TextFileError as exc:
-        raise CredentialsError(f"{path} {exc}") from exc
+        raise CredentialsError(str(exc)) from exc
     except (ValueError, RecursionError) as exc:
         raise CredentialsError(f"{path} is not JSON ({exc}): correct it, or log in again") from exc
     if not isinstance(content, dict):
@@ -290,10 +296,12 @@ def _read(path: Path) -> Mapping[str, Any]:
     return content
 
 
-async def _run_helper(name: object, registry: str, *, named_by: str) -> Login | None:
+async def _run_helper(name: object, registry: str, *, configured_at: str) -> Login | None:
     """Get a registry's credentials by running the credential helper `docker-credential-<name>`."""
     if not isinstance(name, str) or _HELPER_NAME.fullmatch(name) is None:
-        raise CredentialsError(f"{named_by}: invalid credential helper name: correct it")
+        raise CredentialsError(
+            f"{configured_at}: invalid credential helper name: use only letters, digits, '.', '_' and '-'"
+        )
     program = f"docker-credential-{name}"
     server = _HUB_KEY if registry == DOCKER_HUB else registry
     try:
@@ -303,11 +311,12 @@ async def _run_helper(name: object, registry: str, *, named_by: str) -> Login | 
             )
     except OSError as exc:
         raise CredentialsError(
-            f"{named_by}: {program} cannot be run ({exc.strerror}): install it, or use --username"
+            f"{configured_at}: {program} cannot be run ({exc.strerror}): install it, or use --username"
         ) from exc
     except trio.TooSlowError as exc:
         raise CredentialsError(
-            f"{named_by}: {program} timed out after {HELPER_TIMEOUT:.0f} s: use --username"
+            f"{configured_at}: {program} timed out after {HELPER_TIMEOUT:.0f} s: "
+            "fix the credential helper, or use --username"
         ) from exc
     if done.returncode != 0:
         # A helper reports missing credentials only by failing with "credentials not found in native
@@ -315,12 +324,16 @@ async def _run_helper(name: object, registry: str, *, named_by: str) -> Login | 
         if b"not found" in done.stdout + done.stderr:
             return None
         raise CredentialsError(
-            f"{named_by}: {program} failed with exit code {done.returncode}: use --username"
+            f"{configured_at}: {program} failed with exit code {done.returncode}: "
+            "fix the credential helper, or use --username"
         )
     try:
         response = json.loads(done.stdout)
     except (ValueError, RecursionError):
         response = None
     if not isinstance(response, dict):
-        raise CredentialsError(f"{named_by}: {program} did not print a JSON object: use --username")
+        raise CredentialsError(
+            f"{configured_at}: {program} did not print a JSON object: "
+            "fix the credential helper, or use --username"
+        )
     return _credentials(_text(response, "Username"), _text(response, "Secret"))

@@ -1,4 +1,4 @@
-"""The URLs to try for an image: the mirrors in order, then the registry."""
+"""Builds the list of servers to pull an image from: the mirrors in order, then the registry."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ class Endpoint:
     """A registry or mirror to send requests to."""
 
     url: str
-    """Scheme, host and a mirror's optional path, without a trailing slash."""
+    """The server's base URL, without a trailing slash. Only a mirror's URL may include a path."""
 
     registry: str
     """The normalised name of the image's registry."""
 
     is_mirror: bool = False
-    """Whether this is a mirror.
+    """Whether the server is a mirror rather than the image's own registry.
 
     A mirror gets the registry's name in the `ns` query parameter, and is skipped if it fails.
     """
@@ -43,9 +43,9 @@ class Endpoint:
 
     @property
     def credentials_name(self) -> str:
-        """The name under which this server's credentials are looked up.
+        """The host name under which this server's credentials are looked up.
 
-        A mirror has its own name, so that it never receives the upstream registry's credentials.
+        A mirror uses its own host name, so that it never receives the upstream registry's credentials.
         """
         return self.host if self.is_mirror else self.registry
 
@@ -70,10 +70,10 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class ApiRoot:
-    """The base URL of a server's repositories."""
+    """The base URL of a server's registry API, such as `https://host/v2/`."""
 
     url: str
-    """The URL up to the repository name, with a trailing slash."""
+    """The URL to which a repository name is appended. It ends with a slash."""
 
     prefix: str = ""
     """The prefix to add to repository names in token scopes, such as `proxy/` for `https://host/v2/proxy/`."""
@@ -110,7 +110,9 @@ def endpoint_of_url(url: str) -> Endpoint:
     with suppress(ValueError):
         parts = urlsplit(url)
     if parts is None or parts.scheme not in {"http", "https"} or not parts.hostname:
-        raise RegistryProtocolError(f"invalid URL {url[:200]!r}: no request was sent")
+        raise RegistryProtocolError(
+            f"invalid URL {url[:200]!r} in a redirect or manifest: contact the registry's operator"
+        )
     name = host = parts.netloc.rpartition("@")[2]
     with suppress(InvalidReferenceError):
         # A host such as `minio_1` is usable, although it is not a valid registry name.

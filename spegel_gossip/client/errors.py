@@ -46,7 +46,7 @@ class DeniedError(ClientError):
 
 
 class RegistryProtocolError(ClientError):
-    """The registry's response violates the distribution specification."""
+    """A request failed permanently, for example with an invalid response, a TLS error or an unknown host."""
 
 
 class WrongBytesError(ClientError):
@@ -74,7 +74,7 @@ class NoSuchPlatformError(ClientError):
 
 
 class IncompleteImageError(ClientError):
-    """A manifest or blob of the image to push is missing from the local image layout."""
+    """The image to push is incomplete or corrupt in the local store, or has an unexpected digest."""
 
 
 class CredentialsError(ClientError):
@@ -115,8 +115,8 @@ def error_of(
         )
     if status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
         return DeniedError(
-            f"{host} denied access to {what}{quoted}: check the name, and log in (`docker login {host}`, "
-            "--username)"
+            f"{host} denied access to {what}{quoted}: check the name, and log in with `docker login {host}` "
+            "or --username"
         )
     if status == HTTPStatus.NOT_FOUND:
         return NotThereError(f"{host} does not have {what}{quoted}: check the name")
@@ -124,9 +124,10 @@ def error_of(
 
 
 def registry_reason(body: bytes) -> str:
-    """Extract a printable message from an error body (distribution-spec, "Error Codes").
+    """Extract the error message from the body of a registry's error response, or return "".
 
-    A proxy may send plain text, which is used, or an HTML page, which is ignored.
+    Registries send JSON (distribution-spec, "Error Codes"). Plain text from a proxy is accepted too, but an
+    HTML page is ignored.
     """
     try:
         document = json.loads(body[:MAX_ERROR_BYTES])

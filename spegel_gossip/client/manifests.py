@@ -65,7 +65,7 @@ class ManifestDocument:
 
 
 VerifiedManifest = ManifestDocument
-"""Alias kept for compatibility with release 0.1."""
+"""The name of `ManifestDocument` in release 0.1, kept for compatibility."""
 
 
 async def read_held(store: BlobSource, digest: Digest) -> ManifestDocument | None:
@@ -75,17 +75,17 @@ async def read_held(store: BlobSource, digest: Digest) -> ManifestDocument | Non
         RegistryProtocolError: the blob is not a manifest.
         ContentStoreUnavailableError: the store cannot be read.
     """
-    content = await _read_held(store, digest)
-    return None if content is None else _verified(digest, content, None, source="")
+    content = await _read_stored(store, digest)
+    return None if content is None else _parse_document(digest, content, None, source="")
 
 
 async def read_platform(store: BlobSource, config: Descriptor) -> Platform | None:
     """Return the platform named in a stored image config, or None if the config is missing or names none."""
-    content = await _read_held(store, config.digest)
+    content = await _read_stored(store, config.digest)
     return None if content is None else parse_config_platform_untrusted(content)
 
 
-async def _read_held(store: BlobSource, digest: Digest) -> bytes | None:
+async def _read_stored(store: BlobSource, digest: Digest) -> bytes | None:
     try:
         reader = await store.open(digest)
     except ContentNotFoundError:
@@ -102,9 +102,9 @@ async def _read_held(store: BlobSource, digest: Digest) -> bytes | None:
 def manifest_ask(
     method: str, repository: str, reference: str | Digest, *, content: bytes | None = None, kind: str = ""
 ) -> Ask:
-    """Build a manifest request. For an upload, `kind` is the media type of `content`.
+    """Build the HTTP request for a manifest. For an upload, `kind` is the media type of `content`.
 
-    Every method except GET is part of a push and asks for the push scope.
+    A GET needs a token with pull access. All other methods ask for pull and push access.
     """
     return Ask(
         method=method,
@@ -138,12 +138,14 @@ async def fetch(
             ) from exc
         if not digest.matches(content):
             raise WrongBytesError(digest, endpoint.host)
-        return _verified(digest, content, media_type, source=endpoint.host)
+        return _parse_document(digest, content, media_type, source=endpoint.host)
 
     return await sources.get(attempt)
 
 
-def _verified(digest: Digest, content: bytes, media_type: str | None, *, source: str) -> ManifestDocument:
+def _parse_document(
+    digest: Digest, content: bytes, media_type: str | None, *, source: str
+) -> ManifestDocument:
     try:
         parsed = parse_manifest_untrusted(content, media_type)
     except InvalidManifestError as exc:
@@ -157,7 +159,7 @@ Choose = Callable[[Sequence[IndexEntry]], Awaitable[Sequence[IndexEntry]]]
 
 
 class Tree:
-    """Collects all manifests and blobs of an image. Each index is listed before the manifests in it."""
+    """Collects all manifests and blobs of an image, in depth-first order from its root manifest."""
 
     def __init__(
         self, read: Callable[[IndexEntry], Awaitable[ManifestDocument]], choose: Choose | None = None
@@ -215,10 +217,10 @@ class Selection:
     _manifests_read: int = field(default=0, init=False)
 
     async def select(self, entries: Sequence[IndexEntry]) -> Sequence[IndexEntry]:
-        """Return the index entry that best matches the wanted platform.
+        """Return the entries of an image index to use for the wanted platform.
 
-        If no entry states a matching platform, inspect the entries that state none, and return all of them
-        that can run on the wanted platform.
+        Normally this is the single best match. If no entry declares a matching platform, the entries without
+        a declared platform are inspected, and all compatible ones are returned.
 
         Raises:
             NoSuchPlatformError: no entry matches.

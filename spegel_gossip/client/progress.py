@@ -1,4 +1,4 @@
-"""Progress reporting and step timeouts for pulls and pushes."""
+"""Progress reporting for pulls and pushes, and timeouts for slow operations."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from spegel_gossip.oci.digest import Digest
 
 
 class Role(Enum):
-    """The role of a blob in its image. Partial downloads are named by role and digest, as in containerd."""
+    """The role of a blob in its image.
+
+    The value is also the prefix of a partial download's name, as in containerd: `layer-sha256:...`.
+    """
 
     INDEX = "index"
     MANIFEST = "manifest"
@@ -25,13 +28,13 @@ class Role(Enum):
 
 
 class Outcome(Enum):
-    """How a blob reached its destination."""
+    """The result of pulling or pushing one blob."""
 
     MOVED = "moved"
-    """The blob, or its missing part, was transferred."""
+    """The blob was downloaded or uploaded."""
 
     HELD = "held"
-    """The destination already had the blob."""
+    """No transfer was needed, because the destination already had the blob."""
 
     MOUNTED = "mounted"
     """The registry mounted the blob from another repository."""
@@ -41,7 +44,7 @@ class ProgressListener(Protocol):
     """Receives progress events. Methods are called from one task at a time and must not block."""
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
-        """Called when a blob transfer starts. An earlier run already transferred `offset` bytes."""
+        """Called when a blob transfer starts. `offset` is the byte position at which it resumes, or 0."""
 
     def move(self, digest: Digest, count: int, source: str) -> None:
         """Called after another `count` bytes of a blob were transferred from or to the server `source`."""
@@ -63,7 +66,7 @@ class ProgressListener(Protocol):
 
 
 Progress = ProgressListener
-"""Alias kept for compatibility with release 0.1."""
+"""The name of `ProgressListener` in release 0.1, kept for compatibility."""
 
 Tell = Callable[[str], None]
 """A callback that shows the user a notice or warning."""

@@ -55,7 +55,7 @@ __all__ = [
 ]
 
 SHOWN_HEX = 12
-"""Hex digits in the tag generated for a pull by digest. Matches Docker's short IDs."""
+"""Number of digest characters in the local tag of an image pulled by digest, as in Docker's short IDs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,10 @@ class _PulledImage:
     """The manifests loaded during this pull, by digest, including those read only to select a platform."""
 
     fetched: dict[Digest, None] = field(default_factory=dict)
-    """Digests of the blobs already fetched, so that configs read to select a platform are fetched once."""
+    """Digests of the blobs downloaded during this pull.
+
+    Platform selection downloads image configs early, and they must not be processed a second time.
+    """
 
     async def read(self, name: Digest | str) -> ManifestDocument:
         """Load a manifest. A digest is looked up locally first, while a tag is always resolved remotely."""
@@ -194,7 +197,8 @@ class _PulledImage:
         """Start or resume writing a blob to the store. Return None if the blob is already stored."""
         ingest = await self.puller.session.wait_for(
             lambda: self.puller.writer.open_ingest(f"{role.value}-{blob.digest}", blob.digest, blob.size),
-            f"the image layout: {blob.digest} is being verified, or another process is writing it",
+            f"write access to the image layout ({blob.digest} is being verified, or another process "
+            "is writing it)",
         )
         if ingest is None:
             self.puller.progress.end(blob, role, Outcome.HELD)
@@ -294,12 +298,12 @@ class Download:
             wanted=frozenset({200, 206, 416}),
             headers={"Range": f"bytes={offset}-"} if offset else {},
         )
-        async with self.session.open(endpoint, request) as answer:
-            match answer.status:
+        async with self.session.open(endpoint, request) as response:
+            match response.status:
                 case 200 if offset:
                     # The server ignored the Range header and is sending the whole blob.
                     await self._start_over()
-                case 206 if not _continues(answer, offset, self.blob.size):
+                case 206 if not _resumes_at(response, offset, self.blob.size):
                     await self._start_over()
                     raise TransientError(f"{endpoint.host} sent the wrong byte range of {digest}")
                 case 416:
@@ -311,16 +315,16 @@ class Download:
                     pass
             if self.ingest is None:
                 return
-            await self._write_body(answer, self.ingest, source_of(answer, endpoint))
+            await self._write_body(response, self.ingest, source_of(response, endpoint))
         if self.offset < self.blob.size:
             raise TransientError(
                 f"{endpoint.host} sent {self.offset} of {self.blob.size} bytes of {digest}: try again"
             )
 
-    async def _write_body(self, answer: Answer, ingest: Ingest, source: str) -> None:
+    async def _write_body(self, response: Answer, ingest: Ingest, source: str) -> None:
         buffer = bytearray()
         try:
-            while chunk := await answer.read_some():
+            while chunk := await response.read_some():
                 self.progress.move(self.blob.digest, len(chunk), source)
                 buffer += chunk
                 if len(buffer) >= WRITE_BYTES:
@@ -342,9 +346,9 @@ def blob_ask(repository: str, digest: Digest) -> Ask:
     )
 
 
-def _continues(answer: Answer, offset: int, size: int) -> bool:
+def _resumes_at(response: Answer, offset: int, size: int) -> bool:
     """Return whether a 206 response resumes the blob at `offset` (RFC 9110, section 14.4)."""
-    match = _CONTENT_RANGE.fullmatch(answer.headers.get("content-range", ""))
+    match = _CONTENT_RANGE.fullmatch(response.headers.get("content-range", ""))
     if match is None or int(match[1]) != offset or int(match[2]) < offset:
         return False
     # A short range is fine, since the next attempt fetches the rest.

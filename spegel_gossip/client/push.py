@@ -64,7 +64,7 @@ from spegel_gossip.stores.content import BlobReader, ContentNotFoundError
 __all__ = ["MANIFESTS", "MAX_DEPTH", "MAX_ERROR_BYTES", "MAX_MANIFESTS", "Pusher", "Upload"]
 
 MAX_HEX = 64
-"""Maximum number of a digest's hex digits in a referrers tag, `<algorithm>-<hex>`.
+"""Maximum length of the `<hex>` part of a referrers tag, `<algorithm>-<hex>`.
 
 On a registry without the referrers API, this tag lists an image's signatures and other attachments.
 """
@@ -252,17 +252,18 @@ READ_BYTES = 256 * 1024
 """Number of bytes to read from the store at a time."""
 
 _RANGE = re.compile(r"(?:bytes=)?0-([0-9]{1,19})")
-"""The Range header of an upload status. Registries send it with or without `bytes=`."""
+"""Matches the Range header that reports an upload's progress. Some registries omit `bytes=`."""
 
 _BINARY = "application/octet-stream"
 
 
 @dataclass(eq=False)
 class Upload:
-    """Uploads one blob, unless the registry already has it or can mount it.
+    """Uploads one blob, unless the registry already has it or can mount it from another repository.
 
-    Some registries reject chunked uploads and others reject large bodies. A monolithic upload is tried first.
-    After a failure the upload switches to resumable chunks, and back again if those are rejected.
+    Some registries reject chunked uploads and others reject large bodies. The blob is first sent in a single
+    request. If that fails, it is sent in resumable chunks. If the single request was only interrupted and the
+    registry rejects chunks, a single request is tried again.
     """
 
     session: Session
@@ -280,7 +281,7 @@ class Upload:
         self._location = ""
         """The upload session's URL. Empty if no session is open."""
         self._is_chunked = False
-        self._has_refused = False
+        self._was_mode_rejected = False
         """Whether the registry has already rejected one of the two upload modes, monolithic or chunked."""
         self._chunk_bytes = self.config.chunk_bytes
         self.position = 0
@@ -299,18 +300,18 @@ class Upload:
         elif await self._exists(endpoint):
             self.outcome = Outcome.HELD
             return
-        elif await self._begin(endpoint):
+        elif await self._mount_or_start(endpoint):
             self.outcome = Outcome.MOUNTED
             return
         try:
             await self._send(endpoint)
         except RegistryProtocolError:
             # Usually a body size limit (413), or no support for chunks (Google's and GitHub's registries).
-            if self._has_refused:
+            if self._was_mode_rejected:
                 raise
-            self._has_refused = True
+            self._was_mode_rejected = True
             self._start_over(chunked=not self._is_chunked)
-            await self._begin(endpoint)
+            await self._mount_or_start(endpoint)
             await self._send(endpoint)
 
     async def _exists(self, endpoint: Endpoint) -> bool:
@@ -321,7 +322,7 @@ class Upload:
             return False
         return True
 
-    async def _begin(self, endpoint: Endpoint) -> bool:
+    async def _mount_or_start(self, endpoint: Endpoint) -> bool:
         """Try to mount the blob from another repository, and otherwise open an upload session.
 
         Return whether the blob was mounted.
@@ -339,7 +340,7 @@ class Upload:
             break
         else:
             response = await self._call(endpoint, "POST", url)
-        self._follow(endpoint, response)
+        self._update_location(endpoint, response)
         return False
 
     async def _send(self, endpoint: Endpoint) -> None:
@@ -348,7 +349,7 @@ class Upload:
             while self._is_chunked and self.position < size:
                 stop = min(self.position + self._chunk_bytes, size)
                 response = await self._call(endpoint, "PATCH", part=(self.position, stop))
-                self._follow(endpoint, response)
+                self._update_location(endpoint, response)
                 self.position = stop
             await self._call(
                 endpoint, "PUT", query=[("digest", str(self.blob.digest))], part=(self.position, size)
@@ -356,7 +357,7 @@ class Upload:
         except TransientError:
             if not self._is_chunked:
                 # Retry as a chunked upload, which can be resumed after another failure.
-                self._start_over(chunked=not self._has_refused)
+                self._start_over(chunked=not self._was_mode_rejected)
             raise
 
     def _start_over(self, *, chunked: bool) -> None:
@@ -372,15 +373,15 @@ class Upload:
             raise
         except ClientError:
             self._start_over(chunked=True)
-            await self._begin(endpoint)
+            await self._mount_or_start(endpoint)
             return
         match = _RANGE.fullmatch(response.headers.get("range", ""))
         received = 0 if match is None else int(match[1]) + 1
         # `0-0` can mean one byte or none. Assume none.
         self.position = received if 1 < received <= self.blob.size else 0
-        self._follow(endpoint, response)
+        self._update_location(endpoint, response)
 
-    def _follow(self, endpoint: Endpoint, response: Answer) -> None:
+    def _update_location(self, endpoint: Endpoint, response: Answer) -> None:
         location = response.headers.get("location") or self._location
         if not location:
             raise RegistryProtocolError(f"{endpoint.host} sent no Location header for the upload")
@@ -402,7 +403,10 @@ class Upload:
         part: tuple[int, int] | None = None,
         mount_source: str = "",
     ) -> Answer:
-        """Send a request to `url` or the upload session, with the byte range `part` as its body."""
+        """Send a request to `url`, which defaults to the URL of the open upload session.
+
+        If `part` is given, that (start, stop) byte range of the blob is sent as the body.
+        """
         headers = {"Content-Length": "0"} if method == "POST" else {}
         body = None
         if part is not None:
@@ -465,7 +469,10 @@ class _Part(httpx.AsyncByteStream):
 async def _add_referrer(
     session: Session, endpoint: Endpoint, repository: str, manifest: ManifestDocument, subject: Digest
 ) -> None:
-    """Add a manifest to the referrers index of `subject`, unless it is already listed."""
+    """Add a manifest, such as a signature, to the index that lists the attachments of the image `subject`.
+
+    This is the fallback for registries without the referrers API. A manifest is never listed twice.
+    """
     tag = f"{subject.algorithm}-{subject.hex[:MAX_HEX]}"
     content = json.dumps({"schemaVersion": 2, "mediaType": types.OCI_INDEX, "manifests": []}).encode()
     with suppress(NotThereError):
@@ -475,7 +482,7 @@ async def _add_referrer(
         raise RegistryProtocolError(
             f"the referrers tag {repository}:{tag} on {endpoint.host} is not an image index: remove that tag"
         )
-    document, entry = json.loads(content), _entry(manifest)
+    document, entry = json.loads(content), _referrer_entry(manifest)
     listed = document["manifests"] or []
     if any(isinstance(referrer, dict) and referrer.get("digest") == entry["digest"] for referrer in listed):
         return
@@ -491,7 +498,7 @@ def _is_index(content: bytes) -> bool:
         return False
 
 
-def _entry(manifest: ManifestDocument) -> dict[str, Any]:
+def _referrer_entry(manifest: ManifestDocument) -> dict[str, Any]:
     parsed, document = manifest.parsed, json.loads(manifest.content)
     artifact_type = parsed.artifact_type or (parsed.config.media_type if parsed.config else "")
     annotations = document.get("annotations")

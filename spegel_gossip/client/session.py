@@ -56,7 +56,7 @@ class Ask:
 
     scopes: Scopes
     wanted: frozenset[int] = frozenset({200, 201, 202, 204})
-    """Statuses that count as success. Registries do not always use the one in the specification."""
+    """The HTTP status codes that count as success. Registries do not always use the specified code."""
 
     headers: Mapping[str, str] = field(default_factory=dict)
     query: Sequence[tuple[str, str]] = ()
@@ -64,7 +64,7 @@ class Ask:
 
 
 class Session:
-    """Registry connections and cached tokens. Use as an async context manager."""
+    """An HTTP session with registries that caches connections and tokens. Use it with `async with`."""
 
     def __init__(
         self, config: ClientConfig, credentials: CredentialSource, *, tell: Tell = tell_nobody
@@ -91,7 +91,7 @@ class Session:
             TransientError: the request failed and may be retried.
             ClientError: the request failed permanently.
         """
-        response = await self._find(endpoint, ask)
+        response = await self._try_api_roots(endpoint, ask)
         try:
             yield response
         finally:
@@ -121,16 +121,16 @@ class Session:
             step, what, tell=self.tell, patient_for=patient_for, at_most=at_most, begins=begins
         )
 
-    async def _find(self, endpoint: Endpoint, ask: Ask) -> Answer:
-        """Send a request, trying each possible base URL of the endpoint's API.
+    async def _try_api_roots(self, endpoint: Endpoint, ask: Ask) -> Answer:
+        """Send a request to each candidate base URL of the endpoint's registry API until one succeeds.
 
-        Remember the URL that works.
+        Later requests use only the base URL that succeeded.
         """
         known = self._roots.get(endpoint.url)
         failures: list[ClientError] = []
         for root in endpoint.roots if known is None else (known,):
             try:
-                response = await self._follow(endpoint, root, ask)
+                response = await self._follow_redirects(endpoint, root, ask)
             except TransientError:
                 raise
             except ClientError as exc:
@@ -146,16 +146,16 @@ class Session:
                 await response.aclose()
         raise failures[0]
 
-    async def _follow(self, endpoint: Endpoint, root: ApiRoot, ask: Ask) -> Answer:
+    async def _follow_redirects(self, endpoint: Endpoint, root: ApiRoot, ask: Ask) -> Answer:
         """Send a request and follow redirects."""
-        base = await self._base(endpoint)
+        base = await self._base_url(endpoint)
         url = _keep_tls(base, _url(endpoint, root, ask), host=endpoint.host)
         own_scopes = tuple(scope.replace(":", f":{root.prefix}", 1) for scope in ask.scopes)
         for _ in range(MAX_REDIRECTS):
-            is_own = _origin(url) == _origin(base)
-            server = endpoint if is_own else endpoint_of_url(str(url))
-            ask = replace(ask, url=str(url), scopes=own_scopes if is_own else _scopes_of(url))
-            response = await self._authorized(server, ask)
+            is_same_origin = _origin(url) == _origin(base)
+            server = endpoint if is_same_origin else endpoint_of_url(str(url))
+            ask = replace(ask, url=str(url), scopes=own_scopes if is_same_origin else _scopes_of(url))
+            response = await self._send_authenticated(server, ask)
             redirect = response.redirected
             if redirect is None or ask.body is not None:
                 return response
@@ -164,7 +164,7 @@ class Session:
             ask = replace(ask, method=redirect.method)
         raise RegistryProtocolError(f"too many redirects from {endpoint.host} for {ask.what}")
 
-    async def _authorized(self, server: Endpoint, ask: Ask) -> Answer:
+    async def _send_authenticated(self, server: Endpoint, ask: Ask) -> Answer:
         """Send a request to one server. After a 401 response, authenticate and send the request again."""
         authenticator = self._authenticator(server, ask.scopes)
         authorization = authenticator.header(ask.scopes)
@@ -201,7 +201,7 @@ class Session:
             f"the credential helper for {server.credentials_name}",
         )
 
-    async def _base(self, endpoint: Endpoint) -> httpx.URL:
+    async def _base_url(self, endpoint: Endpoint) -> httpx.URL:
         """Return an endpoint's scheme, host and port as a URL.
 
         A registry on loopback is probed once to see whether it uses TLS.

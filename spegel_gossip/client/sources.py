@@ -32,11 +32,10 @@ class Patience:
         self._total_failures = 0
 
     def delay_after(self, failure: TransientError, *, has_progressed: bool = False) -> float | None:
-        """Return the seconds to wait before the next attempt, or None to give up.
+        """Record a failure, and return the seconds to wait before the next attempt, or None to give up.
 
-        Without Retry-After, the delay before attempt n + 1 is drawn uniformly from the upper half of
-        min(max_delay, first_delay * 2 ** (n - 1)), so that clients that failed together do not retry
-        together.
+        The registry's Retry-After takes precedence. Otherwise the delay is a random 50 to 100 % of an
+        exponential backoff, so that clients that failed together do not retry together.
         """
         self._total_failures += 1
         self._consecutive_failures = 1 if has_progressed else self._consecutive_failures + 1
@@ -101,7 +100,7 @@ class Endpoints:
     ) -> _Result:
         """Run `attempt` against one endpoint, with retries.
 
-        A mirror is retried only if the failed attempt transferred data.
+        A mirror is retried only if the failed attempt transferred at least `config.stall_bytes`.
         """
         budget = Patience(self.config, self.rng)
         is_mismatch_fatal = not is_last
@@ -124,7 +123,10 @@ class Endpoints:
                     await trio.sleep(delay)
 
     def _skip_mirror(self, mirror: Endpoint, failure: ClientError) -> None:
-        """Record a mirror's failure. Each kind of failure is reported once rather than for every blob."""
+        """Report a mirror's failure, and stop using the mirror if it is unreachable.
+
+        Each kind of failure is reported once per mirror, rather than for every blob.
+        """
         if isinstance(failure, TransientError) and failure.is_unreachable:
             self._unreachable[mirror.url] = None
         kind = (mirror.url, type(failure))
@@ -138,7 +140,7 @@ class Endpoints:
 
 
 Sources = Endpoints
-"""Alias kept for compatibility with release 0.1."""
+"""The name of `Endpoints` in release 0.1, kept for compatibility."""
 
 Job = tuple[Callable[..., Awaitable[None]], *tuple[Any, ...]]
 """An async function and its arguments."""

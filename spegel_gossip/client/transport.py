@@ -146,13 +146,13 @@ class Answer:
 
     @property
     def redirected(self) -> httpx.Request | None:
-        """The redirect to follow, if any. Only its method and URL are used."""
+        """The request that this response redirects to, or None if the response is not a redirect."""
         return self._response.next_request
 
     async def read_some(self) -> bytes:
         """Return the next chunk of the response body, or b"" at the end of the body.
 
-        Chunks are not decoded, as the digest covers raw bytes.
+        Chunks are not decompressed, because a blob's digest is computed over the raw bytes.
 
         Raises:
             TransientError: the connection closed early or stalled.
@@ -247,7 +247,9 @@ async def send(clients: Clients, request: httpx.Request) -> Answer:
         raise failure_of(exc, clients.way_to(request.url)) from exc
     except (httpx.InvalidURL, UnicodeError) as exc:
         # The port is out of range, or a DNS label is too long.
-        raise RegistryProtocolError(f"invalid URL for {host} or its proxy ({exc}): correct it") from exc
+        raise RegistryProtocolError(
+            f"invalid URL for {host} or its proxy ({exc}): check the host name and port"
+        ) from exc
 
 
 def failure_of(error: httpx.TransportError, host: str) -> ClientError:

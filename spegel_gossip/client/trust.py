@@ -28,7 +28,7 @@ _PEM_LINE = 64
 
 
 def unchecked_tls_context() -> ssl.SSLContext:
-    """Return a TLS context that does not verify certificates, for loopback and for `skip_verify`."""
+    """Return a TLS context that does not verify the server's certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -36,7 +36,10 @@ def unchecked_tls_context() -> ssl.SSLContext:
 
 
 def folders_of(host: str, parents: Sequence[str] = FOLDERS) -> tuple[Path, ...]:
-    """Return a registry's certificate directories. `host` includes the port unless it is 443."""
+    """Return the existing `certs.d/<host>` directories in which Docker and Podman keep certificates.
+
+    `host` must include the port, unless the port is 443.
+    """
     if host in {"", ".", ".."} or "/" in host:
         return ()
     found = (Path(parent).expanduser() / host for parent in parents)
@@ -45,7 +48,9 @@ def folders_of(host: str, parents: Sequence[str] = FOLDERS) -> tuple[Path, ...]:
 
 
 def checked_tls_context(folders: Sequence[Path] = (), ca_files: Sequence[Path] = ()) -> ssl.SSLContext:
-    """Return a verifying TLS context that also uses the certificates in `folders`.
+    """Return a TLS context that verifies the server's certificate.
+
+    Besides the default CAs, it loads `ca_files`, and the CAs and client certificates in `folders`.
 
     Raises:
         ConfigError: a certificate file is unreadable or invalid.

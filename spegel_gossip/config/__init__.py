@@ -69,14 +69,14 @@ class NodeConfig:
         "registry-listen",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "Address of the registry endpoint for containerd. Keep it on loopback.",
+        "Address on which the mirror serves containerd's pulls. Keep it on loopback.",
         default=Address("127.0.0.1", 29500),
     )
     peer_listen: Address = setting.define(
         "peer-listen",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "Address for UDP and TCP traffic from other nodes. [::] also accepts IPv4.",
+        "Address to listen on for UDP and TCP traffic from other nodes. [::] also accepts IPv4.",
         default=Address("::", 29501),
     )
     status_listen: Address = setting.define(
@@ -97,7 +97,7 @@ class NodeConfig:
         "admin-socket",
         values.parse_socket_path,
         "PATH",
-        "The Unix socket that other commands use to reach the running node.",
+        "The Unix socket through which commands such as `status` reach the running node.",
         default=None,
         default_text="admin.sock in the state directory",
     )
@@ -105,15 +105,15 @@ class NodeConfig:
         "state-dir",
         values.parse_path,
         "DIR",
-        "Directory for state that survives restarts, such as known members and tag resolutions. Created if "
-        "its parent exists.",
+        "Directory for state that survives restarts, such as known cluster members and resolved tags. "
+        "Created if its parent exists.",
         default=Path("/var/lib/spegel-gossip"),
     )
     cluster_name: str = setting.define(
         "cluster-name",
         values.parse_label,
         "NAME",
-        "The cluster's name. Nodes with a different name are rejected.",
+        "The cluster's name. Nodes with a different cluster name cannot join.",
         default="spegel-gossip",
     )
     cluster_key_file: Path | None = setting.define(
@@ -123,30 +123,33 @@ class NodeConfig:
         "File with the cluster keys from `spegel-gossip keyring new`, one per line. The first key "
         "encrypts, and all keys decrypt.",
         default=None,
-        default_text="none: required unless `--plaintext`",
+        default_text="not set; required unless `--plaintext` is set",
     )
     plaintext: bool = setting.define(
         "plaintext",
         None,
         "",
-        "Accept unauthenticated traffic from anyone who can reach the peer port. Combined with "
-        "`--cluster-key-file`, it accepts both kinds of traffic, for migration.",
+        "Accept unauthenticated traffic from anyone who can reach the peer port. With "
+        "`--cluster-key-file`, authenticated traffic is accepted too, so that a running cluster can "
+        "migrate to a key.",
         default=False,
     )
     seeds: tuple[SeedAddress, ...] = setting.define(
         "seed",
         values.parse_seeds,
         "HOST[:PORT]",
-        "An existing node to join through. The port defaults to that of `--peer-listen`.",
+        "Address of an existing node through which to join the cluster. The default port is the port of "
+        "`--peer-listen`.",
         default=(),
         is_many=True,
-        default_text="none: start a single-node cluster",
+        default_text="no seed addresses",
     )
     seed_dns: str | None = setting.define(
         "seed-dns",
         values.parse_seed_dns,
         "NAME",
-        "A DNS name that resolves to nodes to join through. Use `_peers-udp._udp.NAME` for SRV records.",
+        "A DNS name that resolves to existing nodes, used to join the cluster. Write "
+        "`_peers-udp._udp.NAME` to look up SRV records.",
         default=None,
         default_text="none",
     )
@@ -154,17 +157,18 @@ class NodeConfig:
         "discovery",
         values.one_of(Discovery),
         "static|dns|kubernetes",
-        "How to find nodes to join through: only from `--seed`, or also from `--seed-dns` or "
-        "`--kubernetes-service`.",
+        "How to find the cluster's nodes: `static` uses only `--seed`, `dns` also uses `--seed-dns`, and "
+        "`kubernetes` also uses `--kubernetes-service`.",
         default=None,
-        default_text="inferred from those settings, else static",
+        default_text="`kubernetes` if `--kubernetes-service` is set, `dns` if `--seed-dns` is set, otherwise "
+        "`static`",
     )
     kubernetes_service: str | None = setting.define(
         "kubernetes-service",
         values.parse_kubernetes_service,
         "[NAMESPACE/]NAME",
-        "A Service whose EndpointSlices list nodes to join through. They are read from the API server with "
-        "the pod's ServiceAccount.",
+        "The Kubernetes Service that selects the mirror's pods, used to join the cluster. The Service's "
+        "EndpointSlices are read from the API server with the pod's ServiceAccount.",
         default=None,
         default_text="none",
     )
@@ -172,7 +176,7 @@ class NodeConfig:
         "zone",
         values.parse_zone,
         "ZONE",
-        "This node's topology zone. Peers in the same zone are preferred.",
+        "This node's topology zone. Downloads prefer peers in the same zone.",
         default="",
         default_text="none",
     )
@@ -201,7 +205,7 @@ class NodeConfig:
         "containerd-namespace",
         values.parse_namespace,
         "NAME",
-        "The containerd namespace whose content is shared.",
+        "The containerd namespace whose images are shared with other nodes.",
         default=_CONTAINERD.namespace,
     )
     containerd_root: Path = setting.define(
@@ -226,14 +230,14 @@ class NodeConfig:
         "SIZE",
         "The maximum total size of the layers that `--keep-layers` keeps on this node, such as `50GiB`.",
         default=None,
-        default_text="none: only `--min-free-space` applies",
+        default_text="limited only by `--min-free-space`",
     )
     min_free_space: FreeSpaceFloor = setting.define(
         "min-free-space",
         values.parse_free_space,
         "PERCENT|SIZE",
-        "Minimum free space on containerd's disk. If less is free, the mirror releases content kept for "
-        "`--keep-layers` and `--min-copies`.",
+        "Minimum free space on containerd's disk. Below this minimum, the mirror lets containerd delete "
+        "content that is kept only for `--keep-layers` or `--min-copies`.",
         default=FreeSpaceFloor(percent=25),
     )
     min_copies: int = setting.define(
@@ -250,7 +254,7 @@ class NodeConfig:
         "Apply `--min-copies` only to images whose repository or full name matches this regular expression.",
         default=(),
         is_many=True,
-        default_text="none: all images",
+        default_text="all images",
     )
     spare_budget: int = setting.define(
         "spare-budget",
@@ -264,7 +268,8 @@ class NodeConfig:
         "spare-delay",
         values.parse_interval,
         "DURATION",
-        "How long an image must have too few or too many copies before a spare copy is added or removed.",
+        "How long an image must have fewer or more copies than `--min-copies` before a node stores or "
+        "removes a spare copy.",
         default=30.0,
         default_text="`30s`",
     )
@@ -272,7 +277,8 @@ class NodeConfig:
         "spare-ttl",
         values.parse_interval,
         "DURATION",
-        "How long to keep spare copies of an image after every node that pulled the image has removed it.",
+        "How long to keep the copies stored for `--min-copies` after every node that pulled the image has "
+        "removed it.",
         default=7 * 86_400.0,
         default_text="`7d`",
     )
@@ -280,18 +286,18 @@ class NodeConfig:
         "layout-root",
         values.parse_path,
         "DIR",
-        "The image layout to share with `--store layout`. Created if its parent exists.",
+        "The OCI image layout directory that `--store layout` uses. Created if its parent exists.",
         default=None,
-        default_text="layout in the state directory",
+        default_text="`layout/` in the state directory",
     )
     mirror_registries: tuple[RegistryUrl, ...] = setting.define(
         "mirror-registry",
         values.parse_registry_urls,
         "URL",
-        "A registry to mirror.",
+        "Mirror only this registry, such as `https://ghcr.io`. Repeat the flag to mirror several registries.",
         default=(),
         is_many=True,
-        default_text="none: all registries",
+        default_text="all registries are mirrored",
     )
     default_registry: str = setting.define(
         "default-registry",
@@ -304,7 +310,8 @@ class NodeConfig:
         "registry-filter",
         values.parse_registry_filters,
         "REGEX",
-        "Do not serve or advertise images whose `registry/repository[:tag]` contains a match.",
+        "Exclude an image from mirroring if this regular expression matches any part of its name, "
+        "`registry/repository[:tag]`.",
         default=(),
         is_many=True,
         default_text="none",
@@ -313,20 +320,22 @@ class NodeConfig:
         "resolve-policy",
         ResolvePolicies.parse,
         "REGEX=POLICY",
-        "Sets when the cluster resolves image names instead of the registry, for each matching "
-        "`registry/repository`: `fallback` (during outages, and for imported images), `registry` (never) "
-        "or `cluster` (always, without a credential check). The first match wins.",
+        "Choose whether the registry or the cluster resolves image names that match REGEX. With POLICY "
+        "`fallback`, the cluster resolves them only during a registry outage and for imported images. With "
+        "`registry`, the cluster never resolves them. With `cluster`, the cluster resolves the images that "
+        "it holds, without checking credentials. The first matching rule applies.",
         default=ResolvePolicies(),
         is_many=True,
-        default_text="none: `fallback` for all",
+        default_text="every image uses the `fallback` policy",
     )
     tag_policies: TagPolicies = setting.define(
         "tag-policy",
-        values.parse_tag_policies,
+        TagPolicies.parse,
         "REGEX=POLICY",
-        "Sets when the cluster resolves matching tags instead of the registry, without a credential check: "
-        "`never`, `cluster` (always) or `fresh:30s` (for that long after the registry last resolved the "
-        "tag). The first match wins.",
+        "Choose whether the cluster may resolve tags that match REGEX without contacting the registry or "
+        "checking credentials. POLICY is `never`, `cluster` (whenever the cluster knows the tag) or "
+        "`fresh:DURATION` (only if the registry resolved the tag within DURATION, such as `30s`). The "
+        "first matching rule applies.",
         default=TagPolicies.parse(()),
         is_many=True,
         default_text="none",
@@ -335,7 +344,8 @@ class NodeConfig:
         "repository-scope",
         None,
         "",
-        "Serve a blob or manifest only if it belongs to an image of the requested repository on this node.",
+        "Serve a blob or manifest only if it is part of a local image from the repository named in the "
+        "request.",
         default=False,
     )
     hosts_dir: ConfigPath = setting.define(
@@ -350,8 +360,8 @@ class NodeConfig:
         "mirror-address",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "The address to write to `hosts.toml`, if it differs from `--registry-listen`, for example "
-        "behind a `hostPort`.",
+        "The mirror's address in `hosts.toml`. Set this if containerd cannot connect to "
+        "`--registry-listen` directly, for example behind a `hostPort`.",
         default=None,
         default_text="the address of `--registry-listen`",
     )
@@ -359,8 +369,8 @@ class NodeConfig:
         "write-hosts",
         None,
         "",
-        "Add this mirror to containerd's `hosts.toml` files, and restore it if another program overwrites "
-        "them.",
+        "Add this mirror to containerd's `hosts.toml` files, and add it again if another program "
+        "overwrites the files.",
         default=False,
         has_negative=True,
     )
@@ -368,8 +378,8 @@ class NodeConfig:
         "swarm",
         None,
         "",
-        "Let one node fetch each blob from the registry while the others stream it from that node. If "
-        "disabled, every node uses the registry until a complete copy exists.",
+        "Let one node fetch each blob from the registry and stream it to the other nodes as it arrives. If "
+        "disabled, nodes share only blobs that are fully downloaded.",
         default=True,
         has_negative=True,
     )
@@ -386,7 +396,8 @@ class NodeConfig:
         "max-uploads",
         values.parse_count,
         "COUNT",
-        "Maximum number of concurrent blob uploads to other nodes. Further requests must use another source.",
+        "Maximum number of concurrent blob uploads to other nodes. Further requests are refused, and the "
+        "requesting node tries another source.",
         default=_TRANSFER.max_uploads,
     )
     max_partial_uploads: int = setting.define(
@@ -401,8 +412,8 @@ class NodeConfig:
         "upload-limit",
         values.parse_size,
         "SIZE",
-        "Total upload bandwidth to other nodes in bytes per second, such as `100MiB`. Each upload gets at "
-        "least 64KiB, so a limit below 16MiB allows fewer than 256 uploads.",
+        "Maximum total upload bandwidth to other nodes in bytes per second, such as `100MiB`. Each upload "
+        "reserves 64KiB per second, so a low limit also reduces the number of concurrent uploads.",
         default=_TRANSFER.upload_rate,
         default_text="none",
     )
@@ -410,19 +421,19 @@ class NodeConfig:
         "drop-cache-above",
         values.parse_size,
         "SIZE",
-        "Evict blobs of at least this size, such as `1GiB`, from the page cache after sending them, to "
-        "leave the memory to workloads.",
+        "Evict large blobs from the page cache as they are sent, to leave the memory to workloads. Applies "
+        "to blobs of at least this size, such as `1GiB`.",
         default=None,
-        default_text="none: blobs stay cached",
+        default_text="blobs stay in the page cache",
     )
     peer_tls_cert: Path | None = setting.define(
         "peer-tls-cert",
         values.parse_path,
         "FILE",
-        "This node's PEM certificate, for TLS between nodes. Set all three TLS files on all nodes, or "
-        "none. They are reloaded when they change.",
+        "This node's PEM certificate, for TLS between nodes. Requires `--peer-tls-key` and "
+        "`--peer-tls-ca`, and TLS on all other nodes. The files are reloaded when they change.",
         default=None,
-        default_text="none: requests are signed, blobs are not encrypted",
+        default_text="TLS is off, so requests are signed but blobs are not encrypted",
     )
     peer_tls_key: Path | None = setting.define(
         "peer-tls-key",
@@ -498,7 +509,7 @@ class NodeConfig:
 
     @property
     def admin_socket_path(self) -> Path:
-        """The configured admin socket, or the default in the state directory."""
+        """The path of the admin socket: `--admin-socket`, or `admin.sock` in the state directory."""
         return admin_socket_path(self.admin_socket, self.state_dir)
 
     @property
@@ -515,12 +526,12 @@ class NodeConfig:
 
     @property
     def layout_root_path(self) -> Path:
-        """The configured layout directory, or the default in the state directory."""
+        """The OCI image layout directory: `--layout-root`, or `layout` in the state directory."""
         return self.layout_root or self.state_dir / "layout"
 
     @property
     def seed_source(self) -> Discovery:
-        """How this node finds nodes to join: `--discovery` if set, or else inferred from other settings."""
+        """The peer discovery method. Without `--discovery`, it is inferred from the other settings."""
         if self.discovery is not None:
             return self.discovery
         if self.kubernetes_service is not None:
@@ -582,10 +593,11 @@ def _check_key_choice(key_file: Path | None, *, is_plaintext: bool) -> None:
 def _check_discovery(source: Discovery, seed_dns: str | None, service: str | None) -> None:
     """Raise `ConfigError` if the discovery method lacks a setting that it needs, or would ignore one."""
     if source is Discovery.DNS and seed_dns is None:
-        raise ConfigError("--discovery dns needs --seed-dns: set it to a DNS name that resolves to the nodes")
+        raise ConfigError("--discovery dns needs --seed-dns: pass a DNS name that resolves to the nodes")
     if source is Discovery.KUBERNETES and service is None:
         raise ConfigError(
-            "--discovery kubernetes needs --kubernetes-service: set it to the Service that selects the nodes"
+            "--discovery kubernetes needs --kubernetes-service: pass the Service that selects the mirror's "
+            "pods"
         )
     # Kubernetes discovery may be combined with DNS, for redundancy.
     if source is Discovery.STATIC and seed_dns is not None:

@@ -1,7 +1,7 @@
 """Value types and parsers for settings.
 
-Each parser takes the text of a flag, variable or TOML string. It returns a validated value, or raises a
-`ConfigError` that shows the expected form. The caller adds the setting's name.
+Each parser takes the text of a flag, environment variable or TOML string. It returns a validated value, or
+raises a `ConfigError` that shows the expected form. The caller adds the setting's name to the error.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
-from spegel_gossip.oci.tag_policy import TagPolicies, parse_duration
+from spegel_gossip.oci.tag_policy import parse_duration
 from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 from spegel_gossip.swim.address import MAX_PORT, Address
 
@@ -49,7 +49,7 @@ _FACTORS = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 
 
 class Discovery(StrEnum):
-    """How a node finds other nodes to join, besides `--seed` and the members saved from its last run."""
+    """How a node discovers the cluster, in addition to `--seed` and the peers saved from its last run."""
 
     STATIC = "static"
     DNS = "dns"
@@ -57,7 +57,7 @@ class Discovery(StrEnum):
 
 
 class Store(StrEnum):
-    """Which content store this node reads."""
+    """Where a node's images are stored: in containerd, or in an OCI image layout directory."""
 
     CONTAINERD = "containerd"
     LAYOUT = "layout"
@@ -77,11 +77,11 @@ class LogFormat(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SeedAddress:
-    """The host name or IP address, and optional port, of a node to join through."""
+    """The host and optional port of an existing node, which a new node contacts to join the cluster."""
 
     host: str
     port: int | None = None
-    """The seed's peer port, or None to use the same port as this node."""
+    """The port of the seed node, or None to use the port of the local `--peer-listen`."""
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -211,7 +211,9 @@ def parse_default_registry(text: str) -> str:
 def parse_path(text: str) -> Path:
     """Return an absolute path, so that nothing later depends on the working directory."""
     if not text or "\0" in text:
-        raise ConfigError("the path is empty: specify one, or omit the setting")
+        raise ConfigError(
+            "the path is empty or contains a NUL character: specify a valid path, or omit the setting"
+        )
     return Path(text).absolute()
 
 
@@ -272,11 +274,10 @@ def each(parse: Callable[[str], T]) -> Callable[[Sequence[str]], tuple[T, ...]]:
 
 parse_seeds = each(SeedAddress.parse)
 parse_registry_urls = each(RegistryUrl.parse)
-parse_tag_policies = TagPolicies.parse
 
 
 def parse_registry_filters(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
-    """Compile the regular expressions that exclude images."""
+    """Compile the regular expressions of `--registry-filter`, which exclude images from mirroring."""
     return ContentFilter.make(texts).patterns
 
 
@@ -317,7 +318,7 @@ def parse_interval(text: str) -> float:
 
 
 def parse_image_patterns(texts: Sequence[str]) -> tuple[re.Pattern[str], ...]:
-    """Compile the regular expressions that select images.
+    """Compile the regular expressions of `--min-copies-match`, which select the images to replicate.
 
     Raises:
         ConfigError: an expression is empty or invalid.

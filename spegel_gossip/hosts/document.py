@@ -281,7 +281,7 @@ def _parsed(text: str) -> dict[str, Any]:
     try:
         return parse_toml(text)
     except TextFileError as exc:
-        raise UneditableFileError(f"the file {exc}") from exc
+        raise UneditableFileError(str(exc)) from exc
 
 
 def _hosts_in(document: dict[str, Any]) -> dict[str, Any]:

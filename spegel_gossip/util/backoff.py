@@ -6,11 +6,11 @@ import heapq
 from typing import Final
 
 _MAX_DOUBLINGS: Final = 16
-"""Caps the exponent, which would overflow a float after days of failures."""
+"""Maximum exponent of the backoff. Without a limit, days of failures would overflow a float."""
 
 
 def backoff(failures: int, *, first: float, longest: float) -> float:
-    """Return the delay min(longest, first * 2 ** failures)."""
+    """Return a retry delay that starts at `first` and doubles with each failure, up to `longest`."""
     return min(longest, first * 2.0 ** min(failures, _MAX_DOUBLINGS))
 
 
@@ -41,7 +41,7 @@ class Timers:
         return name in self._at
 
     def next_at(self) -> float | None:
-        """Return the earliest deadline."""
+        """Return the earliest deadline, or None if no timer is set."""
         while self._heap and self._at.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None

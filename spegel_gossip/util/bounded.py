@@ -10,9 +10,9 @@ _Value = TypeVar("_Value")
 
 
 class BoundedTable(OrderedDict[_Key, _Value]):
-    """A dictionary that evicts the least recently set key when it exceeds its limit.
+    """A dictionary that evicts the least recently set key when it exceeds its size limit.
 
-    Reading does not refresh a key. Call `move_to_end` for that.
+    Reading a key does not delay its eviction. Call `move_to_end` to mark a key as recently used.
     """
 
     def __init__(self, limit: int) -> None:

@@ -1,4 +1,4 @@
-"""Atomic, crash-safe writes of small files. All functions block on disk I/O."""
+"""Durable writes and atomic replacement of small files. All functions block on disk I/O."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def write_new_file(path: Path, content: bytes) -> None:
 
 
 def sync_directory(path: str | Path) -> None:
-    """Make a directory's entries durable, if the file system supports that."""
+    """Flush a directory's entries to disk with fsync, if the file system supports it."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -73,7 +73,10 @@ class StateFile:
     """A best-effort state file that survives restarts. Errors are logged, not raised."""
 
     def __init__(self, path: Path, *, max_bytes: int, loss: str) -> None:
-        """`loss` is logged with each error, and describes the consequence of losing the file."""
+        """Set up access to the state file at `path`, of which at most `max_bytes` are read.
+
+        `loss` is a sentence for the error log that tells the operator the consequence of losing the file.
+        """
         self._path = path
         self._max_bytes = max_bytes
         self._loss = loss

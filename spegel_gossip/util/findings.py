@@ -17,7 +17,7 @@ class Level(StrEnum):
     """The mirror works, but is degraded or at risk."""
 
     FAIL = "fail"
-    """The mirror does not work, or cannot communicate with some members."""
+    """The mirror does not work, or cannot communicate with some cluster members."""
 
 
 class Check(StrEnum):
@@ -45,7 +45,7 @@ class Check(StrEnum):
     """Checks that containerd keeps layers after it has unpacked them."""
 
     COPIES = "copies"
-    """Checks that images have as many copies as `--min-copies` requires."""
+    """Checks that each image is stored on as many nodes as `--min-copies` requires."""
 
     STATE_DIR = "state-dir"
     """Checks that the state directory is writable and has free space."""
@@ -60,13 +60,13 @@ class Check(StrEnum):
     """Checks that peers use the same cluster key and cluster name."""
 
     PEER_UDP = "peer-udp"
-    """Checks that other members respond over UDP."""
+    """Checks that other cluster members respond over UDP."""
 
     PEER_TCP = "peer-tcp"
-    """Checks that TCP connections to and from other members succeed."""
+    """Checks that TCP connections to and from other cluster members succeed."""
 
     MEMBERS = "members"
-    """Checks that no member has failed recently."""
+    """Checks that no cluster member has failed recently."""
 
     NODE_NAME = "node-name"
     """Checks that no other process uses this node's name."""
@@ -84,7 +84,7 @@ class Check(StrEnum):
     """Checks that upstream registries respond. A registry is probed when an image is pulled from it."""
 
     IMAGE = "image"
-    """Checks that image pulls complete."""
+    """Checks that image pulls complete. `doctor IMAGE` also reports its results under this check."""
 
     def ok(self, summary: str) -> Finding:
         return Finding(check=self, level=Level.OK, summary=summary)
@@ -101,27 +101,27 @@ class Finding:
     check: Check
     level: Level
     summary: str
-    """The result, as one sentence without a full stop. It names the nodes, files and addresses involved."""
+    """The check's result as one sentence without a full stop, naming the nodes, files or addresses."""
 
     remedy: str = ""
     """How to fix the problem, in the imperative. Required for warnings and failures."""
 
     age: float | None = None
-    """Seconds since the condition that this health check result describes began, or None if unknown."""
+    """Age in seconds of the reported problem or event, or None if unknown."""
 
     cause: str = ""
-    """The summary without node-specific details, used to group findings from several nodes.
+    """The summary without node-specific details, used to group the same problem across nodes.
 
     Empty if the summary itself has no such details.
     """
 
     diff: str = ""
-    """The remedy as a unified diff, if it is an edit to a file."""
+    """The suggested fix as a unified diff, or "" if the fix is not an edit to a file."""
 
     def __post_init__(self) -> None:
         if self.level is not Level.OK and not self.remedy:
             raise ValueError(
-                f"the {self.check} finding {self.summary!r} is a warning or failure, so it needs a remedy"
+                f"health check {self.check} reported the problem {self.summary!r} without a remedy"
             )
 
 
@@ -149,19 +149,19 @@ class Diagnosis:
             self._refreshers.append(refresh)
 
     async def refresh(self) -> None:
-        """Rerun the local checks whose results are cached."""
+        """Run the registered refresh callbacks, which update cached health check results."""
         for refresh in self._refreshers:
             await refresh()
 
     def findings(self) -> list[Finding]:
-        """Return the current findings, most severe first."""
+        """Return the current health check results of all components, most severe first."""
         return in_order(finding for source in self._sources for finding in source())
 
 
 def in_order(findings: Iterable[Finding]) -> list[Finding]:
-    """Sort findings by severity and then by check, and drop redundant OK findings.
+    """Sort health check results by severity and then by check, and drop redundant OK results.
 
-    A check that has a warning or failure keeps no OK finding. Any other check keeps only its first.
+    An OK result is redundant if the same check also has a warning, a failure or an earlier OK result.
     """
     ordered = sorted(
         findings, key=lambda finding: (_WORST_FIRST.index(finding.level), _ORDER.index(finding.check))
@@ -174,7 +174,7 @@ def in_order(findings: Iterable[Finding]) -> list[Finding]:
 
 
 def some_of(names: Sequence[str], *, shown: int = 3) -> str:
-    """Join names for a sentence, abbreviating a long list."""
+    """Format names as "a, b and c", or as "a, b, c and 5 more" if the list is long."""
     if len(names) <= shown + 1:
         return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
     return f"{', '.join(names[:shown])} and {len(names) - shown} more"

@@ -21,7 +21,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Mask(IntEnum):
-    """The inotify(7) flags in use. IntEnum is faster than IntFlag for testing each event."""
+    """Event and option flags of inotify(7). This is an IntEnum because IntFlag's bit tests are slow."""
 
     MODIFY = 0x2
     CLOSE_WRITE = 0x8
@@ -73,7 +73,7 @@ class Inotify:
         await trio.lowlevel.wait_readable(self._descriptor)
 
     def read(self) -> Iterator[FileEvent]:
-        """Yield the pending events, in order."""
+        """Yield one buffer of pending inotify events, in order, without blocking."""
         try:
             data = os.read(self._descriptor, READ_BYTES)
         except BlockingIOError:

@@ -1,7 +1,7 @@
 """Decodes user-written text files, and parses TOML with resource limits.
 
-Editors and shells use various encodings. PowerShell's `>`, for example, writes UTF-16. A byte-order mark is
-honoured. Anything else must be UTF-8, and is never guessed.
+Editors and shells use various encodings. PowerShell's `>`, for example, writes UTF-16. A byte-order mark
+selects the encoding. A file without one must be UTF-8, because the encoding is never guessed.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import Any, Final
 from spegel_gossip.errors import SpegelGossipError
 
 MAX_DEPTH: Final = 16
-"""Maximum nesting of dotted keys and brackets. containerd's own configuration reaches six."""
+"""Maximum nesting depth of TOML dotted keys and brackets. containerd's configuration is six levels deep."""
 
 MAX_WORD: Final = 1000
-"""Maximum length of an unquoted key or number."""
+"""Maximum length of an unquoted TOML key or value, in characters."""
 
 _MARKS: Final = (
     # Check UTF-32 first, because its mark starts with UTF-16's.
@@ -49,64 +49,71 @@ _WORD: Final = re.compile(r"([^\[\]{}=,\n]*+)([\[\]{}=,\n]|\Z)")
 
 
 class TextFileError(SpegelGossipError, ValueError):
-    """A text file is invalid. The message starts with a verb, so prefix it with the file's name."""
+    """A text file cannot be decoded, or is not acceptable TOML."""
 
 
 def byte_order_mark(raw: bytes) -> tuple[bytes, str]:
-    """Return a file's byte-order mark and its encoding, which defaults to UTF-8."""
+    """Return a file's byte-order mark and encoding, or `(b"", "utf-8")` if the file has no mark."""
     return next((entry for entry in _MARKS if raw.startswith(entry[0])), (b"", "utf-8"))
 
 
-def decode_text(raw: bytes) -> str:
-    """Return the text of a file, without its byte-order mark and with Unix line ends.
+def decode_text(raw: bytes, *, name: str = "the file") -> str:
+    """Return the text of a file, without its byte-order mark and with Unix line endings.
+
+    `name` identifies the file in error messages.
 
     Raises:
-        TextFileError: the file is not UTF-8, and no byte-order mark identifies its encoding.
+        TextFileError: the file is not valid in the encoding that `byte_order_mark` detects.
     """
     mark, encoding = byte_order_mark(raw)
     if not mark and b"\0" in raw[:2]:
-        raise TextFileError("is UTF-16 without a byte-order mark: save it as UTF-8")
+        raise TextFileError(f"{name} is UTF-16 without a byte-order mark: save it as UTF-8")
     try:
         text = raw[len(mark) :].decode(encoding)
     except UnicodeDecodeError as exc:
         if encoding != "utf-8":
-            raise TextFileError(f"is damaged {encoding[:6].upper()}: save it as UTF-8") from exc
+            raise TextFileError(f"{name} is damaged {encoding[:6].upper()}: save it as UTF-8") from exc
         line = raw.count(b"\n", 0, exc.start + len(mark)) + 1
-        raise TextFileError(f"is not UTF-8 from line {line} on: save it as UTF-8") from exc
+        raise TextFileError(f"{name} is not UTF-8 from line {line} on: save it as UTF-8") from exc
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML. Floats are kept as strings, because `1.10` may be a name.
+def parse_toml(text: str, *, name: str = "the file") -> dict[str, Any]:
+    """Parse a TOML document. `name` identifies the file in error messages.
+
+    Floats are returned as strings, so that an unquoted value such as `1.10` does not become `1.1`.
 
     Raises:
         TextFileError: the document is invalid, or nested deeply enough to exhaust memory or the stack.
     """
-    _check_limits(text)
+    _check_limits(text, name)
     try:
         return tomllib.loads(text, parse_float=str)
     except tomllib.TOMLDecodeError as exc:
-        raise TextFileError(f"is not TOML ({exc}): correct it") from exc
+        raise TextFileError(f"{name} is not TOML ({exc}): correct it") from exc
 
 
-def _check_limits(text: str) -> None:
+def _check_limits(text: str, name: str) -> None:
     """Reject TOML that is nested too deeply, or has overlong or non-ASCII text outside quotes.
 
     tomllib has no limits of its own. It recurses into brackets, and stores every prefix of a dotted key.
     """
     bare = QUOTED.sub(lambda found: '""' + "\n" * found[0].count("\n"), text)
     if (stray := _NOT_ASCII.search(bare)) is not None:
-        name = unicodedata.name(stray[0], ascii(stray[0])).lower()
+        character = unicodedata.name(stray[0], ascii(stray[0])).lower()
         line = bare.count("\n", 0, stray.start()) + 1
-        raise TextFileError(f"has a {name} outside of quotes in line {line}: retype it in ASCII")
+        raise TextFileError(f"{name} has a {character} outside of quotes in line {line}: retype it in ASCII")
     depth, line = 0, 1
     for found in _WORD.finditer(bare):
         word, mark = found[1].strip(), found[2]
         depth += (mark in {"[", "{"}) - (mark in {"]", "}"})
         if depth > MAX_DEPTH or word.count(".") >= MAX_DEPTH:
-            raise TextFileError(f"is nested more than {MAX_DEPTH} deep in line {line}: reduce the nesting")
+            raise TextFileError(
+                f"{name} is nested more than {MAX_DEPTH} deep in line {line}: reduce the nesting"
+            )
         if len(word) > MAX_WORD:
             raise TextFileError(
-                f"has a word of {len(word)} characters without quotes in line {line}: shorten or quote it"
+                f"{name} has a word of {len(word)} characters without quotes in line {line}: "
+                "shorten or quote it"
             )
         line += mark == "\n"

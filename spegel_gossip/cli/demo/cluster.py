@@ -1,6 +1,7 @@
 """Starts and stops the demo's processes and assigns their addresses.
 
-Each process is an ordinary node. The registry is also a node, in a separate cluster.
+Each process runs `spegel-gossip run`. The upstream registry is simulated by one such process, which does not
+join the demo's cluster.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ EXIT_TIMEOUT: Final = 20.0
 """Seconds to wait for a process to exit, which can take over five seconds on a busy machine."""
 
 MAX_SOCKET_PATH: Final = 100
-"""Maximum length of a Unix socket path, below the kernel's limit of 107 bytes."""
+"""Maximum length of a demo node's Unix socket path. It leaves a margin below the kernel's 107 bytes."""
 
 # prctl(PR_SET_PDEATHSIG) kills the nodes even if the demo itself gets SIGKILL.
 _NODE_PROGRAM: Final = """\
@@ -96,14 +97,14 @@ class DemoNode:
         return self.folder / "layout"
 
     async def query(self, route: str, **params: str) -> Any:  # noqa: ANN401 - JSON
-        """Query the node's admin socket. Return None if the node is not running."""
+        """Send a GET request to the node's admin socket. Return the JSON response, or None on failure."""
         request = partial(admin_get, self.folder / "admin.sock", route, params, timeout=REQUEST_TIMEOUT)
         try:
             return await trio.to_thread.run_sync(request, abandon_on_cancel=True)
         except AdminError:
             return None
 
-    async def counts(self) -> Counter[tuple[str, str]]:
+    async def metrics(self) -> Counter[tuple[str, str]]:
         """Return the node's metrics, keyed by name and `kind` label."""
         return await trio.to_thread.run_sync(_read_metrics, self.addresses.status, abandon_on_cancel=True)
 
@@ -171,14 +172,14 @@ class Cluster:
     async def stop(self, node: DemoNode, number: signal.Signals) -> int:
         """Send a node a signal and return its exit status."""
         if node.process is None:
-            raise ValueError(f"{node.name} was never started")
+            raise ValueError(f"cannot stop {node.name}, because it was never started")
         node.process.send_signal(number)
         try:
             return await trio.to_thread.run_sync(node.process.wait, EXIT_TIMEOUT, abandon_on_cancel=True)
         except subprocess.TimeoutExpired as exc:
-            raise DemoError(f"{node.name} did not exit") from exc
+            raise DemoError(f"{node.name} did not exit within {EXIT_TIMEOUT:.0f} s of {number.name}") from exc
 
-    def end(self) -> None:
+    def kill_all(self) -> None:
         """Kill all processes and wait for them. A graceful shutdown would take seconds."""
         running = [node.process for node in (self.registry, *self.nodes.values()) if node.process]
         for process in running:
@@ -230,4 +231,7 @@ def find_addresses(count: int) -> Sequence[NodeAddresses]:
                 ) from exc
         else:
             return nodes
-    raise DemoError(f"{MAX_NETWORKS_TRIED} networks of 127.29.0.0/16 are in use: stop the other demos")
+    raise DemoError(
+        f"the demo's ports are in use on all {MAX_NETWORKS_TRIED} loopback subnets tried: stop the other "
+        f"demos, and any program that listens on ports {_PORTS[0]} to {_PORTS[-1]}"
+    )

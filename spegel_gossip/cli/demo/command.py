@@ -16,7 +16,7 @@ from spegel_gossip.cli.output import print_line
     type=click.IntRange(3, 20),
     default=5,
     show_default=True,
-    help="Initial number of nodes. One more joins at the end.",
+    help="Number of nodes to start with. One more node joins in the demo's last step.",
 )
 @click.option(
     "--size",
@@ -24,7 +24,7 @@ from spegel_gossip.cli.output import print_line
     type=click.IntRange(1, 2000),
     default=200,
     show_default=True,
-    help="Image size. Every node stores a copy on disk.",
+    help="Size of the test image in megabytes. Every node stores a copy on disk.",
 )
 @click.option(
     "--seed",
@@ -42,7 +42,7 @@ from spegel_gossip.cli.output import print_line
     help="Save an SVG screenshot of the moment with the most concurrent transfers.",
 )
 def demo(nodes: int, size: int, seed: int, keep: bool, picture: Path | None) -> None:
-    """Run a registry and a small cluster on this machine, through a roll-out and two failures.
+    """Run a registry and a small cluster on this machine, and test pulls, a node crash and an outage.
 
     It needs no root, containerd or network. Everything runs on loopback addresses in a temporary directory,
     which is removed at the end. The exit code is 0 if every check passes.

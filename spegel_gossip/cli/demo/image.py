@@ -47,7 +47,7 @@ class DemoImage:
 
     @property
     def size(self) -> int:
-        """Total size in bytes."""
+        """The total size of the image's manifest, config and layers, in bytes."""
         return sum(blob.size for blob in self.descriptors)
 
 
@@ -79,8 +79,8 @@ async def make_image(root: Path, name: TagName, size: int, rng: random.Random) -
         {
             "schemaVersion": 2,
             "mediaType": OCI_MANIFEST,
-            "config": _described(config),
-            "layers": [_described(layer) for layer in layers],
+            "config": _descriptor_json(config),
+            "layers": [_descriptor_json(layer) for layer in layers],
         },
     )
     await writer.tag(name, manifest)
@@ -124,5 +124,5 @@ async def _put(writer: LayoutWriter, media_type: str, content: bytes) -> Descrip
     return Descriptor(digest, len(content), media_type)
 
 
-def _described(blob: Descriptor) -> dict[str, object]:
+def _descriptor_json(blob: Descriptor) -> dict[str, object]:
     return {"mediaType": blob.media_type, "digest": str(blob.digest), "size": blob.size}

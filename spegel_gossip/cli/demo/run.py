@@ -21,14 +21,21 @@ from rich.text import Text
 
 from spegel_gossip.cli.demo.cluster import REGISTRY, Cluster, DemoError
 from spegel_gossip.cli.demo.scenario import REPOSITORY, TAG, CheckError, Scenario, StepRunner
-from spegel_gossip.cli.demo.state import MAX_MANIFEST_SHOWN, PEERS, DemoState, by_number, megabytes, run_watch
+from spegel_gossip.cli.demo.state import (
+    MAX_HIDDEN_REGISTRY_BYTES,
+    PEERS,
+    DemoState,
+    by_number,
+    megabytes,
+    poll_nodes,
+)
 from spegel_gossip.cli.demo.view import VIEW_WIDTH, draw_steps, run_screen, save_busiest_frame
 from spegel_gossip.errors import one_failure
 
 PREFIX: Final = "spegel-gossip-demo-"
 MB: Final = 1_000_000
 _WIDE: Final = 10_000
-_SPARE_BYTES: Final = 100 * MB
+_DISK_HEADROOM: Final = 100 * MB
 
 
 async def run_demo(
@@ -43,16 +50,16 @@ async def run_demo(
     if not console.is_terminal:
         # Do not wrap lines that go to a pipe or a file.
         console = Console(width=_WIDE, color_system=None, highlight=False, soft_wrap=True)
-    with _folder(needed=(nodes + 2) * size * MB + _SPARE_BYTES) as folder, one_failure():
+    with _temporary_directory(needed=(nodes + 2) * size * MB + _DISK_HEADROOM) as folder, one_failure():
         cluster = Cluster(folder, nodes + 1)
         try:
             await _run_scenario(console, cluster, random.Random(seed), size * MB, picture)
             if keep:
-                await _keep_up(console, cluster)
+                await _run_until_interrupted(console, cluster)
         finally:
             # Shielded, so that no process survives a cancellation.
             with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(cluster.end)
+                await trio.to_thread.run_sync(cluster.kill_all)
 
 
 async def _run_scenario(
@@ -63,7 +70,7 @@ async def _run_scenario(
     scenario = Scenario(cluster, demo, StepRunner(demo, write, cluster.folder), rng, size)
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(run_watch, cluster, demo)
+            nursery.start_soon(poll_nodes, cluster, demo)
             if file is not None:
                 nursery.start_soon(save_busiest_frame, demo, file)
             if console.is_terminal:
@@ -78,11 +85,11 @@ async def _run_scenario(
     checks = sum(len(step.checks) for step in demo.steps)
     verdict = f"All {checks} checks passed in {demo.seconds(now):.1f} s."
     console.print(
-        "", _summary_table(demo), "", Text(" ".join([*scenario.findings, verdict]), "green"), sep="\n"
+        "", _summary_table(demo), "", Text(" ".join([*scenario.results, verdict]), "green"), sep="\n"
     )
 
 
-async def _keep_up(console: Console, cluster: Cluster) -> None:
+async def _run_until_interrupted(console: Console, cluster: Cluster) -> None:
     node, *_, last = cluster.running_nodes()
     image = f"{cluster.registry.addresses.registry}/{REPOSITORY}:{TAG}"
     console.print(
@@ -110,7 +117,7 @@ def _summary_table(demo: DemoState) -> Table:
     """Return a table of how many bytes each node pulled from the registry and from other nodes."""
     table = Table(box=None, pad_edge=False, header_style="bold", show_footer=True, footer_style="bold")
     pulls = [node for node in demo.nodes.values() if node.pull_seconds]
-    registry, peers = demo.moved()
+    registry, peers = demo.traffic_totals()
     table.add_column("pull", f"{len(pulls)} pulls")
     table.add_column("from the registry", megabytes(registry), justify="right")
     table.add_column("from other nodes", megabytes(peers), justify="right")
@@ -118,7 +125,7 @@ def _summary_table(demo: DemoState) -> Table:
     table.add_column("sources", f"{peers / (registry + peers):.0%} never left the cluster")
     for node in pulls:
         sources = node.by_source
-        from_registry = sources[REGISTRY] if sources[REGISTRY] > MAX_MANIFEST_SHOWN else 0
+        from_registry = sources[REGISTRY] if sources[REGISTRY] > MAX_HIDDEN_REGISTRY_BYTES else 0
         senders = [REGISTRY] * bool(from_registry) + by_number(set(sources) - {REGISTRY, PEERS})
         others = megabytes(sources.total() - sources[REGISTRY])
         table.add_row(
@@ -128,7 +135,7 @@ def _summary_table(demo: DemoState) -> Table:
 
 
 @contextmanager
-def _folder(*, needed: int) -> Iterator[Path]:
+def _temporary_directory(*, needed: int) -> Iterator[Path]:
     """Yield a temporary directory with at least `needed` bytes free.
 
     The directory is removed afterwards, except that the log files are kept if a check failed.

@@ -20,13 +20,13 @@ from spegel_gossip.errors import SpegelGossipError, one_failure
 from spegel_gossip.oci.reference import Reference, TagName
 
 CHECK_INTERVAL: Final = 0.1
-"""Seconds between polls of a pending check."""
+"""Seconds between polls while the demo waits for a condition to become true."""
 
 START_TIMEOUT: Final = 30.0
 """Seconds allowed for all processes to start. Python starts slowly on a small machine."""
 
 ADVERTISE_TIMEOUT: Final = 15.0
-"""Seconds allowed for lookups to reflect a change in a blob's holders. This normally takes under a second."""
+"""Seconds allowed for the cluster to learn which nodes have a blob. This normally takes under a second."""
 
 DETECTION_TIMEOUT: Final = 30.0
 """Seconds allowed to detect a killed node. SWIM needs about five seconds, or more on a busy machine."""
@@ -45,7 +45,7 @@ _REQUESTS = "spegel_gossip_registry_requests_total"
 
 
 class CheckError(DemoError):
-    """A check of the scenario failed."""
+    """A step of the demo failed, timed out or had an unexpected result."""
 
     def __init__(self, step: str, expected: str, seen: str, logs: Path) -> None:
         super().__init__(f"{step}: expected {expected}; seen: {seen}; the logs are in {logs}")
@@ -56,7 +56,7 @@ class CheckError(DemoError):
 
 
 class StepRunner:
-    """Runs steps and records their checks. A failed check ends the scenario."""
+    """Runs the demo's steps and records the checks that pass. A failed check ends the demo."""
 
     def __init__(self, demo: DemoState, write: Callable[[str], None], logs: Path) -> None:
         """Create a runner that prints lines with `write`. Failure messages refer to the directory `logs`."""
@@ -67,7 +67,7 @@ class StepRunner:
 
     @asynccontextmanager
     async def step(self, number: int, limit: float) -> AsyncIterator[None]:
-        """Run a step with a timeout of `limit` seconds.
+        """Run the `async with` body as the demo step at index `number`, with a timeout of `limit` seconds.
 
         Raises:
             CheckError: a check or a pull failed, or the step timed out.
@@ -104,7 +104,7 @@ class StepRunner:
     async def check_soon(
         self, description: str, poll: Callable[[], Awaitable[object]], *, expected: object, within: float
     ) -> None:
-        """Poll `poll` until it returns `expected`, and fail after `within` seconds."""
+        """Call `poll` until it returns `expected`. Raise `CheckError` after `within` seconds."""
         started_at = trio.current_time()
         seen: object = None
         while seen != expected and trio.current_time() < started_at + within:
@@ -136,8 +136,8 @@ class Scenario:
         self._size = size
         *self._initial_nodes, self._newcomer = cluster.nodes.values()
         self._pull_timeout = START_TIMEOUT + len(self._initial_nodes) * size / SLOWEST_BYTES_PER_SECOND
-        self.findings: list[str] = []
-        """Sentences for the final summary."""
+        self.results: list[str] = []
+        """Sentences that describe the demo's results, printed when the demo ends."""
 
         count, newcomer = len(self._initial_nodes), self._newcomer.name
         demo.steps = [
@@ -167,7 +167,7 @@ class Scenario:
             await self._check_members(rest, within=DETECTION_TIMEOUT)
             await self._check_holders(rest, image)
             seconds = trio.current_time() - started_at
-            self.findings.append(f"All nodes dropped the killed node within {seconds:.1f} s.")
+            self.results.append(f"All nodes dropped the killed node within {seconds:.1f} s.")
         async with runner.step(3, START_TIMEOUT):
             runner.check(
                 "the registry exited", expected=0, seen=await self._cluster.stop(registry, signal.SIGTERM)
@@ -204,7 +204,7 @@ class Scenario:
         async with trio.open_nursery() as nursery:
             for node in initial_nodes:
                 nursery.start_soon(self._pull, node, image)
-        count = await self._cluster.registry.counts()
+        count = await self._cluster.registry.metrics()
         sent = count[_SENT, "blob"] + count[_SENT, "manifest"]
         # On a busy machine, the node that grants a blob's fetch lease may respond so late that a second node
         # also fetches the blob.
@@ -218,7 +218,7 @@ class Scenario:
             expected=True,
             seen=0 <= again <= len(image.blobs) // 2,
         )
-        from_registry, from_peers = self._demo.moved()
+        from_registry, from_peers = self._demo.traffic_totals()
         runner.check("the nodes' byte counts match the registry's", expected=sent, seen=from_registry)
         runner.check(
             f"{megabytes(from_peers)} went from node to node",
@@ -227,7 +227,7 @@ class Scenario:
         )
         await self._check_digests(initial_nodes, image)
         await self._check_holders(initial_nodes, image)
-        self.findings.append(f"The registry sent {for_all} that pulled in the same second, {how_often}.")
+        self.results.append(f"The registry sent {for_all} that pulled in the same second, {how_often}.")
 
     async def _join_and_pull(self, image: DemoImage, victim: DemoNode, rest: Sequence[DemoNode]) -> None:
         newcomer = self._newcomer
@@ -282,7 +282,7 @@ class Scenario:
         )
 
     async def _check_holders(self, nodes: Sequence[DemoNode], image: DemoImage) -> None:
-        """Check that looking up each blob of the image, on a random node, returns exactly `nodes`."""
+        """Check that the cluster reports `nodes`, and no other node, as having each blob of the image."""
 
         async def poll() -> object:
             queried = self._rng.choice(self._cluster.running_nodes())

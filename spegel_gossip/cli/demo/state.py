@@ -17,15 +17,18 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 
 PEERS: Final = "peers"
-"""The source name shown when the mirror does not say which node sent the bytes, as for a cached manifest."""
+"""The label for downloaded bytes whose sending node is unknown, such as a cached manifest."""
 
-MAX_MANIFEST_SHOWN: Final = 100_000
-"""Registry traffic up to this many bytes is not shown, because every node fetches the manifest by tag."""
+MAX_HIDDEN_REGISTRY_BYTES: Final = 100_000
+"""The summary table omits a node's registry traffic if it is at most this many bytes.
+
+Every node fetches the small manifest from the registry, even if all layers come from peers.
+"""
 
 POLL_INTERVAL: Final = 0.5
 """Seconds between polls of the nodes.
 
-It is short enough to show a killed node as suspect before it is dead.
+The interval is short enough to display a killed node's brief "suspect" state before it is declared dead.
 """
 
 
@@ -59,7 +62,7 @@ class Step:
 
 @dataclass(slots=True)
 class BlobState:
-    """One blob's progress on one node."""
+    """The download progress of one blob on one node."""
 
     received: int = 0
     is_complete: bool = False
@@ -67,7 +70,7 @@ class BlobState:
 
     @property
     def main_source(self) -> str:
-        """The source that sent the most bytes, or "" before the first byte."""
+        """The name of the node or registry that sent most of this blob, or "" before the first byte."""
         return max(self.by_source, key=lambda source: self.by_source[source], default="")
 
 
@@ -78,7 +81,7 @@ class NodeState:
     name: str
     state: str = "starting"
     seen_by: int = 0
-    """Number of running nodes that report this state."""
+    """Number of running nodes that agree on the membership state in `state`, such as "alive"."""
 
     share: float = 0.0
     """The fraction of the hash ring for which this node is the primary owner."""
@@ -87,14 +90,14 @@ class NodeState:
     is_pulling: bool = False
     pull_started_at: float = 0.0
     pull_seconds: float = 0.0
-    """The pull's duration, or 0 until it finishes."""
+    """The duration of the node's image pull in seconds, or 0 until the pull finishes."""
 
     blobs: dict[str, BlobState] = field(default_factory=dict)
     advertised: set[str] = field(default_factory=set)
     """Digests of the layers that this node has advertised, so that other nodes can find them."""
 
     names: Mapping[str, str] = field(default_factory=dict)
-    """Maps source addresses to display names."""
+    """Maps the addresses of the registry and of the node's mirror to the names shown on screen."""
 
     def blob(self, digest: str) -> BlobState:
         """Return a blob's progress, creating it if necessary."""
@@ -102,7 +105,7 @@ class NodeState:
 
     @property
     def by_source(self) -> Counter[str]:
-        """Bytes received from each source."""
+        """Number of bytes that the node has received, by the name of the sending node or registry."""
         return sum((blob.by_source for blob in self.blobs.values()), Counter())
 
     def begin(self, blob: Descriptor, role: Role, *, offset: int) -> None:
@@ -130,17 +133,16 @@ class NodeState:
 
 @dataclass(slots=True)
 class DemoState:
-    """All state that the view renders."""
+    """Everything that the demo's live view displays: the steps, the nodes, the image and the registry."""
 
     steps: Sequence[Step] = ()
     nodes: dict[str, NodeState] = field(default_factory=dict)
     image: DemoImage | None = None
     running_nodes: int = 0
-    """Number of running nodes."""
 
     registry_state: str = "starting"
 
-    def moved(self) -> tuple[int, int]:
+    def traffic_totals(self) -> tuple[int, int]:
         """Return how many bytes the pulls took from the registry, and from other nodes."""
         sources: Counter[str] = sum((node.by_source for node in self.nodes.values()), Counter())
         return sources[REGISTRY], sources.total() - sources[REGISTRY]
@@ -151,7 +153,7 @@ class DemoState:
         return now - begun[0] if begun else 0.0
 
 
-async def run_watch(cluster: Cluster, demo: DemoState) -> None:
+async def poll_nodes(cluster: Cluster, demo: DemoState) -> None:
     """Poll the nodes and update the displayed member states, ring shares and layers, until cancelled."""
     while True:
         running_nodes = cluster.running_nodes()

@@ -26,7 +26,7 @@ REGISTRY_COLOUR = "yellow"
 TOTAL_WIDTH = 46
 
 MAX_CHECKS = 3
-"""Number of checks shown for the current step."""
+"""Maximum number of passed checks listed under the running step of the demo."""
 
 VIEW_WIDTH = 98
 """Preferred width in columns. The view also fits in 80."""
@@ -67,7 +67,10 @@ def draw(demo: DemoState, now: float, width: int) -> RenderableType:
 
 
 def draw_steps(steps: Sequence[Step], now: float, *, with_all_checks: bool = False) -> RenderableType:
-    """Render the steps, with the passed checks of the current step or of all steps."""
+    """Render the list of demo steps.
+
+    Passed checks are listed under the running step, or under every step if `with_all_checks` is set.
+    """
     table = Table.grid(padding=(0, 1), expand=True)
     table.add_column(width=1)
     table.add_column(ratio=1, no_wrap=not with_all_checks, overflow="ellipsis")
@@ -172,7 +175,7 @@ def _receives(node: NodeState, now: float) -> Text:
 
 def _draw_totals(demo: DemoState) -> RenderableType:
     table = Table.grid(padding=(0, 2))
-    registry, peers = demo.moved()
+    registry, peers = demo.traffic_totals()
     most = max(registry, peers, 1)
     for label, count, colour in (
         ("from the registry", registry, REGISTRY_COLOUR),

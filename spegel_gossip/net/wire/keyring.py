@@ -100,9 +100,9 @@ def load_keyring(path: Path) -> Keyring:
             "to a key file"
         )
     try:
-        text = decode_text(raw)
+        text = decode_text(raw, name=str(path))
     except TextFileError as exc:
-        raise ConfigError(f"--cluster-key-file: {path} {exc}") from exc
+        raise ConfigError(f"--cluster-key-file: {exc}") from exc
     return parse_keyring(text, source=str(path))
 
 

@@ -178,7 +178,7 @@ async def test_explain_shows_the_lease_holder_and_the_source_of_each_download(
     assert out.splitlines()[-3:] == [
         "  arriving at node-f (z): 3.1 MB of 8.4 MB from the registry (fetch lease held for 2.0 s)",
         "  arriving at node-r (suspect): 0 B from node-f",
-        "  2 more waiting for this blob",
+        "  nodes waiting for a download source: 2",
     ]
 
 

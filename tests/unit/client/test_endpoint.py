@@ -71,7 +71,7 @@ def test_an_invalid_mirror_url_is_rejected(text: str) -> None:
 
 @pytest.mark.parametrize("url", ["ftp://a.example/x", "https:///x", "http://["])
 def test_an_invalid_server_url_is_rejected(url: str) -> None:
-    with pytest.raises(RegistryProtocolError, match="no request was sent"):
+    with pytest.raises(RegistryProtocolError, match="invalid URL"):
         endpoint_of_url(url)
 
 

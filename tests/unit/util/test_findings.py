@@ -18,7 +18,7 @@ def test_a_diagnosis_lists_the_most_severe_findings_first() -> None:
 
 
 def test_a_problem_without_a_remedy_is_rejected() -> None:
-    with pytest.raises(ValueError, match="needs a remedy"):
+    with pytest.raises(ValueError, match="without a remedy"):
         Finding(check=Check.CLOCK, level=Level.WARN, summary="the clock is off")
 
 

@@ -35,7 +35,7 @@ def test_all_supported_encodings_decode_to_the_same_text(raw: bytes) -> None:
     ],
 )
 def test_an_unmarked_encoding_is_reported_and_not_guessed(raw: bytes, cause: str) -> None:
-    with pytest.raises(TextFileError, match=f"^{cause}.*: save it as UTF-8$"):
+    with pytest.raises(TextFileError, match=f"^the file {cause}.*: save it as UTF-8$"):
         decode_text(raw)
 
 
@@ -75,7 +75,7 @@ def test_only_real_nesting_counts_towards_the_depth_limit(text: str) -> None:
     ],
 )
 def test_input_beyond_the_limits_is_rejected_with_its_line_number(text: str, cause: str) -> None:
-    with pytest.raises(TextFileError, match=f"^{cause}.*: "):
+    with pytest.raises(TextFileError, match=f"^the file {cause}.*: "):
         parse_toml(text)
 
 
