@@ -1,5 +1,5 @@
 """Cluster membership.
 
-discovery  finds seed addresses in the settings, DNS or the Kubernetes API
-gossip     runs the `swim` engine over the network
+`discovery` finds seed addresses in the settings, DNS or the Kubernetes API. `gossip` joins the cluster
+through them, and runs the SWIM protocol over the network.
 """

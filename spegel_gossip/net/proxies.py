@@ -20,7 +20,10 @@ class Proxies:
     """The proxy configuration from HTTP_PROXY, HTTPS_PROXY, ALL_PROXY and NO_PROXY."""
 
     def __init__(self, named: Mapping[str, str] | None = None) -> None:
-        """`named` has the format of `getproxies()`, and defaults to the environment."""
+        """Load the proxy settings from `named`, or from the environment by default.
+
+        `named` has the format that `urllib.request.getproxies` returns.
+        """
         named = getproxies() if named is None else named
         self._by_scheme = {
             scheme: proxy if "://" in proxy else f"http://{proxy}"
@@ -31,7 +34,7 @@ class Proxies:
 
     @property
     def urls(self) -> frozenset[str]:
-        """All proxies that may be used."""
+        """The URLs of all configured proxies."""
         return frozenset(self._by_scheme.values())
 
     def proxy_of(self, url: str) -> str | None:
@@ -42,7 +45,7 @@ class Proxies:
             return None
         port = parts.port or (443 if parts.scheme == "https" else 80)
         host = (parts.hostname or "").rstrip(".")
-        return None if any(_covers(entry, host, port) for entry in self._exceptions) else proxy
+        return None if any(_matches_no_proxy(entry, host, port) for entry in self._exceptions) else proxy
 
 
 def is_loopback(host: str) -> bool:
@@ -51,7 +54,7 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" if address is None else address.is_loopback
 
 
-def _covers(exception: str, host: str, port: int) -> bool:
+def _matches_no_proxy(exception: str, host: str, port: int) -> bool:
     if exception == "*":
         return True
     exception = exception.rpartition("://")[2].rstrip("/")

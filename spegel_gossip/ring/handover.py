@@ -14,14 +14,17 @@ class Handover:
 
     token: int
     gained: tuple[str, ...]
-    """Members that became owners of the token."""
+    """The members that became responsible for this ring position."""
 
     lost: tuple[str, ...]
-    """Members that no longer own the token."""
+    """The members that are no longer responsible for this ring position."""
 
 
 def handovers(before: Ring, after: Ring, tokens: Iterable[int]) -> Iterator[Handover]:
-    """Yield a `Handover` for each token whose owners changed. Takes about 3 microseconds per token."""
+    """Yield a `Handover` for each ring position in `tokens` whose owners differ between the two rings.
+
+    This takes about 3 microseconds per position.
+    """
     for token in tokens:
         old, new = before.preference_list(token), after.preference_list(token)
         gained = tuple(name for name in new if name not in old)

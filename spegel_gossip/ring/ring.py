@@ -28,7 +28,7 @@ MAX_MEMBERS = 0xFFFF
 """Maximum number of members on a ring, because members are indexed by 16-bit numbers."""
 
 REBUILD_CHANGES = 32
-"""Number of changed members at which a rebuild is faster than in-place updates."""
+"""Number of changed members above which rebuilding the ring is faster than updating it in place."""
 
 
 class Ring:
@@ -47,10 +47,12 @@ class Ring:
 
     @classmethod
     def of(cls, zones: Mapping[str, str]) -> Self:
-        """Build a ring from a name-to-zone mapping. Use a thread: 1,000 members take 0.3 s.
+        """Build a ring from a mapping of member names to zones.
+
+        This takes 0.3 s for 1,000 members, so call it from a worker thread.
 
         Raises:
-            ValueError: for more than MAX_MEMBERS members.
+            ValueError: there are more than MAX_MEMBERS members.
         """
         if len(zones) > MAX_MEMBERS:
             raise ValueError(f"a hash ring can hold at most {MAX_MEMBERS} members, got {len(zones)}")
@@ -81,12 +83,15 @@ class Ring:
         return ring
 
     def changes_to(self, zones: Mapping[str, str]) -> int:
-        """Return how many members must be added, removed or moved to match `zones`."""
+        """Return how many members must be added, removed or moved to another zone to match `zones`."""
         removed = sum(name not in zones for name in self._zones)
         return removed + sum(self._zones.get(name) != zone for name, zone in zones.items())
 
     def changed_to(self, zones: Mapping[str, str]) -> Self:
-        """Return a new ring with the members in `zones`, by updating a copy if that beats a rebuild."""
+        """Return a new ring for `zones`, which maps member names to zones.
+
+        If few members changed, a copy of this ring is updated. Otherwise the ring is built from scratch.
+        """
         if self.changes_to(zones) > REBUILD_CHANGES:
             return self.of(zones)
         ring = self.copy()
@@ -168,7 +173,7 @@ class Ring:
         return self._members_across_zones(token, wanted, distinct)
 
     def shares(self) -> dict[str, float]:
-        """Return the fraction of ring positions for which each member is the first one clockwise."""
+        """Return the fraction of the ring for which each member is the primary owner."""
         lengths = dict.fromkeys(self._zones, 0)
         before = self._tokens[-1] if self._tokens else 0
         for token, slot in zip(self._tokens, self._slots, strict=True):
@@ -177,7 +182,7 @@ class Ring:
         return {name: length / TOKEN_SPACE for name, length in lengths.items()}
 
     def _first_members(self, token: int, wanted: int) -> tuple[str, ...]:
-        """Return the first distinct members clockwise from a token, ignoring zones.
+        """Return the first `wanted` distinct members clockwise from position `token`, ignoring zones.
 
         This runs for every key on each ring change. A plain loop is three times faster than a generator.
         """

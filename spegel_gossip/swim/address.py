@@ -32,7 +32,7 @@ class Address:
         if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
             ip = ip.ipv4_mapped
         if not 0 < port <= MAX_PORT:
-            raise ConfigError(f"port must be 1-{MAX_PORT}, got {port}")
+            raise ConfigError(f"the port must be between 1 and {MAX_PORT}, got {port}")
         return cls(str(ip), port)
 
     def __str__(self) -> str:

@@ -15,19 +15,22 @@ from spegel_gossip.swim.names import name_hash
 
 MIN_BUCKETS = 16
 MEMBERS_A_BUCKET = 8
-"""Target number of members per bucket."""
+"""Target number of members in each hash bucket of the membership table."""
 
 CACHED_HASHES = 4096
 
 
 def bucket_count(members: int) -> int:
-    """Return the number of buckets for a table of this size, always a power of two."""
+    """Return the number of hash buckets for a membership table of this size, always a power of two."""
     wanted = max(MIN_BUCKETS, members // MEMBERS_A_BUCKET)
     return min(MAX_BUCKETS, 1 << (wanted - 1).bit_length())
 
 
 def bucket_of(name: str, count: int) -> int:
-    """Return the index of a member's bucket. `count` is the number of buckets, a power of two."""
+    """Return the index of the hash bucket that holds a member.
+
+    `count` is the number of buckets, a power of two.
+    """
     return name_hash(name) & (count - 1)
 
 
@@ -44,10 +47,11 @@ def bucket_hashes(claims: Iterable[tuple[int, int]], count: int) -> tuple[int, .
 
 
 def hash_of_claim(claim: Claim) -> int:
-    """Return a 64-bit hash of a claim's member name, incarnation, state and boot number.
+    """Return a 64-bit hash of a member's state, which peers compare to find outdated table entries.
 
-    The other fields can be left out, because changing them raises the incarnation. Leaving them out keeps the
-    hash the same in releases that add fields.
+    The hash covers the name, incarnation, state and boot number. Any other change to the member's record
+    raises the incarnation, so the other fields are left out. This keeps the hash the same in releases that
+    add fields.
     """
     return _hash(claim.name, claim.incarnation, claim.state.value, claim.record.boot)
 

@@ -1,4 +1,4 @@
-"""Encodes and decodes claims about a member's state, for both datagrams and push-pull bodies.
+"""Encodes and decodes claims, the gossiped statements that a member is alive, suspect, dead or has left.
 
 A claim has eleven fields: name, incarnation, state, boot number, addresses, zone, version, oldest and newest
 protocol version, accuser and age. Fields added by a newer release are forwarded unchanged, because a claim
@@ -26,7 +26,7 @@ MAX_TEXT_BYTES: Final = 128
 MAX_ADDRESSES: Final = 8
 """Maximum number of addresses per member."""
 MAX_AGE: Final = 1 << 32
-"""Upper bound of a claim's age field, which is the number of seconds since the member died or left."""
+"""Exclusive upper bound of the encoded number of seconds since a member died or left."""
 MAX_APPENDED_FIELDS: Final = 16
 MAX_APPENDED_BYTES: Final = 256
 """Maximum total size of the fields that a newer release may add to a member's record.
@@ -62,7 +62,9 @@ def check_record(record: MemberRecord) -> None:
         packed = pack_claim(Claim(record, record.boot, MemberState.ALIVE))
         claim_untrusted(b"".join((array_header(packed.count), packed.head, pack(0), packed.tail)))
     except DecodeError as exc:
-        raise ConfigError(f"the member record of {record.name!r} cannot be sent to peers: {exc}") from exc
+        raise ConfigError(
+            f"the name, zone, version or addresses of member {record.name!r} are invalid: {exc}"
+        ) from exc
 
 
 class PackedClaim:
@@ -80,12 +82,15 @@ class PackedClaim:
         """Number of msgpack fields in the encoded membership update, including the age field."""
 
     def fields(self, age: float) -> bytes:
-        """Return the claim's encoded fields with the given age, without the msgpack array header."""
+        """Return the membership update's encoded fields, without the msgpack array header.
+
+        `age` is the number of seconds since the member died or left.
+        """
         return b"".join((self.head, pack(min(int(age), MAX_AGE - 1)), self.tail))
 
 
 def pack_claim(claim: Claim) -> PackedClaim:
-    """Pre-encode a claim that will be sent many times."""
+    """Encode a membership update once, so that it can be sent many times."""
     record = claim.record
     head = (
         record.name, claim.incarnation, claim.state.value, record.boot,
@@ -104,7 +109,7 @@ def array_header(count: int) -> bytes:
 
 
 def claim_untrusted(data: bytes) -> Claim | None:
-    """Decode a claim from a msgpack array. Return None if its state is unknown to this release."""
+    """Decode a membership update from msgpack. Return None if this release does not know its member state."""
     return _cached_claim(data) if len(data) <= CACHED_CLAIM_BYTES else _parse_claim(data)
 
 
@@ -112,7 +117,7 @@ def _parse_claim(data: bytes) -> Claim | None:
     try:
         fields = listed(msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS))
     except DECODE_FAILURES as exc:
-        raise DecodeError(f"malformed membership claim: {exc}") from exc
+        raise DecodeError(f"malformed membership update: {exc}") from exc
     return claim_of_fields_untrusted(fields)
 
 
@@ -120,9 +125,14 @@ _cached_claim = lru_cache(maxsize=CACHED_CLAIMS)(_parse_claim)
 
 
 def claim_of_fields_untrusted(fields: list[object]) -> Claim | None:
-    """Build a claim from unpacked fields. Return None if its state is unknown to this release."""
+    """Validate unpacked msgpack fields and build a membership update from them.
+
+    Return None if this release does not know the update's member state.
+    """
     if len(fields) < CLAIM_FIELDS:
-        raise DecodeError(f"membership claim has only {len(fields)} fields, expected at least {CLAIM_FIELDS}")
+        raise DecodeError(
+            f"the membership update has only {len(fields)} fields, expected at least {CLAIM_FIELDS}"
+        )
     (name, incarnation, state, boot, addresses, zone, version, wire_min, wire_max, accuser, age) = fields[
         :CLAIM_FIELDS
     ]
@@ -165,19 +175,23 @@ def addresses_untrusted(raw: object) -> tuple[Address, ...]:
     """Decode a list of 1 to MAX_ADDRESSES addresses."""
     packed = listed(raw)
     if not 0 < len(packed) <= MAX_ADDRESSES:
-        raise DecodeError(f"invalid number of member addresses: {len(packed)}")
+        raise DecodeError(f"a member must have 1 to {MAX_ADDRESSES} addresses, got {len(packed)}")
     return tuple(_address_untrusted(binary(address)) for address in packed)
 
 
 @lru_cache(maxsize=CACHED_ADDRESSES)
 def _address_untrusted(packed: bytes) -> Address:
     if len(packed) not in _ADDRESS_SIZES:
-        raise DecodeError(f"invalid address length: {len(packed)} bytes")
+        raise DecodeError(
+            f"an encoded member address must have 6 bytes (IPv4) or 18 bytes (IPv6), got {len(packed)}"
+        )
     (port,) = _PORT.unpack(packed[-_PORT.size :])
     host = ipaddress.ip_address(packed[: -_PORT.size])
     if port == 0 or getattr(host, "ipv4_mapped", None) is not None:
         # An IPv4-mapped address would be a second table key for the same host.
-        raise DecodeError(f"invalid address: {host} port {port}")
+        raise DecodeError(
+            f"invalid member address {host} port {port}: port 0 and IPv4-mapped addresses are not allowed"
+        )
     return Address(str(host), port)
 
 

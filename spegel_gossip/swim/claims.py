@@ -1,4 +1,4 @@
-"""Claims about a member's state, and their order of precedence.
+"""Defines claims, the gossiped statements about a member's state, and decides which of two claims wins.
 
 Every claim carries the member's full record. That costs about 70 bytes and makes merging commutative and
 idempotent: members that receive the same claims end up with the same table.
@@ -11,15 +11,16 @@ from dataclasses import dataclass
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
 INCARNATION_LIMIT = 1 << 62
-"""Exclusive upper bound of incarnation and boot numbers.
+"""Exclusive upper bound of a member's incarnation (state version) and boot number (process run ID).
 
-Without a bound, a claim could carry a number so high that no higher number could be encoded to refute it.
+A member refutes a false report by sending a higher number. Without a bound, a report could carry the highest
+number that can be encoded.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A statement that a member is in a given state at a given incarnation."""
+    """A gossiped statement that a member is alive, suspect, dead or has left, versioned by `incarnation`."""
 
     record: MemberRecord
     incarnation: int

@@ -41,7 +41,7 @@ from spegel_gossip.swim.names import MAX_NAME_BYTES
 MAX_BODY_BYTES: Final = 65_507
 """Maximum size of a UDP payload."""
 MAX_MESSAGES: Final = 512
-"""Maximum number of messages per datagram."""
+"""Number of messages at which a received datagram is rejected as too long."""
 SEQ_LIMIT: Final = 1 << 32
 """Ping sequence numbers wrap around at this value."""
 TIME_LIMIT: Final = 1 << 53
@@ -84,7 +84,7 @@ def decode_datagram_untrusted(data: bytes) -> Iterator[Message]:
         DecodeError: the input is malformed. Messages before the error have already been yielded.
     """
     if not data or len(data) > MAX_BODY_BYTES:
-        raise DecodeError(f"invalid datagram body size: {len(data)} bytes")
+        raise DecodeError(f"a gossip datagram body must have 1 to {MAX_BODY_BYTES} bytes, got {len(data)}")
     unpacker = msgpack.Unpacker(
         max_buffer_size=MAX_BODY_BYTES, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS
     )
@@ -96,15 +96,15 @@ def decode_datagram_untrusted(data: bytes) -> Iterator[Message]:
             unpacker.skip()
         except msgpack.exceptions.OutOfData:
             if end != len(data):
-                raise DecodeError("truncated message in datagram") from None
+                raise DecodeError("the gossip datagram ends in the middle of a message") from None
             return
         except DECODE_FAILURES as exc:
-            raise DecodeError(f"malformed datagram: {exc}") from exc
+            raise DecodeError(f"malformed gossip datagram: {exc}") from exc
         end = unpacker.tell()
         message = _message_untrusted(data[start:end])
         if message is not None:
             yield message
-    raise DecodeError(f"more than {MAX_MESSAGES} messages in a datagram")
+    raise DecodeError(f"too many messages in a gossip datagram: expected fewer than {MAX_MESSAGES}")
 
 
 def _message_untrusted(data: bytes) -> Message | None:
@@ -114,7 +114,7 @@ def _message_untrusted(data: bytes) -> Message | None:
     try:
         fields = listed(msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS))
     except DECODE_FAILURES as exc:
-        raise DecodeError(f"malformed message: {exc}") from exc
+        raise DecodeError(f"malformed gossip message: {exc}") from exc
     match field(fields, 0):
         case MessageKind.PING:
             return Ping(

@@ -14,16 +14,25 @@ class SwimConfig:
     """SWIM and Lifeguard parameters. Unless noted, the defaults are memberlist's LAN defaults."""
 
     probe_interval: float = 1.0
-    """Seconds between probe rounds (SWIM's protocol period), before the local health multiplier."""
+    """Seconds between failure detection probes (SWIM's protocol period).
+
+    An overloaded member waits longer.
+    """
 
     probe_timeout: float = 0.5
-    """Seconds to wait for a direct ack before probing indirectly. Not scaled by local health."""
+    """Seconds to wait for the ack of a ping before asking other members to ping the target.
+
+    Unlike `probe_interval`, this timeout does not grow when the local member is overloaded.
+    """
 
     indirect_probes: int = 3
     """Number of members that are asked to ping a target that did not ack directly (SWIM's k)."""
 
     suspicion_alpha: float = 4.0
-    """Sets the minimum suspicion timeout: alpha * max(1, log10(members)) * probe_interval."""
+    """Scales the minimum time from suspecting a member to declaring it dead.
+
+    That time is suspicion_alpha * max(1, log10(members)) * probe_interval.
+    """
 
     suspicion_beta: float = 6.0
     """Ratio of the maximum suspicion timeout to the minimum. 1 gives a fixed timeout, as in plain SWIM."""
@@ -35,7 +44,7 @@ class SwimConfig:
     """Maximum factor by which an overloaded member slows down its probes. 1 disables the slowdown."""
 
     has_buddy_system: bool = True
-    """Whether datagrams to a suspect or dead member inform it of that state (Lifeguard's buddy system)."""
+    """Whether to tell a member directly that it is considered suspect or dead (Lifeguard's buddy system)."""
 
     distrusts_late_wakes: bool = True
     """Whether to extend probe and suspicion timeouts after this process was paused.
@@ -50,13 +59,16 @@ class SwimConfig:
     """Number of members contacted per gossip round."""
 
     gossip_to_the_dead_timeout: float = 30.0
-    """Seconds for which a member that was declared dead still receives gossip, so that it can refute."""
+    """Seconds for which a member that was declared dead still receives gossip.
+
+    If the member is in fact alive, it then learns of the mistake and can correct it.
+    """
 
     transmit_multiplier: int = 4
     """Each member gossips an update at most transmit_multiplier * ceil(log10(members + 1)) times."""
 
     push_pull_interval: float = 30.0
-    """Seconds between table exchanges with a random member. The interval grows above 32 members."""
+    """Seconds between membership table exchanges with a random peer. The interval grows above 32 members."""
 
     max_push_pulls: int = 4
     """Maximum number of concurrent outgoing membership table exchanges (push-pulls)."""
@@ -65,10 +77,10 @@ class SwimConfig:
     """Seconds between pings to members that were declared dead. These pings detect a healed partition."""
 
     tombstone_silent_age: float = 12 * 3600.0
-    """Seconds after a member died or left at which its table entry is no longer sent to peers."""
+    """Seconds for which the table entry of a dead or departed member is still shared with peers."""
 
     tombstone_drop_age: float = 24 * 3600.0
-    """Seconds after a member died or left at which its table entry is deleted."""
+    """Seconds for which the table entry of a dead or departed member is kept."""
 
     max_datagram_bytes: int = 1090
     """Maximum datagram body size: 1,200 bytes minus the headers and the encryption overhead."""

@@ -1,4 +1,4 @@
-"""Tracks other processes that use this member's name."""
+"""Tracks name conflicts: other processes that use the local member's name."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ three exchanges in that time.
 
 
 class Conflicts:
-    """The other processes that use this member's name, keyed by address so that a restart counts once."""
+    """Tracks other processes that use the local member's name.
+
+    The processes are keyed by address, so one that restarts is not counted twice.
+    """
 
     def __init__(self) -> None:
         self._by_address: dict[Address, tuple[int, float]] = {}

@@ -43,9 +43,9 @@ class Courier:
         self.send(ack, to=to, target=target, now=now)
 
     def send(self, message: Message | None, *, to: Address, target: str, now: float) -> None:
-        """Send a message, and fill the rest of the datagram with queued membership claims.
+        """Send a message, and fill the rest of the datagram with queued membership updates.
 
-        If `message` is None, only the claims are sent. An empty datagram is never sent.
+        If `message` is None, only the updates are sent. An empty datagram is never sent.
         """
         parts = [] if message is None else [codec.encode(message)]
         room = self._config.max_datagram_bytes - sum(map(len, parts))
@@ -84,12 +84,13 @@ class Courier:
         return b"" if entry is None else entry.note
 
     def _priority_claim(self, target: str, now: float) -> bytes | None:
-        """Return the encoded claim that takes priority in a datagram to `target`, if there is one.
+        """Return the encoded membership update to put first in a datagram to `target`, if any.
 
-        A target that is suspect, dead or has left is sent the claim about itself, so that it can refute the
-        claim immediately (Lifeguard's buddy system). This happens even if the claim is no longer queued, so
-        that the two sides of a healed partition merge. If the local member has left, its own LEFT claim is
-        sent instead.
+        If the target is listed as suspect, dead or departed, this is the target's own entry, so that it can
+        refute the entry at once (Lifeguard's buddy system). The entry is sent even after gossip about it has
+        ended, so that the two sides of a healed partition merge.
+
+        If the local member has left the cluster and finished gossiping that, its departure is sent instead.
         """
         own = self._view.own
         if own.state is MemberState.LEFT and own.name not in self._view.queue:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 
 SMALLEST_CLAIM_BYTES = 32
-"""Lower bound of an encoded claim's size. A datagram with less free space counts as full."""
+"""Minimum size of an encoded membership update. A datagram with less free space counts as full."""
 
 MAX_MISFITS = 16
-"""Number of queued updates that may be skipped as too large before a datagram counts as full."""
+"""Limits the search for updates that fit into a datagram: it stops after this many were too large."""
 
 
 def transmit_limit(multiplier: int, n: int) -> int:
@@ -17,11 +17,11 @@ def transmit_limit(multiplier: int, n: int) -> int:
 
 
 class DisseminationQueue:
-    """A priority queue of the claims to piggyback on outgoing datagrams.
+    """A priority queue of the membership updates to piggyback on outgoing datagrams.
 
-    The claim that was sent the fewest times comes first, and ties go to the newest claim (SWIM section 4.1).
-    A new claim replaces the queued claim about the same member, so the queue is never larger than the
-    membership table.
+    The update that was sent the fewest times comes first, and ties go to the newest (SWIM section 4.1). A new
+    update replaces the queued one about the same member, so the queue is never larger than the membership
+    table.
     """
 
     def __init__(self, *, max_claim_bytes: int) -> None:
@@ -46,7 +46,7 @@ class DisseminationQueue:
             self._put(name, data, 0)
 
     def discard(self, name: str) -> None:
-        """Remove the queued claim about a member."""
+        """Remove the queued update about the member `name`, if there is one."""
         transmits = self._transmits.pop(name, None)
         if transmits is not None:
             del self._tiers[transmits][name]
@@ -56,9 +56,9 @@ class DisseminationQueue:
         self._tiers.clear()
 
     def take(self, room: int, *, limit: int, omit: str = "") -> list[bytes]:
-        """Return encoded claims totalling at most `room` bytes, and count them as sent.
+        """Return encoded membership updates totalling at most `room` bytes, and count them as sent.
 
-        A claim is dropped after `limit` transmissions. The claim about member `omit` is skipped.
+        An update leaves the queue after `limit` transmissions. The update about the member `omit` is skipped.
         """
         if not self._transmits:
             return []  # the common case: the cluster is idle

@@ -42,8 +42,8 @@ T = TypeVar("T")
 class Swim:
     """The SWIM membership protocol, as run by one member.
 
-    The member's incarnation starts at `record.boot`. Events such as `MemberJoined` are emitted only for other
-    members, but `members` and `get` also return the local member.
+    Events such as `MemberJoined` are emitted only for other members, but `members` and `get` also return the
+    local member. The local member's incarnation number starts at `record.boot`.
     """
 
     def __init__(self, record: MemberRecord, config: SwimConfig, rng: random.Random) -> None:
@@ -84,7 +84,10 @@ class Swim:
             self._exchanges.join(addresses, now)
 
     def leave(self, now: float) -> None:
-        """Announce that this member is leaving. Keep driving the engine until `has_left`."""
+        """Announce that the local member is leaving the cluster.
+
+        The caller must keep running timers and sending datagrams until `has_left` is true.
+        """
         if self.is_leaving:
             return
         self._prober.stop()
@@ -95,8 +98,8 @@ class Swim:
     def set_note(self, name: str, note: bytes) -> None:
         """Set the application data that is attached to pings and acks sent to the member `name`.
 
-        An empty `note` clears the data. The call is ignored if the member is unknown, dead or has left. The
-        driver does not need to be woken.
+        An empty `note` clears the data. The call is ignored if the member is unknown, dead or has left. It
+        queues no output and changes no timer.
         """
         if len(note) > MAX_NOTE_BYTES:
             raise ValueError(
@@ -107,9 +110,10 @@ class Swim:
             entry.note = note
 
     def set_clock(self, unix_time: float, now: float) -> None:
-        """Tell the engine the current wall-clock time, which it uses to measure clock skew with peers.
+        """Set the current wall-clock time, which is used to measure clock skew with peers.
 
-        Until the first call, acks carry no time and clock skew is not measured. The driver need not be woken.
+        Until the first call, acks carry no time and clock skew is not measured. The call queues no output and
+        changes no timer.
         """
         self._courier.clock_ahead = unix_time - now
 
@@ -152,9 +156,10 @@ class Swim:
         return self._exchanges.hashes(now)
 
     def answer_push_pull(self, body: bytes, sender_name: str, now: float) -> bytes:
-        """Process a push-pull request from a peer, and return the response body.
+        """Merge or compare the membership table data in a peer's request, and return the response body.
 
-        This handles both the first and the second request of the exchange. Wake the driver afterwards.
+        A table exchange (push-pull) has two requests, and this method serves both. Afterwards, wake the task
+        that sends the queued output.
 
         Raises:
             DecodeError: the body is malformed.
@@ -164,14 +169,15 @@ class Swim:
     def answer_push_pull_in_turns(self, body: bytes, sender_name: str) -> Turns[bytes]:
         """Return a generator that runs `answer_push_pull` in steps of about 1 ms.
 
-        Wake the driver after each step.
+        After each step, wake the task that sends the queued output.
         """
         return self._gossip_after(self._exchanges.answer(body, sender_name))
 
     def push_pull_claims(self, answer: bytes, exchange: PushPull, now: float) -> bytes | None:
-        """Process the first response of a push-pull and return the body of the second request.
+        """Merge the peer's response in a membership table exchange, and return the next request body.
 
-        Return None if the peer is up to date, which ends the exchange.
+        That body holds the entries that the peer lacks. The result is None if the peer is up to date, which
+        ends the exchange.
 
         Raises:
             DecodeError: the response is malformed. Call `push_pull_failed`.
@@ -181,7 +187,7 @@ class Swim:
     def push_pull_claims_in_turns(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
         """Return a generator that runs `push_pull_claims` in steps of about 1 ms.
 
-        Wake the driver after each step.
+        After each step, wake the task that sends the queued output.
         """
         return self._gossip_after(self._exchanges.claims(answer, exchange))
 
@@ -198,7 +204,7 @@ class Swim:
     # Timers.
 
     def next_timer_at(self) -> float | None:
-        """Return when `handle_timer` is next due, or None if no timer is pending."""
+        """Return the time at which to call `handle_timer` next, or None if no timer is pending."""
         times = (
             self._view.next_timer_at(),
             self._prober.next_timer_at(),
@@ -228,7 +234,7 @@ class Swim:
         return self._outbox.take_datagrams()
 
     def streams_to_open(self) -> list[Stream]:
-        """Drain the queue of TCP exchanges to start."""
+        """Remove and return the queued TCP requests (table exchanges and pings) for the caller to send."""
         return self._outbox.take_streams()
 
     def events(self) -> list[MembershipEvent]:
@@ -254,7 +260,7 @@ class Swim:
 
     @property
     def has_company(self) -> bool:
-        """Whether another member is live, or this member has ever reached a peer at a seed address."""
+        """Whether the local member has found a peer: another member is live, or a seed has responded."""
         return self._view.table.n > 1 or self._exchanges.seeds_reached > 0
 
     def is_own(self, seed: Address) -> bool:
@@ -268,7 +274,7 @@ class Swim:
 
     @property
     def local_health(self) -> int:
-        """Lifeguard's local health score. 0 is healthy."""
+        """The local member's Lifeguard health score: 0 is healthy, and higher values suggest overload."""
         return self._view.health.score
 
     @property
@@ -317,7 +323,7 @@ class Swim:
                 self._gossiper.schedule(now)
 
     def _handle_pause(self, seconds: float) -> None:
-        """Abandon the current probe and extend all suspicions after this process was paused.
+        """Abandon the current probe and extend all suspicion timeouts after this process was paused.
 
         Acks and refutations sent during the pause are lost or still in the socket buffer.
         """

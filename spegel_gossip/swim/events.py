@@ -1,4 +1,4 @@
-"""Membership events emitted by the engine."""
+"""The membership events that `Swim` reports to the application."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from spegel_gossip.swim.member import Member
 
 @dataclass(frozen=True, slots=True)
 class MemberJoined:
-    """A new, dead or departed member became ALIVE, or a member restarted."""
+    """A member joined the cluster, restarted, or came back after it died or left."""
 
     member: Member
 
@@ -70,9 +70,10 @@ class NameConflicted:
 
 @dataclass(frozen=True, slots=True)
 class BootRaised:
-    """The local boot number, which must increase with every restart, was raised.
+    """The local member raised its boot number, the ID of this process run, to `boot`.
 
-    This happens when the clock went backwards and the cluster remembers a higher number from an earlier run.
+    The number must increase with every restart. It is raised if peers remember a higher one, typically
+    because the clock was set back.
     """
 
     boot: int
@@ -87,11 +88,11 @@ class UdpBlocked:
 
 @dataclass(frozen=True, slots=True)
 class ClockDiffers:
-    """A member's clock skew appeared, changed or disappeared."""
+    """The measured offset between a member's clock and the local clock changed by 5 seconds or more."""
 
     member: Member
     seconds: float
-    """How far the member's clock is ahead of the local one."""
+    """Seconds by which the member's clock is ahead of the local clock. Negative if it is behind."""
 
 
 MembershipEvent = (

@@ -1,7 +1,7 @@
 """Encodes and decodes the request and response bodies of a membership table exchange (push-pull).
 
-A body is one msgpack array that starts with its kind. Claims are decoded lazily, so that a large table does
-not block the event loop.
+A body is one msgpack array that starts with its kind. Table entries are decoded lazily, so that a large table
+does not block the event loop.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from spegel_gossip.swim.names import MAX_NAME_BYTES
 MAX_BUCKETS: Final = 1024
 MAX_PUSH_PULL_CLAIMS: Final = 32_768
 MAX_PUSH_PULL_BYTES: Final = 16 << 20
-"""Maximum size of a push-pull body. A table of 16,384 members takes about 1.5 MB."""
+"""Maximum body size in a membership table exchange. A table of 16,384 members takes about 1.5 MB."""
 
 PushPullBody = BucketHashes | BucketClaims
 
@@ -38,10 +38,10 @@ _CLAIMS_BODY_FIELDS = 5
 
 
 class ClaimReader:
-    """Lazily decodes the claims in a push-pull body."""
+    """Lazily decodes the membership table entries in a peer's request or response body."""
 
     def __init__(self, body: bytes, unpacker: msgpack.Unpacker) -> None:
-        """Decode the fields that precede the claims."""
+        """Decode the body's header: the sender's name, the hash buckets and the number of entries."""
         self._body = body
         self._unpacker = unpacker
         self.name = text(unpacker.unpack(), MAX_NAME_BYTES, least=1)
@@ -49,30 +49,33 @@ class ClaimReader:
         buckets = listed(unpacker.unpack())
         if len(buckets) > self.bucket_count or self.bucket_count & (self.bucket_count - 1):
             raise DecodeError(
-                f"invalid bucket list in push-pull body: {len(buckets)} buckets listed, "
-                f"{self.bucket_count} in total"
+                f"malformed membership table exchange: invalid hash bucket counts ({len(buckets)} listed, "
+                f"{self.bucket_count} in total)"
             )
         self.buckets = tuple(integer(bucket, self.bucket_count) for bucket in buckets)
         self._count = unpacker.read_array_header()
         if self._count > MAX_PUSH_PULL_CLAIMS:
-            raise DecodeError(f"too many claims in push-pull body: {self._count}")
+            raise DecodeError(
+                f"the peer sent {self._count} membership table entries, but the limit is "
+                f"{MAX_PUSH_PULL_CLAIMS}"
+            )
 
     def __iter__(self) -> Iterator[Claim]:
-        """Yield the claims, skipping those with an unknown state."""
+        """Yield the table entries, skipping any whose member state this release does not know."""
         unpacker, body = self._unpacker, self._body
         for _ in range(self._count):
             start = unpacker.tell()
             try:
                 unpacker.skip()
             except DECODE_FAILURES as exc:
-                raise DecodeError(f"malformed claim list in push-pull body: {exc}") from exc
+                raise DecodeError(f"the peer sent a malformed membership table entry: {exc}") from exc
             claim = claim_untrusted(body[start : unpacker.tell()])
             if claim is not None:
                 yield claim
 
 
 def encode_push_pull(body: PushPullBody) -> bytes:
-    """Encode the body of a push-pull request or response."""
+    """Encode a request or response body of a membership table exchange."""
     match body:
         case BucketHashes(hashes):
             return pack([PushPullKind.HASHES.value, b"".join(map(_HASH.pack, hashes))])
@@ -87,7 +90,7 @@ def encode_push_pull(body: PushPullBody) -> bytes:
 def encode_bucket_claims(
     name: str, bucket_count: int, buckets: Sequence[int], claims: Sequence[bytes]
 ) -> bytes:
-    """Build a push-pull body from pre-encoded claims."""
+    """Build the body of a membership table exchange from table entries that are already encoded."""
     claims = claims[:MAX_PUSH_PULL_CLAIMS]
     head = (PushPullKind.CLAIMS.value, name, bucket_count, list(buckets))
     parts = [array_header(_CLAIMS_BODY_FIELDS), *map(pack, head), array_header(len(claims))]
@@ -95,7 +98,7 @@ def encode_bucket_claims(
 
 
 def decode_push_pull_untrusted(body: bytes) -> PushPullBody:
-    """Decode a push-pull body, including all its claims."""
+    """Decode a whole request or response body of a membership table exchange."""
     read = read_push_pull_untrusted(body)
     if isinstance(read, BucketHashes):
         return read
@@ -103,9 +106,12 @@ def decode_push_pull_untrusted(body: bytes) -> PushPullBody:
 
 
 def read_push_pull_untrusted(body: bytes) -> BucketHashes | ClaimReader:
-    """Decode the header of a push-pull body. Its claims are decoded on iteration."""
+    """Start decoding the body of a membership table exchange. Table entries are decoded on iteration."""
     if len(body) > MAX_PUSH_PULL_BYTES:
-        raise DecodeError(f"push-pull body too large: {len(body)} bytes")
+        raise DecodeError(
+            f"the body of a membership table exchange has {len(body)} bytes, but the limit is "
+            f"{MAX_PUSH_PULL_BYTES}"
+        )
     unpacker = msgpack.Unpacker(
         max_buffer_size=MAX_PUSH_PULL_BYTES, max_array_len=MAX_BUCKETS, max_map_len=MAX_ITEMS
     )
@@ -113,19 +119,23 @@ def read_push_pull_untrusted(body: bytes) -> BucketHashes | ClaimReader:
     try:
         fields = unpacker.read_array_header()
         if fields < 1:
-            raise DecodeError("empty push-pull body")
+            raise DecodeError("malformed membership table exchange: the body is an empty array")
         kind = unpacker.unpack()
         if kind == PushPullKind.HASHES and fields > 1:
             return _bucket_hashes_untrusted(binary(unpacker.unpack()))
         if kind == PushPullKind.CLAIMS and fields >= _CLAIMS_BODY_FIELDS:
             return ClaimReader(body, unpacker)
     except DECODE_FAILURES as exc:
-        raise DecodeError(f"malformed push-pull body: {exc}") from exc
-    raise DecodeError(f"unrecognised push-pull body with {fields} fields")
+        raise DecodeError(f"malformed membership table exchange: {exc}") from exc
+    raise DecodeError(
+        f"malformed membership table exchange: unknown message kind, or too few fields ({fields})"
+    )
 
 
 def _bucket_hashes_untrusted(hashes: bytes) -> BucketHashes:
     count, rest = divmod(len(hashes), _HASH.size)
     if rest or not 0 < count <= MAX_BUCKETS or count & (count - 1):
-        raise DecodeError(f"invalid length of bucket hashes: {len(hashes)} bytes")
+        raise DecodeError(
+            f"malformed membership table exchange: the hash list has an invalid length ({len(hashes)} bytes)"
+        )
     return BucketHashes(tuple(value for (value,) in _HASH.iter_unpack(hashes)))

@@ -34,25 +34,25 @@ from spegel_gossip.util.backoff import backoff
 T = TypeVar("T")
 
 SCALE_THRESHOLD = 32
-"""Cluster size above which the push-pull interval grows (memberlist's pushPullScale)."""
+"""Cluster size above which membership tables are exchanged less often (memberlist's pushPullScale)."""
 
 JOIN_FANOUT = 3
-"""Number of seeds tried concurrently."""
+"""Maximum number of seed addresses contacted concurrently while joining the cluster."""
 
 MAX_JOIN_BACKOFF = 15.0
-"""Maximum delay in seconds before retrying a seed while this member is alone."""
+"""Maximum backoff in seconds, before jitter, between attempts to join the cluster through a seed address."""
 
 MEET_INTERVAL = 1.0
-"""Minimum seconds between table exchanges triggered by a message from an unknown or dead member."""
+"""Minimum seconds between extra table exchanges, which start when a ping or ack reveals an outdated entry."""
 
 FOLLOW_UP_INTERVAL = 2.0
-"""Seconds until the next push-pull when the last push-pull found new members, with 50 % jitter."""
+"""Average seconds until the next membership table exchange, if the last one discovered new members."""
 
 STREAM_TIMEOUT = 60.0
 """Seconds after which a table exchange is abandoned if the I/O layer has not reported its result."""
 
 CLAIMS_A_TURN = 32
-"""Number of received claims to merge before yielding to the event loop.
+"""Number of received membership table entries to merge before yielding to the event loop.
 
 Merging them takes about 1 ms, and the resulting updates to the content directory take another 1 ms.
 """
@@ -143,7 +143,7 @@ class Exchanges:
             self._open(PushPull(name, (address,)), now)
 
     def next_timer_at(self) -> float | None:
-        """Return when the next push-pull or seed retry is due."""
+        """Return the time of the next membership table exchange or join attempt, if any."""
         times = [] if self._push_pull_at is None else [self._push_pull_at]
         if self._joins_in_progress() < JOIN_FANOUT:
             times.extend(seed.try_at for seed in self._seeds.values())
@@ -152,7 +152,7 @@ class Exchanges:
         return min(times, default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Start the push-pulls that are due."""
+        """Abandon the membership table exchanges that timed out, and start those that are due."""
         for exchange, started_at in list(self._in_progress.items()):
             if now - started_at >= STREAM_TIMEOUT:
                 self.failed(exchange, now)
@@ -171,7 +171,11 @@ class Exchanges:
         return encode_push_pull(BucketHashes(_hashes_of(entries, bucket_count(len(entries)))))
 
     def answer(self, body: bytes, peer: str) -> Turns[bytes]:
-        """Process the first or second request of a peer's push-pull, and return the response body."""
+        """Return the response body for a peer's request in a membership table exchange.
+
+        The first request holds hashes of the peer's table, and the response holds the local entries that may
+        differ. The second request holds entries to merge, and the response is empty.
+        """
         message = read_push_pull_untrusted(body)
         now = yield
         if isinstance(message, ClaimReader):
@@ -186,15 +190,17 @@ class Exchanges:
         return encode_bucket_claims(self._view.name, count, differing, claims)
 
     def claims(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
-        """Merge the peer's first push-pull response into the local table.
+        """Merge the table entries in a peer's response into the local membership table.
 
-        Return the body of the second request, which holds the claims that the peer lacks. Return None if the
-        peer is up to date.
+        Return the body of the follow-up request, which holds the entries that the peer lacks. Return None if
+        the peer is up to date.
         """
         message = read_push_pull_untrusted(answer)
         now = yield
         if not isinstance(message, ClaimReader):
-            raise DecodeError("invalid push-pull response: expected claims, got bucket hashes")
+            raise DecodeError(
+                "invalid response in a membership table exchange: expected table entries, got hashes"
+            )
         if not exchange.peer:
             self._seed_reached(exchange, message.name)
         # Continue even if the peer has our name. If the peer is this process, nothing changes. If it is
@@ -212,7 +218,10 @@ class Exchanges:
         self, entries: Sequence[Entry], buckets: Container[int], count: int,
         theirs: Mapping[str, Claim] = MappingProxyType({}),
     ) -> Turns[list[bytes]]:  # fmt: skip
-        """Return the encoded local claims in `buckets` that the peer lacks or has an older version of."""
+        """Encode the local table entries that are missing or outdated in the peer's entries, `theirs`.
+
+        The table is split into `count` hash buckets, and only those in `buckets` are examined.
+        """
         rows: list[bytes] = []
         mask = count - 1
         now = yield
@@ -224,7 +233,7 @@ class Exchanges:
         return rows
 
     def _merge(self, message: ClaimReader, peer: str) -> Turns[dict[str, Claim]]:
-        """Merge the claims of a push-pull body into the local table, and return them by member name."""
+        """Merge a peer's entries into the local membership table, and return them by member name."""
         received: dict[str, Claim] = {}
         spread = self._view.table.n > 1
         now = yield
@@ -293,7 +302,7 @@ class Exchanges:
         self.seeds_reached += 1
 
     def _follow_up(self, now: float) -> None:
-        """Schedule the next push-pull early, because the last push-pull found new members.
+        """Schedule the next membership table exchange early, because the last one found new members.
 
         Members that join in the same second can miss each other, because a small cluster gossips each change
         only a few times. Each extra exchange doubles the number of known members. This rarely happens in a

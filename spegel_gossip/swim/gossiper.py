@@ -28,11 +28,14 @@ class Gossiper:
         self._round_at: float | None = None
 
     def next_timer_at(self) -> float | None:
-        """Return when the next gossip round is due, or None if nothing is queued."""
+        """Return the time of the next gossip round, or None if there is nothing to gossip."""
         return self._round_at
 
     def schedule(self, now: float) -> None:
-        """Schedule a gossip round if claims are queued. Call this whenever the queue may have changed."""
+        """Schedule a gossip round if membership updates are queued.
+
+        Call this whenever the queue may have changed.
+        """
         if len(self._view.queue) == 0:
             self._round_at = None
         elif self._view.table.n == 1:
@@ -61,7 +64,8 @@ class Gossiper:
     def _targets(self, now: float) -> list[Entry]:
         """Choose the members to send gossip to.
 
-        Members that were recently declared dead are candidates too, so that they can refute the claim.
+        Members that were recently declared dead are candidates too, so that they can object if they are
+        alive.
         """
         fanout = self._config.gossip_fanout
         live = self._next_live(fanout)
@@ -79,8 +83,8 @@ class Gossiper:
     def _next_live(self, count: int) -> list[Entry]:
         """Return the next `count` live members in a shuffled round-robin order.
 
-        Round robin spreads the packets evenly. If every member sent a claim to m random targets instead, a
-        member would miss the claim with probability e^-m. That is 2 % in a cluster of eight, where m is 4.
+        Round robin spreads the packets evenly. If every member sent an update to m random targets instead, a
+        member would miss the update with probability e^-m. That is 2 % in a cluster of eight, where m is 4.
         """
         table = self._view.table
         chosen: dict[str, Entry] = {}

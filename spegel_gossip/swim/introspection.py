@@ -1,4 +1,4 @@
-"""Read-only engine state for the CLI, the status page and metrics."""
+"""Membership counters and per-member details for the CLI, the status page and metrics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from spegel_gossip.swim.member import Member
 
 @dataclass(slots=True)
 class SwimCounters:
-    """Monotonic counters since the engine was created."""
+    """Counts the membership protocol's messages and events since startup."""
 
     datagrams_sent: int = 0
     datagram_bytes_sent: int = 0
@@ -34,7 +34,7 @@ class SwimCounters:
     suspicions: int = 0
     confirmations: int = 0
     refutations: int = 0
-    """Number of times that the local member refuted a claim about itself, such as a suspicion."""
+    """Number of times that the local member corrected a false report about itself, such as a suspicion."""
     deaths_declared: int = 0
     """Number of members that the local member declared dead after their suspicion timed out."""
     name_conflicts: int = 0
@@ -44,12 +44,12 @@ class SwimCounters:
     push_pulls_failed: int = 0
     push_pulls_answered: int = 0
     late_wakes: int = 0
-    """Times this process was paused for longer than a probe interval."""
+    """Number of times that this process was paused for a probe interval or longer."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberDetail:
-    """A diagnostic snapshot of one member. Times are ages in seconds."""
+    """A diagnostic snapshot of one member. Fields that end in `_age` hold the seconds since that event."""
 
     member: Member
     address: Address
@@ -79,7 +79,7 @@ class MemberDetail:
 
 @dataclass(frozen=True, slots=True)
 class NameConflict:
-    """Another process that uses this member's name."""
+    """Another process that uses the local member's name."""
 
     address: Address
     boot: int

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 
 class LocalHealth:
-    """A bounded score of the local member's health, where 0 is healthy.
+    """Estimates how overloaded the local member is, as a bounded score where 0 is healthy.
 
-    The score rises when a probe fails, a nack is missed or this member must refute a suspicion. It falls when
-    a probe succeeds. A member with a score above 0 probes more slowly, so that an overloaded member suspects
-    fewer healthy members (Lifeguard, LHA-Probe).
+    The score rises when peers ignore this member's probe requests, when peers suspect this member, or when
+    the process is paused. It falls when a probe succeeds. A higher score slows down probing, so that an
+    overloaded member suspects fewer healthy members (Lifeguard, LHA-Probe).
     """
 
     def __init__(self, *, max_multiplier: int) -> None:

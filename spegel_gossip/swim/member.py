@@ -9,9 +9,10 @@ from spegel_gossip.swim.address import Address
 
 
 class MemberState(IntEnum):
-    """Member states, in order of precedence at equal incarnation.
+    """The state of a cluster member.
 
-    The values are part of the wire format and are append-only.
+    If two reports about a member have the same incarnation (version number), the higher state wins. The
+    values are part of the wire format, so existing ones must not change.
     """
 
     ALIVE = 0
@@ -30,7 +31,7 @@ class MemberRecord:
     boot: int
     """A number that identifies one run of the member's process, and increases with every restart.
 
-    When it changes, peers discard their content directory state for the member.
+    When it changes, peers forget which content the member had advertised.
     """
 
     addresses: tuple[Address, ...]
@@ -40,7 +41,7 @@ class MemberRecord:
     """Topology zone; empty if unknown."""
 
     version: str = ""
-    """The member's release, for display only."""
+    """The software version that the member runs, for display only."""
 
     wire_min: int = 1
     """The oldest version of the peer protocol that the member understands."""

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 
 MIN_LENGTH_TO_TIDY = 64
-"""Minimum length of the round-robin member list at which `insert` prunes it, for example of dead members."""
+"""Minimum length of the member list before `insert` removes dead and other ineligible members."""
 
 
 class MemberOrder:

@@ -15,14 +15,17 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 from spegel_gossip.swim.names import name_hash
 
 OTHER_FAMILY_AFTER = 2
-"""Consecutive missed acks before trying an address family that this node does not advertise."""
+"""Number of consecutive missed acks before a member is pinged over an IP version that this node lacks.
+
+The node's IP versions (IPv4, IPv6) are those of its advertised addresses.
+"""
 
 _ROUND_TRIP_WEIGHT = 0.125  # weight of a new sample in the moving average, as in TCP (RFC 6298)
 
 
 @dataclass(slots=True)
 class Entry:
-    """The table's mutable state for one member."""
+    """One member's entry in the membership table: its gossiped state and the local probe statistics."""
 
     member: Member
     since_at: float
@@ -62,7 +65,7 @@ class Entry:
     """Seconds that the member's clock is ahead of the local clock, or None if not measured yet."""
 
     clock_told: float = 0.0
-    """The clock offset last reported in a `ClockDiffers` event."""
+    """The member's clock offset in seconds, as last reported in a `ClockDiffers` event."""
 
     @property
     def name(self) -> str:
@@ -90,7 +93,10 @@ class Entry:
         )
 
     def spoke_from(self, address: Address) -> None:
-        """Use the source address of a received datagram to reach the member, if the member advertises it."""
+        """Send future messages to `address`, from which the member just sent a datagram.
+
+        The address is ignored unless it is one that the member advertises.
+        """
         if address != self.address and address in self.member.record.addresses:
             self.address = address
 
@@ -139,11 +145,11 @@ class MemberTable:
 
     @property
     def ex_members(self) -> list[Entry]:
-        """DEAD and LEFT members, oldest first."""
+        """The members that died or left, in the order in which their entries were last updated."""
         return [self._entries[name] for name in self._ex_members]
 
     def latest_ex_members(self, count: int) -> list[Entry]:
-        """Return the `count` members that died or left most recently, without scanning the table."""
+        """Return the `count` members most recently recorded as dead or departed, without a table scan."""
         return [self._entries[name] for name in islice(reversed(self._ex_members), count)]
 
     @property
@@ -164,7 +170,10 @@ class MemberTable:
         return len(self._entries) >= self._max_members
 
     def put(self, claim: Claim, now: float) -> Entry:
-        """Create or overwrite a member's entry from `claim`, even if outdated, and return the entry."""
+        """Create or overwrite a member's entry, and return it.
+
+        The caller must check that `claim` is not outdated.
+        """
         entry = self._entries.get(claim.name)
         member = Member(claim.record, claim.state, claim.incarnation)
         since_at = now if member.is_live else now - claim.age
@@ -220,7 +229,7 @@ class MemberTable:
         return [address for address in addresses if _family(address) in self._families] or addresses
 
     def _reselect_addresses(self, record: MemberRecord) -> None:
-        """Choose peer addresses again after the local address families changed."""
+        """Choose each peer's address again, because the local member may have gained or lost IPv4 or IPv6."""
         self._families = _families(record)
         for entry in self._entries.values():
             if _family(entry.address) not in self._families:
@@ -254,7 +263,7 @@ class MemberTable:
 
 
 def _restarts_state_timer(old: Member, new: Member) -> bool:
-    """Return whether the time that a member has spent in its state starts again with this update.
+    """Return whether an update resets `Entry.since_at`, the time at which a member entered its state.
 
     It does if the state changed, a live member restarted, or a dead or departed member has a new incarnation.
     """

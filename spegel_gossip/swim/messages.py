@@ -13,7 +13,7 @@ MAX_NOTE_BYTES = 24
 
 
 class MessageKind(IntEnum):
-    """The first field of every datagram message. Values are append-only."""
+    """The type tag at the start of every datagram message. Existing values must not change."""
 
     PING = 1
     ACK = 2
@@ -28,7 +28,7 @@ class Ping:
 
     seq: int
     incarnation: int
-    """The sender's incarnation, from which the receiver can tell whether its table is out of date."""
+    """The version number of the sender's state. If the receiver knows another version, it resynchronises."""
 
     note: bytes = b""
 
@@ -61,14 +61,14 @@ class PingReq:
     seq: int
     target: str
     addresses: tuple[Address, ...]
-    """The target's addresses, used if the relay does not know the target."""
+    """The target's addresses, for a recipient that does not have the target in its membership table."""
 
 
 Message = Ping | Ack | Nack | PingReq | Claim
 
 
 class PushPullKind(IntEnum):
-    """The first field of a push-pull body. Values are append-only."""
+    """The type tag at the start of a membership table exchange body. Existing values must not change."""
 
     HASHES = 1
     CLAIMS = 2
@@ -76,17 +76,17 @@ class PushPullKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class BucketHashes:
-    """The first request of a push-pull: one hash per bucket of the sender's table."""
+    """The first request of a membership table exchange: one hash for each bucket of the sender's table."""
 
     hashes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class BucketClaims:
-    """A push-pull message with the sender's table entries from the buckets whose hashes differ."""
+    """A message with the sender's membership table entries, limited to the hash buckets that differ."""
 
     name: str
-    """The sender's name. This is how a joining member learns a seed's name."""
+    """The sender's name. A joining member needs it, because it knows only the address that it contacted."""
 
     bucket_count: int
     """Number of hash buckets into which the member that started the exchange split its membership table.

@@ -1,4 +1,4 @@
-"""The engine's output queues of datagrams, streams and events, which the driver drains."""
+"""Queues the SWIM protocol's output (datagrams, TCP requests and events) for the I/O layer."""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ class Datagram:
 
 @dataclass(frozen=True, slots=True)
 class PushPull:
-    """A request to the driver to exchange membership tables with a peer over TCP.
+    """Instructs the I/O layer to exchange membership tables with a peer over TCP.
 
-    The driver posts the result of `Swim.push_pull_hashes` to the peer, and passes the response to
-    `Swim.push_pull_claims`. If that returns a body, the driver posts it too. The driver must always finish by
+    The I/O layer posts the result of `Swim.push_pull_hashes` to the peer, and passes the response to
+    `Swim.push_pull_claims`. If that returns a body, the I/O layer posts it too. It must always finish by
     calling `Swim.push_pull_done` or `Swim.push_pull_failed`.
     """
 
     peer: str
-    """The peer's name. Empty for a seed, whose name is not known yet."""
+    """The peer's name. Empty when joining through a seed address, where the name is not known yet."""
 
     addresses: tuple[Address, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class TcpPing:
-    """A fallback ping over TCP, sent when the UDP ping gets no ack.
+    """Instructs the I/O layer to ping a member over TCP, because a UDP ping got no ack.
 
-    The driver reports success with `Swim.tcp_ping_answered`. Failure need not be reported.
+    The I/O layer reports success with `Swim.tcp_ping_answered`. Failure need not be reported.
     """
 
     peer: str
@@ -68,7 +68,7 @@ class Outbox:
         self._streams.append(stream)
 
     def tell(self, event: MembershipEvent) -> None:
-        """Queue an event."""
+        """Queue a membership event for the application."""
         self._events.append(event)
 
     def take_datagrams(self) -> list[Datagram]:

@@ -29,7 +29,10 @@ that a new partition heals quickly.
 EX_MEMBER_JITTER = 0.1
 
 CLOCK_STEP = 5.0
-"""Minimum change in clock skew, in seconds, that is reported. Signed requests tolerate 30 s."""
+"""Seconds by which a peer's clock offset must change before a `ClockDiffers` event is emitted.
+
+This is well below the 30 s of clock skew that signed requests tolerate.
+"""
 
 UDP_BLOCKED_AFTER = 3
 """Consecutive missed UDP acks, while TCP works, after which UDP is considered blocked."""
@@ -70,7 +73,7 @@ class Prober:
         self._ex_member_cursor = ""
 
     def start(self, now: float) -> None:
-        """Start probing after a random delay, so that members do not synchronise."""
+        """Start probing after a random delay, so that members do not all probe at the same moment."""
         self._round_at = now + self._rng.random() * self._config.probe_interval
         self._schedule_ex_member(now)
 
@@ -82,14 +85,14 @@ class Prober:
         self._probe = None
 
     def next_timer_at(self) -> float | None:
-        """Return when the next step of a probe round is due."""
+        """Return the time of the next probe or probe timeout, or None if probing is stopped."""
         times = [self._round_at, self._ex_member_at]
         if self._probe is not None:
             times.append(self._probe.indirect_at)
         return min((at for at in times if at is not None), default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Advance the probe round: send ping-reqs, suspect the target or start the next round."""
+        """Run the probe steps that are due: probe indirectly, suspect the target, or ping the next member."""
         if not self._probe_indirectly_when_due(now) and self._round_at is not None and self._round_at <= now:
             if self._probe is not None and not self._probe.is_answered:
                 self._suspect(self._probe, now)
@@ -98,7 +101,11 @@ class Prober:
             self._probe_ex_member(now)
 
     def acked(self, seq: int, sender_name: str, time_ms: int, now: float) -> None:
-        """Handle a direct or relayed ack. `time_ms` is the sender's wall-clock time."""
+        """Mark the current probe as successful if the ack's `seq` matches it.
+
+        A direct ack also updates the target's round-trip time and clock offset. `time_ms` is the sender's
+        Unix time in milliseconds, or 0 if unknown.
+        """
         probe = self._probe
         if probe is None or probe.seq != seq:
             return
@@ -123,12 +130,12 @@ class Prober:
             self._outbox.tell(ClockDiffers(entry.member, offset))
 
     def nacked(self, seq: int) -> None:
-        """Record that a member that was asked to ping the probe's target reported getting no ack."""
+        """Count a nack for the current probe: another member pinged the target for us and got no ack."""
         if self._probe is not None and self._probe.seq == seq:
             self._probe.nacks += 1
 
     def tcp_answered(self, ping: TcpPing, now: float) -> None:
-        """Handle a successful TCP ping: the target is alive, but did not answer over UDP."""
+        """Count a successful TCP ping as an ack, and report UDP as blocked if UDP pings keep failing."""
         self._counters.tcp_pings_answered += 1
         entry = self._view.table.get(ping.peer)
         if entry is not None and entry.missed_acks >= UDP_BLOCKED_AFTER and not entry.is_udp_blocked:
@@ -215,7 +222,7 @@ class Prober:
         self._ex_member_at = now + self._config.ex_member_probe_interval * jitter
 
     def _probe_ex_member(self, now: float) -> None:
-        """Ping a member that was declared dead, so that it can refute the claim if it is still running.
+        """Ping a member that was declared dead, so that it rejoins if it was only cut off by a partition.
 
         See deviation 4 in the package docstring.
         """

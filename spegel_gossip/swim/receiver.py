@@ -1,4 +1,4 @@
-"""Handles incoming datagrams."""
+"""Decodes incoming SWIM datagrams and dispatches their messages."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class Receiver:
         self._outbox = outbox
 
     def receive(self, data: bytes, sender: Address, sender_name: str, now: float) -> None:
-        """Process a datagram body, including the messages that precede a decode error."""
+        """Decode a datagram body and dispatch its messages.
+
+        If the body is malformed, the messages before the error are dispatched before `DecodeError` is raised.
+        """
         entry = self._view.table.get(sender_name)
         if entry is not None:
             entry.spoke_from(sender)
@@ -48,7 +51,7 @@ class Receiver:
                 self._dispatch(message, sender, sender_name, now)
 
     def receive_from_namesake(self, data: bytes, now: float) -> None:
-        """Process a datagram sent under our own name, which may reveal a name conflict."""
+        """Check for a name conflict, given a datagram whose sender uses the local member's name."""
         for message in codec.decode_datagram_untrusted(data):
             if isinstance(message, Claim):
                 self._view.hear_namesake(message, now)

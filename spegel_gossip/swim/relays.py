@@ -12,7 +12,10 @@ from spegel_gossip.swim.messages import Nack, PingReq
 from spegel_gossip.swim.view import View
 
 NACK_FRACTION = 0.8
-"""Fraction of the probe timeout after which a relay reports that the target has not acked (a nack)."""
+"""Fraction of the probe timeout to wait for an ack when pinging a target on behalf of another member.
+
+After that time, the requesting member is sent a nack.
+"""
 
 
 @dataclass(slots=True)
@@ -36,7 +39,7 @@ class Relays:
         self._relays: dict[int, _Relay] = {}
 
     def asked(self, request: PingReq, asker: str, address: Address, now: float) -> None:
-        """Handle another member's request for an indirect probe by pinging the target."""
+        """Ping the request's target on behalf of the member `asker`, unless too many pings are pending."""
         if request.target == self._view.name:
             self._courier.ack(request.seq, to=address, target=asker, now=now)
             return
@@ -60,14 +63,14 @@ class Relays:
             self._courier.ack(relay.prober_seq, to=relay.prober_address, target=relay.prober, now=now)
 
     def next_timer_at(self) -> float | None:
-        """Return when the next nack is due or the next ping-req expires."""
+        """Return the next time at which a pending indirect probe needs a nack or expires."""
         return min(
             (relay.expires_at if relay.nack_at is None else relay.nack_at for relay in self._relays.values()),
             default=None,
         )
 
     def handle_timer(self, now: float) -> None:
-        """Send the nacks that are due and drop expired ping-reqs."""
+        """Send a nack for each indirect probe whose ack is overdue, and forget expired probes."""
         for seq, relay in list(self._relays.items()):
             if relay.nack_at is not None and relay.nack_at <= now:
                 relay.nack_at = None

@@ -30,7 +30,7 @@ def suspicion_timeout(*, confirmations: int, wanted: int, minimum: float, maximu
 
 
 def shortest_suspicion(config: SwimConfig, n: int) -> float:
-    """Return the minimum suspicion length in seconds: alpha * max(1, log10(n)) probe intervals."""
+    """Return the minimum seconds from suspecting a member to declaring it dead, with `n` members."""
     return config.suspicion_alpha * max(1.0, math.log10(max(1, n))) * config.probe_interval
 
 
@@ -70,7 +70,7 @@ class Suspicion:
         return True
 
     def postpone(self, seconds: float) -> None:
-        """Extend the suspicion by the time that this process was paused."""
+        """Extend the suspicion timeout by `seconds`, the time for which this process was paused."""
         self.started_at += seconds
         self.ends_at += seconds
 
@@ -102,7 +102,7 @@ class Suspicions:
         return self._running.get(name)
 
     def begin(self, name: str, *, accuser: str, n: int, now: float) -> None:
-        """Start a suspicion, replacing any existing one for the member."""
+        """Start the timer after which the suspected member `name` is declared dead, replacing any old one."""
         suspicion = self._running[name] = Suspicion(accuser=accuser, n=n, config=self._config, now=now)
         self._ends.set(name, suspicion.ends_at)
 
@@ -119,13 +119,13 @@ class Suspicions:
         self._ends.clear(name)
 
     def postpone(self, seconds: float) -> None:
-        """Extend all suspicions, because no refutation could arrive while this process was paused."""
+        """Extend all suspicion timeouts, because no messages were read while this process was paused."""
         for name, suspicion in self._running.items():
             suspicion.postpone(seconds)
             self._ends.set(name, suspicion.ends_at)
 
     def next_end_at(self) -> float | None:
-        """Return when the next suspicion expires."""
+        """Return the time at which the next suspicion times out, or None if no member is suspected."""
         return self._ends.next_at()
 
     def ended(self, now: float) -> list[str]:

@@ -1,6 +1,7 @@
-"""This member's view of the cluster.
+"""The local member's view of the cluster.
 
-Claims from gossip, push-pull and local probes are all merged here by one rule, `supersedes`.
+Membership updates come from gossip, table exchanges and local probes. All are merged here by one rule,
+`claims.supersedes`.
 """
 
 from __future__ import annotations
@@ -65,11 +66,11 @@ class View:
         return self._conflicts.shown()
 
     def hear(self, claim: Claim, now: float) -> Claim | None:
-        """Merge a claim from a datagram into the table.
+        """Merge a gossiped membership update into the table, and return a correction for its sender, if any.
 
-        If the claim is an outdated SUSPECT or DEAD claim, return the newer claim to send back. Gossip
-        occasionally misses a member, and without this correction the sender would wrongly declare a death. A
-        DEAD claim is never returned, because the member concerned may be about to refute it.
+        An outdated report that a member is suspect or dead is corrected with the newer local entry. Otherwise
+        a sender that missed some gossip would wrongly declare the member dead. No correction is returned if
+        the local entry is DEAD, because the member may be about to refute that.
         """
         known = self.table.get(claim.name)
         if known is not None and supersedes(known.member, claim):
@@ -98,7 +99,7 @@ class View:
         self._announce(replace(self.own.claim(now), state=MemberState.LEFT), now)
 
     def change_record(self, record: MemberRecord, now: float) -> None:
-        """Announce a change to the local record. The incarnation is raised and the boot number is kept."""
+        """Announce the local member's new addresses, zone or version. `record.boot` is ignored."""
         claim = self.own.claim(now)
         record = replace(record, boot=claim.record.boot)
         self._announce(replace(claim, record=record, incarnation=claim.incarnation + 1), now)
@@ -108,11 +109,11 @@ class View:
         self._disseminate(self.own, now)
 
     def postpone(self, seconds: float) -> None:
-        """Extend all suspicions, because no refutation could arrive while this process was paused."""
+        """Extend all suspicion timeouts, because no messages were read while this process was paused."""
         self.suspicions.postpone(seconds)
 
     def next_timer_at(self) -> float | None:
-        """Return the time of the next suspicion timeout, tombstone scan or conflict expiry."""
+        """Return the next time at which a suspicion or name conflict expires, or old entries are purged."""
         times = (self.suspicions.next_end_at(), self._reap_at, self._conflicts.next_timer_at())
         return min((at for at in times if at is not None), default=None)
 
@@ -130,7 +131,7 @@ class View:
             self._reap_at = now + REAP_INTERVAL if self.table.has_ex_members else None
 
     def _downgrade_death(self, claim: Claim, peer: str) -> Claim:
-        """Turn a push-pull's DEAD claim into a SUSPECT claim if the member is live in the local table.
+        """Treat a member that is dead in `peer`'s table as only suspect, if it is live in the local table.
 
         Otherwise the two sides of a healed partition would remove each other's live members.
         """
@@ -160,7 +161,10 @@ class View:
         self.queue.add(entry.name, codec.encode_packed_claim(entry.packed, entry.age(now)))
 
     def _accept(self, claim: Claim, entry: Entry | None, now: float) -> Entry | None:
-        """Store a claim and return its entry, or None if the table is full."""
+        """Apply a membership update and emit its events.
+
+        Return the member's entry, or None if the table is full.
+        """
         old = None if entry is None else entry.member
         was_alone = self.table.n == 1
         if entry is None and not self._make_room():
@@ -224,10 +228,10 @@ class View:
         self._announce(replace(local, record=replace(local.record, boot=boot), incarnation=incarnation), now)
 
     def hear_namesake(self, claim: Claim, now: float) -> None:
-        """Handle a claim sent by another process that uses the local member's name.
+        """Report a name conflict if `claim` describes another process with the local member's name.
 
-        The older process learns of the conflict by gossip. The newer process can only learn of it from this
-        direct message, because other members discard the older process's claims as outdated.
+        The older of the two processes learns of the conflict by gossip, and sends this message to the newer
+        one. The newer process cannot learn of it otherwise, because peers discard the older one's updates.
         """
         local = self.own.member.record
         has_other_addresses = not set(claim.record.addresses) & set(local.addresses)

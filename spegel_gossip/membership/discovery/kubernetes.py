@@ -33,26 +33,29 @@ from spegel_gossip.swim.address import Address
 log = structlog.get_logger(__name__)
 
 ZONE_TIMEOUT: Final = 2.0
-"""Timeout in seconds for reading the node's zone. It is short because a node also works without a zone."""
+"""Connect and read timeout in seconds for reading the node's zone.
+
+It is short because the zone is optional.
+"""
 
 MAX_NODE_BYTES: Final = 4 * 1024 * 1024
 _LABEL: Final = "topology.kubernetes.io/zone"
 
 MAX_SLICES: Final = 256
-"""Maximum number of EndpointSlices. At 100 endpoints each, this is five times the largest cluster."""
+"""Maximum number of EndpointSlices tracked. At 100 endpoints each, this covers 25,600 nodes."""
 
 MAX_ADDRESSES: Final = 10_000
 CONNECT_TIMEOUT: Final = 5.0
 LIST_TIMEOUT: Final = 15.0
 
-WATCH_LENGTH: Final = 240.0
+WATCH_DURATION: Final = 240.0
 """Seconds after which the API server is asked to end a watch. The EndpointSlices are then listed again."""
 
 WATCH_SLACK: Final = 10.0
-"""Seconds beyond `WATCH_LENGTH` after which a watch that sends nothing is considered broken."""
+"""Seconds beyond `WATCH_DURATION` after which a watch that sends nothing is considered broken."""
 
-FIRST_BACK_OFF: Final = 1.0
-LONGEST_BACK_OFF: Final = 60.0
+INITIAL_BACKOFF: Final = 1.0
+MAX_BACKOFF: Final = 60.0
 
 FIRST_LIST_TIMEOUT: Final = 1.5
 """Seconds for which a seed lookup waits for the API server's first list of EndpointSlices."""
@@ -78,13 +81,16 @@ def configure_in_cluster(configuration: Configuration) -> None:
 
 
 def use_proxy_from_environment(configuration: Configuration) -> None:
-    """Choose the proxy as Go clients do. The Python client ignores CIDR ranges in NO_PROXY."""
+    """Set the API client's proxy from HTTPS_PROXY and NO_PROXY, following Go's rules.
+
+    The Python client's own rules ignore CIDR ranges in NO_PROXY.
+    """
     configuration.proxy = Proxies().proxy_of(configuration.host)
     configuration.no_proxy = ""
 
 
 class KubernetesSeeds:
-    """A seed source that watches the endpoints of a Kubernetes Service."""
+    """Finds addresses through which to join the cluster by watching a Kubernetes Service's endpoints."""
 
     def __init__(
         self,
@@ -93,8 +99,8 @@ class KubernetesSeeds:
         port: int,
         rng: random.Random,
         configure: Callable[[Configuration], None] = configure_in_cluster,
-        first_back_off: float = FIRST_BACK_OFF,
-        watch_length: float = WATCH_LENGTH,
+        initial_backoff: float = INITIAL_BACKOFF,
+        watch_duration: float = WATCH_DURATION,
         watch_slack: float = WATCH_SLACK,
     ) -> None:
         """Configure the watch, which starts at the first `find`.
@@ -104,33 +110,33 @@ class KubernetesSeeds:
             port: the peer port of every member
             rng: adds jitter to retries
             configure: sets the API server's address and the credentials
-            first_back_off: seconds before the first retry, doubled after each failure
-            watch_length: seconds that one watch lasts
+            initial_backoff: seconds before the first retry, doubled after each failure
+            watch_duration: seconds that one watch lasts
             watch_slack: extra seconds before a silent watch is abandoned
         """
         self._service = service
         self._rng = rng
         self._configure = configure
-        self._first_back_off = first_back_off
-        self._watch_length = watch_length
+        self._initial_backoff = initial_backoff
+        self._watch_duration = watch_duration
         self._watch_slack = watch_slack
         self._slices = EndpointSlices(port=port)
         self._known: tuple[Address, ...] | None = None
-        self._problem = "no answer from the API server yet"
+        self._problem = "the Kubernetes API server has not responded yet"
         self._attempted = threading.Event()
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
 
     @property
     def name(self) -> str:
-        """The source's name in logs, which is its command-line flag and value."""
+        """The label of this seed source in logs: the command-line flag and value that configure it."""
         return f"--kubernetes-service {self._service}"
 
     async def find(self) -> Sequence[Address]:
         """Return the last known endpoint addresses, even if stale. The first call starts the watch.
 
         Raises:
-            DiscoveryError: the API server has not responded yet.
+            DiscoveryError: the endpoints have never been listed successfully.
         """
         if self._thread is None:
             # A daemon thread, so that a hung read cannot block process exit.
@@ -143,22 +149,22 @@ class KubernetesSeeds:
         return self._known
 
     def close(self) -> None:
-        """Make the thread that watches the EndpointSlices stop after its current request."""
+        """Stop the background thread at the next watch event, or when its current request ends."""
         self._closing.set()
 
     def _run(self) -> None:
-        back_off = self._first_back_off
+        backoff = self._initial_backoff
         was_failing = False
         while not self._closing.is_set():
             before = self._known
             try:
                 self._list_and_watch()
-                back_off, was_failing = self._first_back_off, False
+                backoff, was_failing = self._initial_backoff, False
             except _FAILURES as exc:
                 self._problem = f"cannot query the API server: {_describe(exc)}"
                 if self._known is not before:
                     # The list request succeeded and only the watch broke, which is routine.
-                    back_off, was_failing = self._first_back_off, False
+                    backoff, was_failing = self._initial_backoff, False
                 elif not was_failing and self._known is not None:
                     was_failing = True
                     log.warning(
@@ -167,8 +173,8 @@ class KubernetesSeeds:
                         problem=self._problem,
                     )
             self._attempted.set()
-            self._closing.wait(back_off * self._rng.uniform(0.5, 1.5))
-            back_off = min(2 * back_off, LONGEST_BACK_OFF)
+            self._closing.wait(backoff * self._rng.uniform(0.5, 1.5))
+            backoff = min(2 * backoff, MAX_BACKOFF)
 
     def _list_and_watch(self) -> None:
         """List the EndpointSlices, then apply watch events until the watch ends."""
@@ -201,11 +207,11 @@ class KubernetesSeeds:
     def _changes(self, api: DiscoveryV1Api, version: str) -> Iterator[bytes]:
         response = self._query(
             api,
-            self._watch_length + self._watch_slack,
+            self._watch_duration + self._watch_slack,
             watch=True,
             allow_watch_bookmarks=True,
             resource_version=version,
-            timeout_seconds=max(1, round(self._watch_length)),
+            timeout_seconds=max(1, round(self._watch_duration)),
         )
         rest = b""
         try:
@@ -213,7 +219,9 @@ class KubernetesSeeds:
                 *lines, rest = (rest + chunk).split(b"\n")
                 yield from (line for line in lines if line.strip())
                 if len(rest) > MAX_LINE_BYTES:
-                    raise DiscoveryError(f"a watch event is longer than {MAX_LINE_BYTES} bytes")
+                    raise DiscoveryError(
+                        f"an EndpointSlice watch event is longer than {MAX_LINE_BYTES} bytes"
+                    )
         finally:
             response.close()
 
@@ -260,12 +268,12 @@ class EndpointSlices:
 
     @property
     def addresses(self) -> tuple[Address, ...]:
-        """The unique addresses of all slices."""
+        """The addresses in all of the Service's EndpointSlices, without duplicates."""
         found = dict.fromkeys(address for addresses in self._slices.values() for address in addresses)
         return tuple(found)[:MAX_ADDRESSES]
 
     def read_list_untrusted(self, body: bytes) -> str:
-        """Replace all slices, and return the resource version to watch from.
+        """Replace the stored EndpointSlices with those in `body`, and return the list's resource version.
 
         Raises:
             DiscoveryError: the body is not an EndpointSliceList; nothing has changed.
@@ -299,7 +307,7 @@ class EndpointSlices:
             case "BOOKMARK":
                 pass
             case _:
-                raise DiscoveryError("the API server ended the watch")
+                raise DiscoveryError("the API server ended the EndpointSlice watch")
 
     def _addresses_of(self, item: dict[str, Any]) -> tuple[Address, ...]:
         found: list[Address] = []
@@ -364,7 +372,11 @@ def _read_zone(node: str, configure: Callable[[Configuration], None]) -> str:
             document = json.loads(response.read(MAX_NODE_BYTES))
         zone = document["metadata"].get("labels", {}).get(_LABEL, "")
     except (urllib3.exceptions.HTTPError, ApiException, ConfigException, OSError) as exc:
-        raise DiscoveryError(f"the zone of {node} cannot be read: {str(exc) or type(exc).__name__}") from exc
+        raise DiscoveryError(
+            f"cannot read the zone label of Node {node}: {str(exc) or type(exc).__name__}"
+        ) from exc
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
-        raise DiscoveryError(f"the zone of {node} cannot be read: the response is not a Node") from exc
+        raise DiscoveryError(
+            f"cannot read the zone label of Node {node}: the API server's response is not a Node"
+        ) from exc
     return zone if isinstance(zone, str) else ""

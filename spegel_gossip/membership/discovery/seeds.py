@@ -1,4 +1,7 @@
-"""Defines the interface of a seed source, implements it for DNS names, and combines several sources."""
+"""Finds seeds, the addresses through which a node joins the cluster.
+
+This module defines the `SeedSource` interface, implements it for DNS names, and combines several sources.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +23,10 @@ FAILURES = Counter("spegel_gossip_discovery_failures", "Failed queries to a seed
 
 log = structlog.get_logger(__name__)
 
-FIRST_TIMEOUT = 2.0
+INITIAL_TIMEOUT = 2.0
 """Initial timeout in seconds for querying a seed source, so that a hung source does not delay the rest."""
 
-LONGEST_TIMEOUT = 20.0
+MAX_TIMEOUT = 20.0
 """Maximum timeout in seconds for querying a seed source. The timeout doubles each time it expires.
 
 A DNS lookup takes 5 s if the first name server drops packets.
@@ -35,11 +38,11 @@ class DiscoveryError(SpegelGossipError):
 
 
 class SeedSource(Protocol):
-    """Lists addresses at which members may be found."""
+    """A source of addresses through which to join the cluster, such as DNS or the Kubernetes API."""
 
     @property
     def name(self) -> str:
-        """The source's name in logs, which is its command-line flag and value."""
+        """The label of this seed source in logs: the command-line flag and value that configure it."""
 
     async def find(self) -> Sequence[Address]:
         """Return the current seed addresses. The list may be empty.
@@ -89,7 +92,7 @@ class NamedSeeds:
 
     @property
     def name(self) -> str:
-        """The source's name in logs, which is its command-line flag and value."""
+        """The label of this seed source in logs: the command-line flag and value that configure it."""
         return f"{self._flag} {self._seed}"
 
     async def find(self) -> Sequence[Address]:
@@ -107,11 +110,11 @@ class Seeds:
     def __init__(self, sources: Sequence[SeedSource]) -> None:
         self._sources = tuple(sources)
         self._failures: dict[str, str] = {}
-        self._timeouts = dict.fromkeys((source.name for source in self._sources), FIRST_TIMEOUT)
+        self._timeouts = dict.fromkeys((source.name for source in self._sources), INITIAL_TIMEOUT)
 
     @property
     def failures(self) -> dict[str, str]:
-        """The latest error of each failing source."""
+        """The latest error message of each failing seed source, by source name."""
         return dict(self._failures)
 
     async def __call__(self, *, within: float = inf) -> Sequence[Address]:
@@ -139,8 +142,8 @@ class Seeds:
             except DiscoveryError as exc:
                 problem = str(exc)
         if scope.cancelled_caught:
-            problem = f"no answer within {timeout:g} s"
-            self._timeouts[source.name] = min(2 * timeout, LONGEST_TIMEOUT)
+            problem = f"the seed lookup timed out after {timeout:g} s"
+            self._timeouts[source.name] = min(2 * timeout, MAX_TIMEOUT)
         if problem:
             FAILURES.inc()
         self._record(source.name, problem)

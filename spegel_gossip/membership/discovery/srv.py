@@ -24,7 +24,7 @@ MAX_TARGETS: Final = 16
 SERVER_TIMEOUT: Final = 1.5
 """Timeout in seconds for one name server."""
 
-LIFETIME: Final = 5.0
+QUERY_TIMEOUT: Final = 5.0
 """Timeout in seconds for the whole DNS query, including retries."""
 
 
@@ -39,7 +39,7 @@ class SrvSeeds:
 
     @property
     def name(self) -> str:
-        """The source's name in logs, which is its command-line flag and value."""
+        """The label of this seed source in logs: the command-line flag and value that configure it."""
         return f"--seed-dns {self._name}"
 
     async def find(self) -> Sequence[Address]:
@@ -72,11 +72,11 @@ class SrvSeeds:
         from dns.resolver import NXDOMAIN, NoAnswer
 
         try:
-            answer = await self._resolver().resolve(self._name, "SRV", search=False, lifetime=LIFETIME)
+            answer = await self._resolver().resolve(self._name, "SRV", search=False, lifetime=QUERY_TIMEOUT)
         except (NXDOMAIN, NoAnswer) as exc:
             raise DiscoveryError(f"{self._name} has no SRV records") from exc
         except (DNSException, OSError, EOFError) as exc:
-            raise DiscoveryError(f"no name server answers for {self._name} ({exc})") from exc
+            raise DiscoveryError(f"the DNS query for the SRV records of {self._name} failed ({exc})") from exc
         return [SeedName(record.target.to_text(omit_final_dot=True), record.port) for record in answer]
 
     def _resolver(self) -> Resolver:

@@ -21,7 +21,7 @@ class TaintError(SpegelGossipError):
 
 
 class NodeTaints:
-    """The taints of one Node."""
+    """Removes taints from one Kubernetes Node through the API server."""
 
     def __init__(
         self, node: str, *, configure: Callable[[Configuration], None] = configure_in_cluster

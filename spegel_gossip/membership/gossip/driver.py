@@ -1,6 +1,6 @@
-"""Runs the SWIM membership engine over the peer sockets.
+"""Connects the SWIM state machine (`swim.engine`) to sockets and timers.
 
-All access to the engine goes through `Gossip`. Each method that changes the engine also sends the engine's
+All access to the state machine goes through `Gossip`. Each method that changes it also sends its queued
 output and reschedules its timer, so callers do not have to.
 """
 
@@ -70,8 +70,8 @@ OnEvent = Callable[[MembershipEvent], None]
 class Gossip:
     """Keeps this node in the cluster, and tracks the state of the other members.
 
-    The boot number, which identifies this run of the process, can be raised by the engine if the cluster
-    remembers a higher one. This class then updates the credentials and the member cache.
+    SWIM can raise the boot number, which is the ID of this process run. This class then saves the new number
+    to disk and uses it for outgoing traffic.
     """
 
     def __init__(
@@ -181,12 +181,12 @@ class Gossip:
 
     @property
     def has_reached_seed(self) -> bool:
-        """Whether this node has ever been in contact with another member."""
+        """Whether this node has found a peer: another member is live, or a seed has responded."""
         return self._engine.has_company
 
     @property
     def is_only_seed(self) -> bool:
-        """Whether the latest lookup of seed addresses, used to join the cluster, found only this node."""
+        """Whether the latest seed discovery found this node's own address and no other."""
         return bool(self._seeds) and all(map(self._engine.is_own, self._seeds))
 
     def seed_failures(self) -> list[SeedFailure]:
@@ -224,7 +224,7 @@ class Gossip:
         ]
 
     def fails_over_tcp(self, name: str) -> bool:
-        """Return whether a request to a member failed and no probe has succeeded since."""
+        """Return whether a TCP request to the member failed, and no TCP probe has succeeded since."""
         return self._tcp_watch.fails(name)
 
     def details(self) -> list[MemberDetail]:
@@ -232,7 +232,7 @@ class Gossip:
         return self._engine.details(trio.current_time())
 
     async def check_connectivity(self) -> None:
-        """Probe TCP connectivity in both directions now. In a large cluster, sample the members."""
+        """Test TCP connections to and from other members now. A large cluster is only sampled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inbound.check)
             await self._tcp_watch.probe_now(peer.name for peer in self._sample_peers(MAX_SAMPLE))
@@ -271,7 +271,7 @@ class Gossip:
             self._flush()
 
     def _flush(self) -> None:
-        """Process all pending output of the engine, and reschedule the engine's timer."""
+        """Send SWIM's queued messages, dispatch its events and reschedule its timer."""
         if self._is_flushing:
             return  # re-entered from `on_event`; the outer call drains the effects
         self._is_flushing = True

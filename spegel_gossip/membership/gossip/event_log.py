@@ -33,9 +33,9 @@ BATCH_INTERVAL = 1.0
 """Seconds for which membership changes of one kind are collected into a summary line."""
 
 MAX_SINGLE = 5
-"""Number of changes of one kind that are logged immediately before batching starts.
+"""Number of membership changes of one kind that get their own log line before the rest are batched.
 
-Logging a change immediately puts it before its consequences in the log.
+These lines are written immediately, so that they precede the log lines about the change's effects.
 """
 
 MAX_NAMED = 5
@@ -44,7 +44,7 @@ MAX_NAMED = 5
 MAX_BATCHED = 16_384
 
 CLOCK_WARNING_INTERVAL = 60.0
-"""Seconds between clock warnings. A node whose own clock is wrong sees an offset with every ping."""
+"""Minimum seconds between clock skew warnings. If the local clock is wrong, every peer would cause one."""
 
 
 @dataclass(slots=True)
@@ -79,7 +79,12 @@ class _BurstLog:
                     self.record(name, **fields)
             else:
                 first = list(batch)[:MAX_NAMED]
-                self.write("many membership changes", change=self.message, count=len(batch), first=first)
+                self.write(
+                    "many members changed at once; listing only the first few",
+                    change=self.message,
+                    count=len(batch),
+                    first=first,
+                )
 
 
 class EventLog:
@@ -121,14 +126,24 @@ class EventLog:
                 )
             case BootRaised(boot):
                 log.warning(
-                    "the clock moved backwards since the last run; advanced the restart counter", boot=boot
+                    "peers remember a later start time for this node, so it now announces a newer one; "
+                    "check whether the system clock was set back",
+                    boot=boot,
                 )
             case NoteReceived():
                 pass  # frequent, and unrelated to membership
             case MemberSuspected(member, accuser):
-                log.debug("member suspected", name=member.name, accuser=accuser)
+                log.debug(
+                    "member did not respond to a probe and is suspected of having failed",
+                    name=member.name,
+                    accuser=accuser,
+                )
             case MemberUpdated(member) | MemberRefuted(member):
-                log.debug("member changed", name=member.name, change=type(event).__name__)
+                log.debug(
+                    "member updated its details or refuted a suspicion",
+                    name=member.name,
+                    change=type(event).__name__,
+                )
 
     def tcp_blocked(self, failure: TcpFailure) -> None:
         log.warning(
@@ -157,7 +172,10 @@ class EventLog:
     def push_pull_failed(self, peer: str, addresses: Sequence[Address], reason: str) -> None:
         """Log a failed table exchange at debug level, because it repeats often while a seed is down."""
         log.debug(
-            "push-pull failed", peer=peer, addresses=[str(address) for address in addresses], reason=reason
+            "membership table exchange with a peer failed",
+            peer=peer,
+            addresses=[str(address) for address in addresses],
+            reason=reason,
         )
 
     async def run(self) -> None:

@@ -1,4 +1,4 @@
-"""Health checks for the membership."""
+"""The `doctor` checks for membership: connectivity, dead members, name conflicts, keys and clock skew."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CLOCK_TOLERANCE = 5.0
 """Seconds of clock skew below which there is no warning."""
 
 DEATH_WARNING_INTERVAL = 7200.0
-"""Seconds for which a dead member causes a warning.
+"""Seconds after a member's death for which `doctor` warns about it.
 
 The warning expires because nodes are often removed from a cluster without announcing their departure.
 """
@@ -25,7 +25,7 @@ The warning expires because nodes are often removed from a cluster without annou
 MAX_TCP_FINDINGS = 8
 
 REJECTION_INTERVAL = 600.0
-"""Seconds for which a rejected peer is reported."""
+"""Seconds for which `doctor` warns about a peer that was rejected for its cluster key or cluster name."""
 
 
 def membership_findings(
@@ -45,7 +45,7 @@ def membership_findings(
 
 
 def rejection_findings(rejected_peers: RejectedPeers) -> Iterator[Finding]:
-    """Report recently rejected peers, grouped by the reason."""
+    """Yield a `doctor` warning for each reason for which peers were recently rejected, or one OK result."""
     recent = rejected_peers.recent(REJECTION_INTERVAL)
     if not recent:
         yield Check.CLUSTER_KEY.ok("no peer was rejected for its cluster key or cluster name")
@@ -91,7 +91,8 @@ def _over_udp(live: Sequence[MemberDetail]) -> Finding:
     )
     return Check.PEER_UDP.fail(
         f"{names} {where}",
-        f"open UDP {address.port} both ways to {names}, unless a transfer is saturating the link",
+        f"open UDP {address.port} in both directions between this node and {names}; if it is already "
+        "open, check whether a transfer is saturating the link",
     )
 
 

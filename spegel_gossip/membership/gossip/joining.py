@@ -38,22 +38,22 @@ ISOLATED_SEEDS_INTERVAL = (1.0, 15.0)
 """Initial and maximum seconds between seed lookups while this node has no peers."""
 
 CACHED_SEEDS = 16
-"""Number of cached addresses that are tried along with the seeds while this node has no peers."""
+"""Number of saved member addresses to try, in addition to the seeds, while this node has no peers."""
 
 SAVE_DELAY = 2.0
 """Seconds between a membership change and saving the cache, so that a burst of joins causes one write."""
 
 SAVE_INTERVAL = 30.0
-"""Minimum seconds between writes of the cache."""
+"""Minimum seconds between writes of the member addresses to disk."""
 
 ATTEMPTS_BEFORE_WARNING = 3
-"""Number of join attempts before a warning is logged. The seeds may still be starting up until then."""
+"""Number of join attempts before a warning is logged. Early failures are normal while other nodes start."""
 
 FindSeeds = Callable[[], Awaitable[Sequence[Address]]]
 
 
 class MemberCache:
-    """Stores member addresses and this node's restart counter (the boot number) across restarts."""
+    """Saves member addresses and the ID of this process run (the boot number) to disk for the next start."""
 
     def __init__(self, state_dir: Path) -> None:
         self._file = StateFile(
@@ -75,7 +75,7 @@ class MemberCache:
         return self.boot
 
     def save_boot(self, boot: int) -> None:
-        """Save this run's boot number, so that the next run's is higher even if the clock moves back."""
+        """Save this process run's ID, so that the next run's is higher even if the clock moves back."""
         self.boot = boot
         self._write()
 
@@ -126,7 +126,7 @@ def _parse_untrusted(data: bytes) -> tuple[int, tuple[Address, ...]]:
     except (KeyError, TypeError, AttributeError, RecursionError, ConfigError) as exc:
         raise ValueError(f"invalid member cache: {exc!r}") from exc
     if not isinstance(boot, int) or not 0 <= boot < INCARNATION_LIMIT - 1:
-        raise ValueError("members.json has an invalid restart counter")
+        raise ValueError("the `boot` field in members.json is not an integer in the valid range")
     return boot, addresses
 
 
@@ -171,7 +171,7 @@ def _sample(cache: MemberCache, rng: random.Random) -> list[Address]:
 
 @dataclass(frozen=True, slots=True)
 class SeedFailure:
-    """Why a seed could not be reached, and what to do."""
+    """A failure to join the cluster through one seed, with its reason and advice for the operator."""
 
     seed: str
     """The seed's address, or the setting that could not be resolved to an address."""

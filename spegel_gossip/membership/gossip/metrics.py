@@ -1,4 +1,4 @@
-"""Membership metrics, read from the driver on each scrape."""
+"""Prometheus metrics for cluster membership, collected on each scrape."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _COUNTER_HELP = {
     "datagrams_received": "Membership datagrams received.",
     "datagrams_malformed": "Received membership datagrams that could not be decoded.",
     "claims_sent": "Membership changes sent from the gossip queue, including retransmissions.",
-    "claims_accepted": "Changes about other members that were applied to the member table.",
+    "claims_accepted": "Updates about other members that were applied to the member table.",
     "probes": "Failure detection probes started.",
     "probes_acked": "Probes that the target acknowledged directly over UDP.",
     "probes_acked_by_relay": "Probes that the target acknowledged through another member.",
@@ -31,12 +31,12 @@ _COUNTER_HELP = {
     "indirect_probes": "Requests sent to other members to ping an unresponsive target.",
     "relayed_pings": "Pings sent on behalf of other members.",
     "relays_refused": "Indirect probe requests dropped because too many were in progress.",
-    "missed_nacks": "Indirect probe requests of failed probes that got no reply at all.",
+    "missed_nacks": "Times that a member did not reply when asked to ping an unresponsive target.",
     "tcp_pings": "Pings sent over TCP after a UDP ping timed out.",
     "tcp_pings_answered": "Pings over TCP that got a response.",
     "ex_member_probes": "Pings sent to dead members to detect a healed partition.",
     "suspicions": "Times that a member became suspected of having failed.",
-    "confirmations": "Times that an additional member confirmed a suspicion.",
+    "confirmations": "Times that an already suspected member was also reported as suspect by another member.",
     "refutations": "Times that this node refuted a suspicion or other wrong report about itself.",
     "deaths_declared": "Members that this node declared dead after a suspicion timed out.",
     "name_conflicts": "Other processes found to be using this node's name.",
@@ -89,7 +89,7 @@ class GossipCollector(Collector):
         dead.sort(key=lambda detail: detail.state_age)
         yield _gauge(
             "spegel_gossip_member_dead_seconds",
-            "Seconds since a member died, for the ten most recent failures.",
+            "Seconds since each dead member was declared dead. Only the ten most recent deaths are listed.",
             "member",
             {detail.member.name: detail.state_age for detail in dead[:MAX_DEAD_NAMED]},
         )

@@ -1,6 +1,6 @@
 """Sends and serves the TCP requests of the membership protocol: table exchanges (push-pulls) and pings.
 
-After each call into the engine, a callback makes the driver process the engine's output.
+After each call into `Swim`, the `flush` callback sends the messages and events that the call queued.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from spegel_gossip.util.bounded import BoundedTable
 PUSH_PULL_PATH = "/gossip/push-pull"
 
 PUSH_PULL_TIMEOUT = 10.0
-"""Timeout in seconds for each of the two requests of a push-pull (memberlist's TCPTimeout)."""
+"""Timeout in seconds for each HTTP request of a membership table exchange (memberlist's TCPTimeout)."""
 
 MAX_SERVED_PUSH_PULLS = 16
-"""Maximum number of push-pull requests served concurrently.
+"""Maximum number of membership table exchange requests served concurrently.
 
 At 5,000 members a response can reach 500 kB, and thousands of nodes contact the same seed when a cluster
 starts.
@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 
 class Streams:
-    """Runs the TCP exchanges that the engine requests, and serves the exchanges that peers start."""
+    """Sends and serves the membership protocol's TCP requests: table exchanges and fallback pings."""
 
     def __init__(
         self, engine: Swim, client: PeerClient, event_log: EventLog, flush: Callable[[], None]
@@ -60,12 +60,12 @@ class Streams:
         """Number of outgoing TCP exchanges in progress."""
 
     def open(self, stream: Stream, nursery: trio.Nursery) -> None:
-        """Start a TCP exchange in the background. The engine limits how many run at once."""
+        """Start a table exchange or TCP ping in the background. `Swim` limits how many run at once."""
         self.open_count += 1
         nursery.start_soon(self._run, stream)
 
     async def serve_push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        """Serve the first or second request of a peer's membership table exchange."""
+        """Respond to a peer's request to synchronise membership tables."""
         if request.method != "POST":
             await exchange.answer(405, headers={"Allow": "POST"})
             return
@@ -112,7 +112,7 @@ class Streams:
             engine.push_pull_done(exchange, trio.current_time())
 
     async def _run_in_steps(self, turns: Turns[T]) -> T:
-        """Process a large body in steps, yielding to the event loop between them."""
+        """Run the generator `turns` to completion, yielding to the event loop after each step."""
         next(turns)
         while True:
             try:

@@ -1,9 +1,9 @@
 """Detects members that respond over UDP but not over TCP.
 
-Membership runs on datagrams, so a firewall that allows only UDP leaves every member alive and stalls every
-transfer. A probe opens a new connection and exchanges more than one packet. That is expensive, so members
-are probed when they join, after a failed request, on demand, and otherwise rarely. The periodic push-pulls
-expose a port that closes later.
+Membership runs over UDP, so behind a firewall that blocks only TCP, every member looks alive but every
+transfer stalls. A TCP probe opens a new connection and exchanges several packets. That is expensive, so
+members are probed when they join, after a failed request, on demand, and otherwise rarely. If a port is
+blocked later, a periodic membership table exchange fails and triggers a probe.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member_order import MemberOrder
 
 IDLE_INTERVAL = 600.0
-"""Mean seconds between routine probes. Each routine probe checks one member."""
+"""Average seconds between routine TCP probes, each of which checks one member."""
 
-SPACING = 1.0
-"""Seconds to wait after a failed TCP probe before probing any member again."""
+FAILURE_DELAY = 1.0
+"""Seconds to pause after a failed TCP probe before probing the next queued member."""
 
 RETRY_INTERVAL = 2.0
-"""Seconds between probes of a failing member, until it recovers or is considered blocked."""
+"""Seconds between TCP probes of a failing member, until it recovers or its port is considered blocked."""
 
 FAILURE_THRESHOLD = 3
 """Number of consecutive failed probes after which a member's TCP port is considered blocked.
@@ -37,7 +37,7 @@ If the whole member is down, the failure detector suspects it before this number
 """
 
 BLOCKED_INTERVAL = 10.0
-"""Seconds between probes of a member that is considered blocked.
+"""Seconds between probes of a member whose TCP port is considered blocked.
 
 The interval is long because the member may only be overloaded, and many nodes may be probing it.
 """
@@ -65,12 +65,12 @@ PING_PATH = "/gossip/ping"
 
 
 class TcpFault(Enum):
-    """How a TCP probe failed. The names are sent on the wire."""
+    """The way in which a TCP probe failed. The enum names are sent to peers, so they must not change."""
 
     NO_CONNECTION = "the connection fails"
-    NO_RESPONSE = "the connection opens but gets no response"
+    NO_RESPONSE = "the TCP connection opens, but the request gets no response"
     LARGE_PACKETS_LOST = "small packets pass and large ones are lost"
-    WRONG_SERVER = "a different server responds"
+    WRONG_SERVER = "the server at that address is not the expected node"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,10 @@ class TcpFailure:
     """The error from the last probe."""
 
     source_host: str = ""
-    """The source IP address of the member's traffic if it is not an advertised address, or else empty."""
+    """The IP address that the member's packets come from.
+
+    Empty if unknown, or if the member advertises it.
+    """
 
     @property
     def is_misaddressed(self) -> bool:
@@ -108,11 +111,14 @@ class TcpFailure:
             case TcpFault.NO_CONNECTION:
                 return f"open TCP {port} from {source} to {to}"
             case TcpFault.NO_RESPONSE:
-                return f"find the proxy or firewall that intercepts TCP {port} between {source} and {to}"
+                return f"check whether a proxy or firewall intercepts TCP {port} between {source} and {to}"
             case TcpFault.LARGE_PACKETS_LOST:
                 return f"lower the MTU between {source} and {to}, or allow ICMP 'fragmentation needed'"
             case TcpFault.WRONG_SERVER:
-                return f"find the server that responds on TCP {port} in place of {to}"
+                return (
+                    f"check that TCP port {port} leads to spegel-gossip on {to}, and not to another "
+                    "program, proxy or host"
+                )
 
 
 @dataclass(slots=True)
@@ -127,7 +133,7 @@ class _Watched:
 
 @dataclass(eq=False)
 class TcpWatch:
-    """Probes members one at a time, and keeps probing those that fail."""
+    """Tracks which members are unreachable over TCP, and probes them until they recover."""
 
     probe: Callable[[Peer], Awaitable[TcpFailure | None]]
     _: KW_ONLY
@@ -173,7 +179,7 @@ class TcpWatch:
             self._has_work.set()
 
     def fails(self, name: str) -> bool:
-        """Return whether a request to a member failed, and no probe has succeeded since."""
+        """Return whether a TCP request to the member failed, and no TCP probe has succeeded since."""
         watched = self._watched.get(name)
         return watched is not None and watched.has_failed
 
@@ -216,9 +222,9 @@ class TcpWatch:
             self._has_work = trio.Event()
             for name in list(self._watched):
                 await self._probe_once(name)
-                await trio.sleep(SPACING if name in self._watched else 0)
+                await trio.sleep(FAILURE_DELAY if name in self._watched else 0)
             is_settled = all(watched.failure for watched in self._watched.values())
-            with trio.move_on_after(BLOCKED_INTERVAL if is_settled else RETRY_INTERVAL - SPACING):
+            with trio.move_on_after(BLOCKED_INTERVAL if is_settled else RETRY_INTERVAL - FAILURE_DELAY):
                 await self._has_work.wait()
 
     async def _probe_once(self, name: str) -> None:

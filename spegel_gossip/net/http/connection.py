@@ -53,7 +53,7 @@ LINGER_TIMEOUT: Final = 1.0
 """Seconds to wait for the client's FIN after sending ours."""
 
 LINGER_BYTES: Final = 32 << 20
-"""Maximum input discarded while closing: twice the largest request body."""
+"""Maximum bytes to read and discard while closing a connection: twice the largest request body."""
 
 _LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
 _READ_BYTES: Final = 16 << 10
@@ -151,7 +151,7 @@ class Connection:
             await trio.lowlevel.checkpoint()  # a pipelining client must not starve other tasks
         while True:
             self._unread = self._unread.lstrip(b"\r\n")  # some clients end a body with an empty line
-            if (head := self._cut_head()) is not None:
+            if (head := self._pop_head()) is not None:
                 return head
             if len(self._unread) > MAX_HEAD_BYTES:
                 raise BadRequestError(431, f"request headers exceed {MAX_HEAD_BYTES} bytes")
@@ -165,7 +165,7 @@ class Connection:
                 return None
             self._unread += data
 
-    def _cut_head(self) -> bytes | None:
+    def _pop_head(self) -> bytes | None:
         """Remove and return a complete header block from the buffer, if there is one."""
         head, end, rest = self._unread.partition(b"\r\n\r\n")
         if not end:
@@ -235,7 +235,6 @@ class Exchange:
     def __init__(self, connection: Connection, request: Request) -> None:
         self.request = request
         self.has_sent_headers = False
-        """Whether the response headers have been sent."""
 
         self.is_complete = False
         """Whether the whole response has been sent."""
@@ -259,12 +258,13 @@ class Exchange:
     def permit(self) -> Permit:
         """The connection's slot in the server's connection limit.
 
-        Use it to mark the connection as stalled, and so evictable, while the client is not reading.
+        Call its `stalling` method while waiting for the client to read, so that a full server can evict the
+        connection.
         """
         return self._connection.permit
 
     def while_client_waits(self) -> AbstractContextManager[trio.CancelScope]:
-        """Return a scope that is cancelled if the client disconnects."""
+        """Return a cancel scope that is cancelled if the client disconnects."""
         return self._connection.disconnects.watching(self._connection.fd)
 
     async def read_body(self, limit: int) -> bytes:

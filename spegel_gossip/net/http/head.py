@@ -21,7 +21,7 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.oci.request import origin_path
 
 MAX_HEAD_BYTES: Final = 32 * 1024
-"""Maximum size of a request head. Browsers and registry clients send at most 8 KiB."""
+"""Maximum size of the request line and headers. Browsers and registry clients send at most 8 KiB."""
 
 MAX_LENGTH_DIGITS: Final = 20
 """Maximum digits in Content-Length. httptools accepts more leading zeros than `int` can parse."""
@@ -40,7 +40,7 @@ class BadRequestError(SpegelGossipError):
     """A request is malformed, and the connection cannot be used further."""
 
     def __init__(self, status: int, reason: str) -> None:
-        """`status` and `reason` are sent to the client."""
+        """Store the HTTP status and the error message to send to the client."""
         self.status = status
         super().__init__(reason)
 
@@ -161,7 +161,7 @@ def _render(first_line: str, headers: Mapping[str, str]) -> bytes:
     lines = [f"{name}: {value}\r\n" for name, value in headers.items()]
     text = f"{first_line}\r\n{''.join(lines)}\r\n"
     if text.count("\n") != len(lines) + 2:
-        raise ValueError(f"header contains a newline: {headers!r}")
+        raise ValueError(f"an HTTP header or start line contains a newline; the headers are {headers!r}")
     return text.encode("latin-1")
 
 

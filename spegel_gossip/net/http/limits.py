@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 STALL_GRACE: Final = 1.0
-"""Seconds that a connection may be stalled before it can be evicted."""
+"""Seconds that a request may be blocked on its client before a full server may evict the connection."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,9 +23,13 @@ class Limits:
     """A server's connection limit and idle timeouts."""
 
     max_connections: int = 512
-    """Maximum number of connections. Beyond it, a new one evicts an idle or stalled one, or is refused."""
+    """Maximum number of open connections.
 
-    first_timeout: float = 5.0
+    At the limit, an idle or stalled connection is closed to make room. If there is none, the new connection
+    is refused.
+    """
+
+    first_request_timeout: float = 5.0
     """Seconds allowed for the first request's headers. Also the interval at which timeouts are checked."""
 
     idle_timeout: float = 75.0
@@ -120,10 +124,10 @@ class ConnectionLimiter:
     async def run(self) -> None:
         """Close connections that exceed their idle timeout, until cancelled."""
         while True:
-            await trio.sleep(self._limits.first_timeout)
+            await trio.sleep(self._limits.first_request_timeout)
             now = trio.current_time()
             for waiting, timeout in (
-                (self.unused, self._limits.first_timeout),
+                (self.unused, self._limits.first_request_timeout),
                 (self.idle, self._limits.idle_timeout),
             ):
                 for permit in [permit for permit, since in waiting.items() if since + timeout <= now]:
@@ -137,7 +141,7 @@ def _close(permit: Permit, waiting: dict[Permit, float]) -> None:
 
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between checks for disconnected clients, and so the longest that an abandoned request runs on."""
+"""Seconds between checks for disconnected clients, whose requests are then cancelled."""
 
 
 class DisconnectWatcher:

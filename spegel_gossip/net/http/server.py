@@ -28,7 +28,7 @@ ACCEPT_BACKOFF: Final = 0.2
 """Seconds to stop accepting connections after the process runs out of file descriptors."""
 
 MAX_REFUSALS: Final = 64
-"""Maximum number of concurrent 503 refusals. Further connections are closed without a response."""
+"""Maximum number of over-limit connections that are being sent a 503 at once. Any more are just closed."""
 
 _FULL = render_refusal(503, "connection limit reached: retry, or use another node")
 """The response sent at the connection limit. It makes containerd try the next host instead of waiting."""
@@ -50,7 +50,7 @@ class Observer:
         """Record that a connection was closed."""
 
     def evicted(self) -> None:
-        """Record that an idle connection was evicted to make room for a new one."""
+        """Record that an idle or stalled connection was closed to make room for a new one."""
 
     def refused(self, reason: str, detail: str) -> None:
         """Record that a connection or request was rejected. `reason` is suitable as a metric label."""

@@ -1,7 +1,8 @@
-"""The client side of a response body: rate limit, send queue, progress and result.
+"""Writes a response body to a client's socket, with rate limiting and stall detection.
 
-Client failures raise `ClientGoneError` or `ClientStalledError`, so they are never blamed on a source. An
-incomplete delivery is often normal, so the result is a value and the caller decides whether to log it.
+Client failures raise `ClientGoneError` or `ClientStalledError`, so they are never blamed on the file or peer
+that supplies the blob. An incomplete response is often normal, so the outcome is returned as a `Delivery` and
+the caller decides whether to log it.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class SourceFailedError(TransferError):
 
 
 class Ending(Enum):
-    """Why a delivery ended. The values are metric labels."""
+    """The reason why sending a response body ended. The values are metric labels."""
 
     COMPLETE = "complete"
     """All requested bytes were written to the client's socket."""
@@ -52,7 +53,7 @@ class Ending(Enum):
     """The client read nothing within the progress timeout."""
 
     SOURCE_FAILED = "source_failed"
-    """The last available source ended early, failed or stalled."""
+    """The file or peer that supplied the blob failed or stalled, and no other source was available."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,38 +73,41 @@ class Delivery:
 
 
 BURST_SECONDS = 0.25
-"""Seconds of unused bandwidth that may be spent in one burst."""
+"""Capacity of the rate limiter's token bucket, in seconds of traffic at the configured rate."""
 
 ROUND_SECONDS = 0.25
-"""Seconds within which every throttled transfer gets to send. Peers abandon a source after 2 s of silence."""
+"""Target number of seconds between two sends of a rate-limited transfer.
 
-MIN_TURN = 16 << 10
+This must stay well below 2 s, after which the receiving peer considers the transfer stalled.
+"""
+
+MIN_CHUNK_BYTES = 16 << 10
 """Minimum bytes that a throttled transfer sends at once. Below this, scheduling costs more than sending."""
 
 
 class Throttle:
-    """A bandwidth limit shared by several transfers, which take turns in FIFO order.
+    """A token bucket that limits the total bandwidth of several transfers, served in FIFO order.
 
-    It is a token bucket, stored as the time at which the bucket is full again.
+    The bucket is stored as a timestamp: the earliest time at which the next send may start.
     """
 
     def __init__(self, bytes_per_second: float) -> None:
         if bytes_per_second <= 0:
-            raise ValueError(f"the rate must be positive, got {bytes_per_second} bytes per second")
+            raise ValueError(f"the bandwidth limit must be positive, got {bytes_per_second} bytes per second")
         self._rate = bytes_per_second
         self._free_at = -math.inf
         self._waiting = 0
 
     @property
     def turn(self) -> int:
-        """The bytes that one transfer may send at once.
+        """The maximum number of bytes that one transfer may send at once.
 
         The size lets every waiting transfer send within about `ROUND_SECONDS`.
         """
-        return max(MIN_TURN, int(self._rate * ROUND_SECONDS / (self._waiting + 1)))
+        return max(MIN_CHUNK_BYTES, int(self._rate * ROUND_SECONDS / (self._waiting + 1)))
 
     async def take(self, count: int) -> None:
-        """Return when `count` bytes may be sent."""
+        """Wait until the bandwidth limit allows sending `count` bytes."""
         now = trio.current_time()
         begins_at = max(self._free_at, now - BURST_SECONDS)
         self._free_at = begins_at + count / self._rate
@@ -115,13 +119,13 @@ class Throttle:
 
 
 QUEUE_BUDGET = 32 << 20
-"""Maximum unsent bytes in all send queues together. Their pages count against the pod's memory limit."""
+"""Maximum total of unsent bytes in all client sockets. These bytes count against the pod's memory limit."""
 
 MIN_QUEUE, MAX_QUEUE = 32 << 10, 1 << 20
 
 
 class Outlet:
-    """A client's socket for the duration of one response body."""
+    """Wraps a client's socket while one response body is sent, to count bytes and detect stalls."""
 
     def __init__(
         self,
@@ -132,10 +136,11 @@ class Outlet:
         permit: Permit | None = None,
         count_transfers: Callable[[], int] = lambda: 1,
     ) -> None:
-        """Start tracking progress.
+        """Wrap `sock` for one response body.
 
-        The transfer times out after `progress_timeout` seconds without progress. A stalled client may also
-        lose its connection slot. `count_transfers` returns the number of transfers that share `QUEUE_BUDGET`.
+        The transfer times out after `progress_timeout` seconds without progress. `permit` lets a full server
+        evict the connection while the client is not reading. `count_transfers` returns the number of active
+        transfers, which share `QUEUE_BUDGET`.
         """
         self._permit = permit
         self.moved = 0
@@ -169,11 +174,11 @@ class Outlet:
         finally:
             self._cork(0)
 
-    def turn(self, usual: int) -> int:
-        """Return the bytes to send at once: `usual`, or fewer under a rate limit."""
-        return usual if self._throttle is None else min(usual, self._throttle.turn)
+    def turn(self, chunk_size: int) -> int:
+        """Return how many bytes to send at once: `chunk_size`, or fewer under a rate limit."""
+        return chunk_size if self._throttle is None else min(chunk_size, self._throttle.turn)
 
-    async def permit(self, count: int) -> None:
+    async def wait_for_bandwidth(self, count: int) -> None:
         """Wait until the rate limit allows `count` more bytes. The wait does not count as a stall."""
         more = self.moved + count - self._permitted
         if self._throttle is not None and more > 0:
@@ -182,13 +187,13 @@ class Outlet:
             self._progress_at = trio.current_time()
 
     def record_sent(self, count: int) -> None:
-        """Count bytes that the kernel accepted for the client."""
+        """Record that `count` bytes were written to the client's socket, and restart the progress timeout."""
         self._limit_queue()
         self.moved += count
         self._progress_at = trio.current_time()
 
     def acknowledged(self) -> int:
-        """Return the bytes that have left the socket's send queue."""
+        """Return the number of body bytes that have left the socket's send queue."""
         try:
             queued = fcntl.ioctl(self.fileno(), termios.TIOCOUTQ, bytes(4))
         except (OSError, ValueError):  # closed, or a sandbox without this call
@@ -196,7 +201,7 @@ class Outlet:
         return max(0, self.moved - int.from_bytes(queued, sys.byteorder))
 
     def check_open(self) -> None:
-        """Detect a disconnect while there is nothing to send.
+        """Check that the client is still connected, without writing to the socket.
 
         Raises:
             ClientGoneError: the client disconnected.

@@ -1,4 +1,7 @@
-"""Sends complete and still downloading files to sockets. Threads keep disk waits off the event loop."""
+"""Sends blob files to sockets, including files that are still being downloaded.
+
+Worker threads do the sending, so that disk reads do not block the event loop.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pip
 from spegel_gossip.stores.content import PartialBlob
 
 FIRST_BYTES: Final = 64 << 10
-"""Bytes sent together with the response headers, if they are in the page cache."""
+"""Maximum number of body bytes to send in the same write as the response headers, if they are cached."""
 
 
 def read_first(fd: int, offset: int, count: int) -> bytes:
-    """Return the first bytes of a file range, or none if reading them would block."""
+    """Return up to `FIRST_BYTES` of a file range from the page cache, or b"" if the read would block."""
     data = bytearray(min(count, FIRST_BYTES))
     try:
         found = os.preadv(fd, [data], offset, os.RWF_NOWAIT)
@@ -35,22 +38,31 @@ THREADS: Final = 8
 """The number of worker threads that send files. If there are more transfers, they take turns."""
 
 ROUND_SECONDS: Final = 0.1
-"""Seconds within which every transfer gets a turn on a worker thread. Also the maximum length of a turn."""
+"""Maximum seconds for which one transfer occupies a worker thread.
+
+With more transfers than threads, the time slices shrink so that every transfer runs once in this period.
+"""
 
 FAST_CLIENT_BYTES: Final = 256 << 10
-"""Bytes that a client must accept in one turn to count as fast.
+"""Bytes that a client must read within one time slice of a worker thread to count as fast.
 
-When a socket is full, the worker thread waits for a fast client, and the event loop waits for a slow client.
+If a fast client's socket is full, the thread waits briefly for it. For a slow client, the thread is released.
 """
 
 FAST_CLIENT_TIMEOUT: Final = 0.002
-"""Seconds that a worker thread waits for a fast client. A client at 1 GB/s needs half of this."""
+"""Seconds that a worker thread waits for a fast client's full socket to become writable.
+
+A client that reads 1 GB/s needs half of this time.
+"""
 
 MAX_SENDFILE_BYTES: Final = 1 << 20
-"""Maximum bytes per sendfile call, so that a turn ends on time even with a fast client."""
+"""Maximum bytes per sendfile call, so that one transfer cannot overrun its time slice on a worker thread."""
 
 MAX_INLINE_BYTES: Final = 2 << 20
-"""Maximum size of newly written data that is sent from the event loop. A thread switch would cost more."""
+"""Maximum size of newly written file data to send directly from the event loop.
+
+Up to this size, handing cached data to a worker thread costs more than sending it.
+"""
 
 
 class FileSender:
@@ -60,7 +72,7 @@ class FileSender:
         self._pipes = pipes
         self._threads = trio.CapacityLimiter(THREADS)
         self._ready = 0
-        """Transfers that are using or waiting for a thread."""
+        """Number of transfers that are using or waiting for a worker thread."""
 
     async def send(
         self, outlet: Outlet, fd: int, offset: int, available: int, *, is_fresh: bool = False
@@ -75,16 +87,16 @@ class FileSender:
             ClientStalledError: the client stopped reading.
         """
         count = outlet.turn(available)
-        await outlet.permit(count)
+        await outlet.wait_for_bandwidth(count)
         while True:
-            sent, is_full = await self._take_turn(outlet, fd, offset, count, is_fresh=is_fresh)
+            sent, is_full = await self._send_slice(outlet, fd, offset, count, is_fresh=is_fresh)
             outlet.record_sent(sent)
             if is_full:
                 await outlet.wait_writable()
             if sent:
                 return sent
 
-    async def _take_turn(
+    async def _send_slice(
         self, outlet: Outlet, fd: int, offset: int, count: int, *, is_fresh: bool
     ) -> tuple[int, bool]:
         self._ready += 1
@@ -109,7 +121,7 @@ def _send(out: int, fd: int, pipes: PipePool, offset: int, count: int, seconds: 
     """Send up to `count` bytes within `seconds`. Return the number sent, and whether the socket is full."""
     ends_at = time.monotonic() + seconds
     sent = 0
-    with pipes.lend() as pipe:
+    with pipes.borrow() as pipe:
         while sent < count and time.monotonic() < ends_at:
             try:
                 sent += _move(out, fd, pipe, offset + sent, count - sent)
@@ -125,7 +137,10 @@ def _send(out: int, fd: int, pipes: PipePool, offset: int, count: int, seconds: 
 
 
 def _send_cached(out: int, fd: int, offset: int, count: int) -> int:
-    """Send a file range if both of its ends are in the page cache, and return the number of bytes sent."""
+    """Send a file range with one sendfile call, and return the number of bytes sent.
+
+    To avoid waiting for the disk, nothing is sent unless the range's first and last bytes are cached.
+    """
     if read_first(fd, offset, 1) and read_first(fd, offset + count - 1, 1):
         with suppress(BlockingIOError):
             return os.sendfile(out, fd, offset, count)
@@ -139,9 +154,12 @@ def _becomes_writable(out: int) -> bool:
 
 
 def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:
-    """Splice part of a file. Fall back to sendfile if the pipe is small or splice is unavailable."""
+    """Send part of file `fd` to socket `out`, and return the number of bytes sent.
+
+    This uses splice, or sendfile if the pipe is too small or splice is unavailable.
+    """
     moved = None
-    if pipe.is_useful:
+    if pipe.is_large_enough:
         try:
             if not pipe.pending:
                 pipe.pending = os.splice(fd, pipe.writer, min(count, pipe.capacity), offset_src=offset)
@@ -153,7 +171,7 @@ def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:
     if moved is None:
         moved = os.sendfile(out, fd, offset, min(count, MAX_SENDFILE_BYTES))
     if not moved:
-        raise OSError(errno.ENODATA, f"the file ends {count} bytes early")
+        raise OSError(errno.ENODATA, f"the file is at least {count} bytes shorter than expected")
     return moved
 
 
@@ -161,10 +179,13 @@ POLL_INTERVAL: Final = 0.2
 """Seconds between size checks of a downloading blob, for file systems without change notifications."""
 
 GROWTH_TIMEOUT: Final = 20.0
-"""Seconds without new bytes in a downloading blob after which the response ends. Peers time out sooner."""
+"""Seconds to wait for a partly downloaded blob to grow before ending the response that streams it.
+
+The receiving peer normally times out first.
+"""
 
 
-async def push_growing(
+async def send_growing_file(
     outlet: Outlet,
     growing: PartialBlob,
     offset: int,
@@ -173,12 +194,12 @@ async def push_growing(
     files: FileSender,
     is_over: Callable[[int], bool],
 ) -> None:
-    """Send `count` bytes from `offset` of a blob that is still downloading (an ingest), as they arrive.
+    """Send `count` bytes from `offset` of a blob that is still downloading, as they arrive.
 
-    `is_over(size)` returns whether the ingest will not grow beyond `size`.
+    `is_over(size)` returns whether the download has stopped for good at `size` bytes.
 
     Raises:
-        SourceFailedError: the ingest was aborted or stopped growing.
+        SourceFailedError: the download was aborted or stopped growing.
         ClientGoneError: the client disconnected.
         ClientStalledError: the client stopped reading.
     """
@@ -187,13 +208,20 @@ async def push_growing(
     while offset < stop:
         status = growing.poll()
         if status is None:
-            raise SourceFailedError(f"the ingest was aborted at offset {offset}")
+            raise SourceFailedError(
+                f"cannot send the blob beyond offset {offset}: this node's download of it was aborted"
+            )
         available = min(status.offset, stop) - offset
         if available <= 0:
             if is_over(status.offset):
-                raise SourceFailedError(f"the ingest lost its source after {status.offset} bytes")
+                raise SourceFailedError(
+                    "cannot send the rest of the blob: this node's download of it failed after "
+                    f"{status.offset} bytes"
+                )
             if trio.current_time() >= deadline:
-                raise SourceFailedError(f"the ingest stalled at offset {offset}")
+                raise SourceFailedError(
+                    f"cannot send the blob beyond offset {offset}: this node's download of it has stalled"
+                )
             # Without a write, a disconnect would go unnoticed and keep the connection slot occupied.
             outlet.check_open()
             with trio.move_on_after(POLL_INTERVAL):

@@ -8,7 +8,7 @@ import structlog
 import trio
 from prometheus_client import Histogram
 
-LOOP_LATENESS_SECONDS = Histogram(
+LOOP_LAG_SECONDS = Histogram(
     "spegel_gossip_loop_lateness_seconds",
     "Event loop lag: how late a sleeping task woke up. It adds to the latency of every request.",
     buckets=(0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.05, 0.1, 0.25, 0.5, 1, 2.5),
@@ -17,31 +17,34 @@ LOOP_LATENESS_SECONDS = Histogram(
 log = structlog.get_logger(__name__)
 
 SAMPLE_INTERVAL = 0.1
-"""Seconds between samples while the event loop is busy."""
+"""Seconds between measurements of event loop lag while the loop is lagging."""
 
 IDLE_INTERVAL = 0.8
-"""Seconds between samples while there is no lag.
+"""Maximum seconds between measurements of event loop lag, reached while there is no lag.
 
-Ten samples a second would double an idle node's CPU use. Sampling more often under lag can only overstate the
-lag.
+Ten measurements a second would double an idle node's CPU use. Because busy periods are sampled more often,
+the histogram may overstate the lag.
 """
 
 NORMAL_LAG = 0.004
-"""Seconds of lag that normal scheduling explains."""
+"""Seconds of event loop lag that count as normal scheduling delay."""
 
-FREEZE = 3.0
+FREEZE_THRESHOLD = 3.0
 """Seconds of lag that indicate a paused machine or container. Peers declare the node dead soon after."""
 
 
 async def run_lateness_probe(on_freeze: Callable[[float], None] = lambda _seconds: None) -> None:
-    """Sample the lag until cancelled. `on_freeze` receives the length of each freeze in seconds."""
+    """Measure event loop lag until cancelled.
+
+    If the lag shows that the process was paused, `on_freeze` is called with the lag in seconds.
+    """
     interval = SAMPLE_INTERVAL
     while True:
         due_at = trio.current_time() + interval
         await trio.sleep_until(due_at)
         late = max(0.0, trio.current_time() - due_at)
-        LOOP_LATENESS_SECONDS.observe(late)
-        if late >= FREEZE:
+        LOOP_LAG_SECONDS.observe(late)
+        if late >= FREEZE_THRESHOLD:
             log.warning(
                 "the process was frozen, and peers may have declared it dead; check for a paused machine "
                 "or container, or CPU starvation",

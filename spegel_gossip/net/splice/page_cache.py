@@ -5,27 +5,30 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-STEP = 16 << 20
-"""Bytes evicted at once. The same amount stays cached behind the send offset, as it may still be queued."""
+EVICTION_BYTES = 16 << 20
+"""Minimum number of bytes to evict from the page cache at once during a transfer.
+
+The same number of most recently sent bytes stays cached, because they may still be in the socket's queue.
+"""
 
 
-class CacheRelease:
-    """Evicts one file's pages as they are sent."""
+class PageCacheEvictor:
+    """Evicts a file's pages from the page cache once they have been sent."""
 
     def __init__(self, fd: int, *, start: int, threshold: int | None) -> None:
-        """Files smaller than `threshold` bytes stay cached. None disables eviction."""
+        """Enable eviction from offset `start` if the file has at least `threshold` bytes (None: never)."""
         self._fd = fd
         self._dropped_until = start
-        self._is_on = threshold is not None and os.fstat(fd).st_size >= threshold
+        self._is_enabled = threshold is not None and os.fstat(fd).st_size >= threshold
 
     def sent(self, offset: int) -> None:
-        """Record that all bytes before `offset` were sent."""
-        if self._is_on and offset - self._dropped_until >= 2 * STEP:
-            self._drop(offset - STEP)
+        """Record that all bytes before `offset` were sent, and evict sent pages in large batches."""
+        if self._is_enabled and offset - self._dropped_until >= 2 * EVICTION_BYTES:
+            self._drop(offset - EVICTION_BYTES)
 
     def finish(self, offset: int) -> None:
         """Evict the remaining pages before `offset`."""
-        if self._is_on and offset > self._dropped_until:
+        if self._is_enabled and offset > self._dropped_until:
             self._drop(offset)
 
     def _drop(self, until: int) -> None:

@@ -14,17 +14,20 @@ UNSUPPORTED_ERRNOS = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, er
 """Errors that mean splice is unavailable."""
 
 PIPE_SIZES = (1 << 20, 256 << 10)
-"""Capacities to try, in order. F_SETPIPE_SZ fails with EPERM beyond 64 MiB of pipes per user."""
+"""Pipe capacities to request, in order. The kernel refuses once a user's pipes total 64 MiB."""
 
-USEFUL_SIZE = 64 << 10
-"""Smallest capacity at which splice beats a copy. A user over the pipe budget gets 8 KiB pipes."""
+MIN_SPLICE_CAPACITY = 64 << 10
+"""Smallest pipe capacity at which splice is faster than copying.
+
+The kernel creates pipes of only 8 KiB once a user exceeds the pipe memory limit.
+"""
 
 MAX_IDLE_PIPES = 16
-"""Empty pipes kept for reuse. They hold no pages."""
+"""Maximum number of empty pipes kept for reuse. An empty pipe uses no buffer memory."""
 
 
 class Pipe:
-    """A pipe of the largest available capacity, which currently holds `pending` bytes."""
+    """A kernel pipe for splice, enlarged if the kernel allows. `pending` is the number of bytes in it."""
 
     def __init__(self) -> None:
         self.reader, self.writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -36,8 +39,8 @@ class Pipe:
         self.capacity = fcntl.fcntl(self.writer, fcntl.F_GETPIPE_SZ)
 
     @property
-    def is_useful(self) -> bool:
-        return self.capacity >= USEFUL_SIZE
+    def is_large_enough(self) -> bool:
+        return self.capacity >= MIN_SPLICE_CAPACITY
 
     def close(self) -> None:
         """Close both ends, discarding pending bytes."""
@@ -53,8 +56,11 @@ class PipePool:
         self._max_idle = max_idle
 
     @contextlib.contextmanager
-    def lend(self) -> Iterator[Pipe]:
-        """Lend an empty pipe. It returns to the pool only if it is drained and large enough."""
+    def borrow(self) -> Iterator[Pipe]:
+        """Borrow an empty pipe.
+
+        On exit, it is pooled again if it is empty and large enough, or else closed.
+        """
         try:
             pipe = self._idle.pop()
         except IndexError:
@@ -62,7 +68,7 @@ class PipePool:
         try:
             yield pipe
         finally:
-            if pipe.pending == 0 and pipe.is_useful and len(self._idle) < self._max_idle:
+            if pipe.pending == 0 and pipe.is_large_enough and len(self._idle) < self._max_idle:
                 self._idle.append(pipe)
             else:
                 pipe.close()

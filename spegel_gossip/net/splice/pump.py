@@ -1,6 +1,6 @@
 """Sends blobs to client sockets.
 
-The process has one pump, so the transfers of all its servers are scheduled together.
+All servers in the process share one `Pump`, so that their transfers share its threads and buffer limits.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from spegel_gossip.net.splice.delivery import (
     SourceFailedError,
     Throttle,
 )
-from spegel_gossip.net.splice.file_copy import FIRST_BYTES, FileSender, push_growing, read_first
-from spegel_gossip.net.splice.page_cache import CacheRelease
+from spegel_gossip.net.splice.file_copy import FIRST_BYTES, FileSender, read_first, send_growing_file
+from spegel_gossip.net.splice.page_cache import PageCacheEvictor
 from spegel_gossip.net.splice.pipes import PipePool
 from spegel_gossip.net.splice.socket_copy import SocketCopier
 from spegel_gossip.oci.range import ByteRange
@@ -42,7 +42,7 @@ class PumpConfig:
     """
 
     drop_cache_above: int | None = None
-    """Minimum file size in bytes for evicting sent pages from the page cache; None disables eviction."""
+    """File size in bytes from which a blob is evicted from the page cache as it is sent. None means never."""
 
     def __post_init__(self) -> None:
         if self.progress_timeout <= 0:
@@ -52,7 +52,7 @@ class PumpConfig:
 
 
 class Responder(Protocol):
-    """The response side of a request from containerd or from a peer."""
+    """The interface for streaming an HTTP response to containerd or to a peer."""
 
     async def start(
         self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes
@@ -64,7 +64,7 @@ class Responder(Protocol):
 
 
 Observer = Callable[[Outlet], AbstractContextManager[object]]
-"""Returns a context manager that measures a transfer. It is entered while the response body is sent."""
+"""A callback that returns a context manager, which measures a transfer while its response body is sent."""
 
 READ_CHUNK = 256 << 10
 """Bytes per read from a blob that has no file descriptor.
@@ -77,7 +77,7 @@ CLOSE_TIMEOUT = 1.0
 
 
 async def close_source(source: BlobReader | BlobStream, *, delivered: int = 0) -> None:
-    """Close a source within `CLOSE_TIMEOUT`, even in a cancelled scope."""
+    """Close a blob's file or peer stream within `CLOSE_TIMEOUT`, even if the task was cancelled."""
     with trio.move_on_after(CLOSE_TIMEOUT, shield=True):
         if is_committed(source):
             await source.aclose()
@@ -104,7 +104,7 @@ class Pump:
 
     @property
     def is_zero_copy(self) -> bool:
-        """Whether splice is available for relaying from peers."""
+        """Whether blobs from peers can be forwarded with the splice system call, without copying."""
         return self._socket_copier.can_splice
 
     @property
@@ -129,10 +129,12 @@ class Pump:
         permit: Permit | None = None,
         observer: Observer = nullcontext,
     ) -> Delivery:
-        """Respond with a range of a blob, and close the source. See `send` for the options.
+        """Send an HTTP response with a byte range of a blob, and close `source`.
 
-        The first bytes go out with the headers. A small blob then needs one write, and the reader of a large
-        one does not time out while it waits for its turn.
+        See `send` for the options.
+
+        The first bytes go out with the headers. A small blob then needs only one write, and the client of a
+        large blob does not time out while the transfer waits for a worker thread.
 
         Raises:
             OSError, BrokenResourceError: the client disconnected before the headers were sent.
@@ -147,21 +149,21 @@ class Pump:
         finally:
             if sock is None:
                 await close_source(source)
-        begun, delivery = len(first), Delivery(0, Ending.COMPLETE)
-        if begun < part.length:
+        sent_with_headers, delivery = len(first), Delivery(0, Ending.COMPLETE)
+        if sent_with_headers < part.length:
             delivery = await self.send(
                 sock,
                 source,
-                part.start + begun,
-                part.length - begun,
+                part.start + sent_with_headers,
+                part.length - sent_with_headers,
                 observer=observer,
                 throttle=throttle,
                 permit=permit,
             )
         else:
-            await close_source(source, delivered=begun)
-        exchange.finish(sent=begun + delivery.moved)
-        return replace(delivery, moved=begun + delivery.moved)
+            await close_source(source, delivered=sent_with_headers)
+        exchange.finish(sent=sent_with_headers + delivery.moved)
+        return replace(delivery, moved=sent_with_headers + delivery.moved)
 
     async def send(
         self,
@@ -174,18 +176,19 @@ class Pump:
         permit: Permit | None = None,
         observer: Observer = nullcontext,
     ) -> Delivery:
-        """Send `count` bytes of a blob from `offset`, and close the source.
+        """Send `count` bytes of a blob from `offset`, and close `source`.
 
-        A peer that fails or stalls is replaced within the same body. The socket must stay open until this
-        returns, because a worker thread may be using it. `throttle` applies only to local content.
+        If the blob comes from a peer that fails or stalls, the transfer continues from another peer. The
+        socket must stay open until this returns, because a worker thread may be using it. `throttle` applies
+        only to local content.
         """
         outlet = self._outlet(sock, throttle, permit)
         if not is_committed(source):
-            work = partial(self._push_stream, outlet, source, offset, count)
+            work = partial(self._send_stream, outlet, source, offset, count)
         elif (fd := source.fileno()) is not None:
-            work = partial(self._push_file, outlet, fd, offset, count)
+            work = partial(self._send_file, outlet, fd, offset, count)
         else:
-            work = partial(self._push_reads, outlet, source, offset, count)
+            work = partial(self._send_buffered, outlet, source, offset, count)
         try:
             with observer(outlet):
                 return await self._deliver(outlet, work)
@@ -210,7 +213,7 @@ class Pump:
         outlet = self._outlet(sock, throttle)
         try:
             work = partial(
-                push_growing,
+                send_growing_file,
                 outlet,
                 growing,
                 offset,
@@ -257,18 +260,18 @@ class Pump:
                 self._idle.set()
         return Delivery(outlet.moved, Ending.COMPLETE)
 
-    async def _push_file(self, outlet: Outlet, fd: int, offset: int, count: int) -> None:
+    async def _send_file(self, outlet: Outlet, fd: int, offset: int, count: int) -> None:
         stop = offset + count
         # Include the bytes that were sent with the headers.
         read_from = max(0, offset - FIRST_BYTES)
-        release = CacheRelease(fd, start=read_from, threshold=self._config.drop_cache_above)
+        evictor = PageCacheEvictor(fd, start=read_from, threshold=self._config.drop_cache_above)
         with outlet.corked():
             while offset < stop:
                 offset += await self._files.send(outlet, fd, offset, stop - offset)
-                release.sent(offset)
-        release.finish(offset)
+                evictor.sent(offset)
+        evictor.finish(offset)
 
-    async def _push_reads(self, outlet: Outlet, reader: BlobReader, offset: int, count: int) -> None:
+    async def _send_buffered(self, outlet: Outlet, reader: BlobReader, offset: int, count: int) -> None:
         stop = offset + count
         while offset < stop:
             data = b""
@@ -279,15 +282,16 @@ class Pump:
                     raise SourceFailedError(str(exc)) from exc
             if not data:
                 raise SourceFailedError(
-                    f"the store returned no data at offset {offset}, with {stop - offset} bytes remaining"
+                    f"the content store returned no data at offset {offset} of the blob, with "
+                    f"{stop - offset} bytes remaining"
                 )
-            await outlet.permit(len(data))
+            await outlet.wait_for_bandwidth(len(data))
             await outlet.write(data)
             offset += len(data)
 
-    async def _push_stream(self, outlet: Outlet, stream: BlobStream, offset: int, count: int) -> None:
-        begun_at = outlet.moved
-        while (moved := outlet.moved - begun_at) < count:
+    async def _send_stream(self, outlet: Outlet, stream: BlobStream, offset: int, count: int) -> None:
+        sent_before = outlet.moved
+        while (moved := outlet.moved - sent_before) < count:
             segment = await self._next_segment(outlet, stream, offset + moved)
             wanted = min(segment.length, count - moved)
             head = memoryview(segment.head)[:wanted]
@@ -300,7 +304,7 @@ class Pump:
                 return await stream.next_segment(offset)
             except SpegelGossipError as exc:
                 raise SourceFailedError(str(exc)) from exc
-        raise SourceFailedError(f"timed out waiting for another source at offset {offset}")
+        raise SourceFailedError(f"timed out waiting for a peer to supply the blob from offset {offset}")
 
 
 def _first_bytes(source: BlobReader | BlobStream, part: ByteRange) -> bytes:

@@ -17,17 +17,20 @@ from spegel_gossip.net.splice.delivery import ClientGoneError, Outlet
 from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
 from spegel_gossip.transfer.interface import Segment
 
-PACE_CHECK_INTERVAL = 0.5
-"""Seconds between checks of a source's throughput."""
+THROUGHPUT_CHECK_INTERVAL = 0.5
+"""Seconds between checks of whether the sending peer is fast enough."""
 
-GATHER_SECONDS = 0.1
-"""Seconds for which incoming bytes are batched. Without batching, 1 Gbit/s costs three times the CPU."""
+BATCH_SECONDS = 0.1
+"""Seconds of incoming data to let accumulate in a peer's socket before reading it.
 
-MAX_GATHERED = 1 << 20
-"""Maximum bytes per batch: the capacity of a pipe."""
+Without this batching, relaying 1 Gbit/s takes three times as much CPU.
+"""
+
+MAX_BATCH_BYTES = 1 << 20
+"""Maximum bytes to let accumulate in a peer's socket before reading it. This is the capacity of a pipe."""
 
 
-class Inlet:
+class PeerReader:
     """Reads part of a blob from a peer's socket, and measures the peer's throughput."""
 
     def __init__(self, segment: Segment) -> None:
@@ -42,39 +45,39 @@ class Inlet:
         return self._segment.fileno()
 
     def record_received(self, count: int) -> None:
-        """Count bytes that were read."""
         self._moved += count
         self._batch_bytes += count
 
-    def gather(self, count: int) -> None:
+    def set_low_watermark(self, count: int) -> None:
         """Set the number of bytes at which the socket becomes readable (SO_RCVLOWAT)."""
         if count != self._low_watermark:
             self._segment.gather(count)
             self._low_watermark = count
 
-    async def wait(self, left: int, *, until: float) -> bool:
-        """Wait for a batch of at most `left` bytes.
+    async def wait(self, max_bytes: int, *, until: float) -> bool:
+        """Wait until a batch of data can be read from the peer. `max_bytes` caps the batch size.
 
-        Return False if the source stalled, closed or is too slow, or at the deadline `until`.
+        Return False if the peer stalled or is too slow, the socket was closed, or the deadline `until`
+        passed.
         """
         wait_began_at = trio.current_time()
-        pace = self._batch_bytes / max(wait_began_at - self._wait_began_at, 1e-6)
+        rate = self._batch_bytes / max(wait_began_at - self._wait_began_at, 1e-6)
         self._wait_began_at, self._batch_bytes = wait_began_at, 0
-        batch = min(int(pace * GATHER_SECONDS), MAX_GATHERED, left)
+        batch = min(int(rate * BATCH_SECONDS), MAX_BATCH_BYTES, max_bytes)
         is_readable = batch > 1 and await self._wait_readable(
-            batch, until=min(until, wait_began_at + 2 * GATHER_SECONDS)
+            batch, until=min(until, wait_began_at + 2 * BATCH_SECONDS)
         )
         if not is_readable:
             is_readable = await self._wait_readable(
                 1, until=min(until, wait_began_at + self._segment.stall_timeout)
             )
-        return is_readable and self._keeps_pace(trio.current_time() - wait_began_at)
+        return is_readable and self._is_fast_enough(trio.current_time() - wait_began_at)
 
     async def _wait_readable(self, count: int, *, until: float) -> bool:
         """Wait for `count` bytes or EOF. Return False if the socket was closed or the deadline passed."""
         with trio.move_on_at(until):
             try:
-                self.gather(count)
+                self.set_low_watermark(count)
                 await trio.lowlevel.wait_readable(self._segment.fileno())
             except (trio.ClosedResourceError, OSError, ValueError):
                 return False
@@ -82,7 +85,7 @@ class Inlet:
         return False
 
     async def receive(self, count: int, *, until: float) -> bytes:
-        """Return up to `count` bytes, or none if the source has ended or failed."""
+        """Read up to `count` bytes from the peer. Return b"" at EOF, on an error, or if the peer stalls."""
         while True:
             try:
                 data = os.read(self._segment.fileno(), count)
@@ -98,42 +101,48 @@ class Inlet:
     def should_continue(self) -> bool:
         """Return whether to keep reading the blob from this peer.
 
-        The check runs periodically, even when the client is the bottleneck.
+        The peer is re-evaluated every `THROUGHPUT_CHECK_INTERVAL`, even if the client is the bottleneck.
         """
-        return trio.current_time() < self._checked_at + PACE_CHECK_INTERVAL or self._check_pace()
+        return trio.current_time() < self._checked_at + THROUGHPUT_CHECK_INTERVAL or self._check_throughput()
 
-    def _keeps_pace(self, waited: float) -> bool:
-        if waited >= PACE_CHECK_INTERVAL and self._moved and not self._check_pace():
+    def _is_fast_enough(self, waited: float) -> bool:
+        if waited >= THROUGHPUT_CHECK_INTERVAL and self._moved and not self._check_throughput():
             return False
         self._waited += waited
-        return self._waited < PACE_CHECK_INTERVAL or self._check_pace()
+        return self._waited < THROUGHPUT_CHECK_INTERVAL or self._check_throughput()
 
-    def _check_pace(self) -> bool:
-        """Report the bytes and waiting time since the last check, and return whether to keep the source."""
+    def _check_throughput(self) -> bool:
+        """Report the peer's throughput since the last check, and return whether to keep reading from it."""
         keeps = self._segment.keeps_pace(waited=self._waited, moved=self._moved)
         self._waited, self._moved, self._checked_at = 0.0, 0, trio.current_time()
         return keeps
 
 
 COPY_CHUNK = 256 << 10
-"""Bytes received at once where splice cannot be used."""
+"""Maximum bytes per read when splice is unavailable and data is copied through user space."""
 
 
 RELAYS_PER_ITERATION = 8
-"""Transfers served per iteration of the event loop.
+"""Maximum number of transfers that may splice data in one iteration of the event loop.
 
-More and shorter turns give the same latency at twice the CPU.
+Serving more transfers with fewer bytes each gives the same latency, but takes twice as much CPU.
 """
 
 BYTES_PER_ITERATION = 8 << 20
-"""Total bytes relayed per iteration of the event loop."""
+"""Maximum bytes that all transfers together may splice in one iteration of the event loop."""
 
 
 MAX_AUTOTUNED = 16
-"""Maximum number of relays whose receive buffers may grow. With a slow client, each buffers megabytes."""
+"""Maximum number of concurrent transfers whose TCP receive buffers the kernel may grow automatically.
+
+The limit bounds memory use, because each buffer grows to megabytes if the client is slow.
+"""
 
 FIXED_RECEIVE_BUFFER = 128 << 10
-"""SO_RCVBUF of the relays beyond the first `MAX_AUTOTUNED`. The kernel doubles this value."""
+"""Receive buffer size (SO_RCVBUF) for new transfers while `MAX_AUTOTUNED` others are active.
+
+The kernel doubles this value.
+"""
 
 _SO_BUF_LOCK = 72
 
@@ -160,62 +169,65 @@ class SocketCopier:
     """
 
     def __init__(self, pipes: PipePool, *, splice: Callable[..., int] = os.splice) -> None:
-        """`splice` is the system call. It is not tried again once it reports that it is unsupported."""
+        """Create a copier that takes its pipes from `pipes`. Tests can replace the `splice` system call."""
         self._pipes = pipes
         # A task that acquires the semaphore resumes in the next iteration, which bounds the work in each.
         self._turns = trio.Semaphore(RELAYS_PER_ITERATION)
         self._active = 0
         self._splice_call = splice
         self.can_splice = True
-        """False once splice has failed as unsupported."""
+        """Whether to use splice. This becomes False once the kernel reports that splice is unsupported."""
 
     async def move(self, segment: Segment, outlet: Outlet, count: int) -> None:
-        """Relay up to `count` bytes. Return early if the source ends, fails or stalls.
+        """Relay up to `count` bytes from a peer to a client.
+
+        Return early if the peer disconnects, stalls or is too slow.
 
         Raises:
             ClientGoneError: the client disconnected.
             ClientStalledError: the client stopped reading.
         """
         stop = outlet.moved + count
-        inlet = Inlet(segment)
+        source = PeerReader(segment)
         self._active += 1
-        is_crowded = self._active > MAX_AUTOTUNED
+        needs_fixed_buffer = self._active > MAX_AUTOTUNED
         try:
-            with _fixed_receive_buffer(inlet.fileno()) if is_crowded else contextlib.nullcontext():
-                if count and not (self.can_splice and await self._try_splice(inlet, outlet, stop)):
-                    await self._copy(inlet, outlet, stop)
+            with _fixed_receive_buffer(source.fileno()) if needs_fixed_buffer else contextlib.nullcontext():
+                if count and not (self.can_splice and await self._try_splice(source, outlet, stop)):
+                    await self._copy(source, outlet, stop)
         finally:
             self._active -= 1
 
-    async def _try_splice(self, inlet: Inlet, outlet: Outlet, stop: int) -> bool:
-        """Relay bytes with splice.
+    async def _try_splice(self, source: PeerReader, outlet: Outlet, stop: int) -> bool:
+        """Relay bytes from a peer to a client with splice.
 
-        Return False if it is unavailable, or the pipe is too small to be useful.
+        Return False if the caller must copy the bytes instead, because splice is unavailable or the pipe is
+        too small.
         """
-        with self._pipes.lend() as pipe:
-            if not pipe.is_useful:
+        with self._pipes.borrow() as pipe:
+            if not pipe.is_large_enough:
                 return False
             try:
-                await self._splice(inlet, outlet, stop, pipe)
+                await self._splice(source, outlet, stop, pipe)
             finally:
                 with contextlib.suppress(OSError):  # closed
-                    inlet.gather(1)
+                    source.set_low_watermark(1)
         return self.can_splice
 
-    async def _splice(self, inlet: Inlet, outlet: Outlet, stop: int, pipe: Pipe) -> None:
+    async def _splice(self, source: PeerReader, outlet: Outlet, stop: int, pipe: Pipe) -> None:
         has_more = True
-        while outlet.moved < stop and inlet.should_continue():
+        while outlet.moved < stop and source.should_continue():
             room = min(stop - outlet.moved, outlet.queue_limit)
             # containerd writes whole MiBs. Waiting for bytes beyond the next MiB boundary would delay every
             # node that reads the blob from this node.
-            batch = min(room, MAX_GATHERED - outlet.moved % MAX_GATHERED)
-            if not has_more and not await inlet.wait(batch, until=outlet.deadline):
+            batch = min(room, MAX_BATCH_BYTES - outlet.moved % MAX_BATCH_BYTES)
+            if not has_more and not await source.wait(batch, until=outlet.deadline):
                 return
             turn = BYTES_PER_ITERATION // min(self._active, RELAYS_PER_ITERATION)
             wanted = min(turn, pipe.capacity, room)
             try:
                 async with self._turns:
-                    filled = self._splice_call(inlet.fileno(), pipe.writer, wanted, flags=SPLICE_FLAGS)
+                    filled = self._splice_call(source.fileno(), pipe.writer, wanted, flags=SPLICE_FLAGS)
             except BlockingIOError:
                 has_more = False
                 continue
@@ -227,7 +239,7 @@ class SocketCopier:
                 return
             has_more = filled > wanted // 2
             pipe.pending = filled
-            inlet.record_received(filled)
+            source.record_received(filled)
             await self._drain(pipe, outlet)
 
     async def _drain(self, pipe: Pipe, outlet: Outlet) -> None:
@@ -244,11 +256,11 @@ class SocketCopier:
             pipe.pending -= moved
             outlet.record_sent(moved)
 
-    async def _copy(self, inlet: Inlet, outlet: Outlet, stop: int) -> None:
+    async def _copy(self, source: PeerReader, outlet: Outlet, stop: int) -> None:
         while outlet.moved < stop:
-            data = await inlet.receive(min(COPY_CHUNK, stop - outlet.moved), until=outlet.deadline)
+            data = await source.receive(min(COPY_CHUNK, stop - outlet.moved), until=outlet.deadline)
             if not data:
                 return
             await outlet.write(data)
-            if not inlet.should_continue():
+            if not source.should_continue():
                 return

@@ -58,11 +58,11 @@ class OutgoingRequest:
     """Whether to encrypt the request and response bodies when a key is configured."""
 
     bypass_pool: bool = False
-    """Whether to bypass the connection pool."""
+    """Whether to open a new connection for this request, and close it afterwards."""
 
     @property
     def peer(self) -> str:
-        """The peer's name, or the addresses of a seed whose name is unknown."""
+        """The recipient's name, or its addresses if the name is not known yet."""
         return self.to.name or ", ".join(str(address) for address in self.to.addresses) or "nobody"
 
 
@@ -135,7 +135,7 @@ class Signer:
         return "the peer's address now belongs to another node or cluster"
 
     def set_clock_offset(self, peer: str, seconds: float) -> None:
-        """Record how far a peer's clock is ahead of ours."""
+        """Record by how many seconds a peer's clock is ahead of the local clock."""
         self._offsets[peer] = seconds
 
     def learn_clock(self, request: OutgoingRequest, response: PeerResponse) -> bool:
@@ -188,7 +188,7 @@ class PeerClient:
         self._signer = Signer(credentials, self._sealer, clock)
         self._pool = ConnectionPool()
         self._tls = tls
-        self._working: BoundedTable[str, Address] = BoundedTable(MAX_CACHED_PEERS)
+        self._last_good_address: BoundedTable[str, Address] = BoundedTable(MAX_CACHED_PEERS)
         self.on_unreachable: Callable[[str], None] = lambda _name: None
         """Called with a peer's name after a connection failure or timeout. Must not block."""
 
@@ -232,7 +232,7 @@ class PeerClient:
                 finally:
                     response.close(drained=drained)
                 return self._decrypt_response(request, response, data)
-            raise PeerUnreachableError(request.peer, f"no response within {timeout:g} s")
+            raise PeerUnreachableError(request.peer, f"the peer did not respond within {timeout:g} s")
 
     async def open(
         self, to: Peer, method: str, path: str, *, headers: Mapping[str, str] = NO_HEADERS
@@ -318,7 +318,9 @@ class PeerClient:
         try:
             return await self._round_trip(request, address, sock)
         except _StaleConnectionError as exc:
-            raise PeerUnreachableError(request.peer, "connection closed without a response") from exc
+            raise PeerUnreachableError(
+                request.peer, "the peer closed the connection without a response"
+            ) from exc
 
     async def _round_trip(
         self, request: OutgoingRequest, address: Address, sock: trio.socket.SocketType
@@ -343,7 +345,7 @@ class PeerClient:
 
     def _addresses(self, request: OutgoingRequest) -> list[Address]:
         """Return the peer's addresses, starting with the one that worked last."""
-        working = self._working.get(request.peer)
+        working = self._last_good_address.get(request.peer)
         addresses = list(request.to.addresses)
         if working in addresses:
             addresses.remove(working)
@@ -362,7 +364,7 @@ class PeerClient:
             except OSError as exc:
                 failures.append(f"{address}: {_describe(exc)}")
                 continue
-            self._working[request.peer] = address
+            self._last_good_address[request.peer] = address
             return address, sock
         raise PeerNotConnectedError(request.peer, "; ".join(failures) or "no address is known for the peer")
 
@@ -381,7 +383,7 @@ async def _connect_to(address: Address) -> trio.socket.SocketType:
         if not connected:
             sock.close()
     if not connected:
-        raise TimeoutError(f"no connection within {CONNECT_TIMEOUT:g} s")
+        raise TimeoutError(f"the connection attempt timed out after {CONNECT_TIMEOUT:g} s")
     return sock
 
 

@@ -29,11 +29,14 @@ MAX_REJECTED_PEERS = 64
 """Maximum number of rejected nodes tracked. Further ones are not logged."""
 
 REJECTION_MAX_AGE = 3600.0
-"""Seconds of silence after which a rejected node's entry may be evicted."""
+"""Seconds after a node was last rejected at which it may be dropped from a full list of rejected nodes."""
 
 
 class Mismatch(StrEnum):
-    """How a rejected node's configuration differs. In messages, the value follows the node's name."""
+    """The way in which a rejected node's cluster key or cluster name differs from the local one.
+
+    Each value completes a sentence that starts with the rejected node's name.
+    """
 
     KEY = "has another cluster key"
     NO_KEY = "has no cluster key"
@@ -65,7 +68,7 @@ class RejectedPeer:
 
 
 class RejectedPeers:
-    """Tracks rejected nodes and logs each one once."""
+    """Tracks nodes that were rejected for their cluster key or cluster name, without repeating warnings."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -104,9 +107,10 @@ class RejectedPeers:
 
 
 MAX_CIPHERS = 16_384
-"""Size of the cipher cache. A cache miss costs 10 microseconds.
+"""Maximum number of cached ciphers. Deriving a cipher again takes 10 microseconds.
 
-This is enough for 4,000 members, each with a datagram cipher and an HTTP body cipher for its last two runs.
+This allows four ciphers for each of 4,000 members: one for datagrams and one for HTTP bodies, both before and
+after a restart.
 """
 
 
@@ -152,23 +156,25 @@ class Credentials:
     """Nodes rejected for having a different key or cluster name."""
 
     ciphers: CipherCache = field(init=False)
-    _sealing: BoundedTable[str, None] = field(init=False, default_factory=lambda: BoundedTable(MAX_CIPHERS))
+    _encrypting_peers: BoundedTable[str, None] = field(
+        init=False, default_factory=lambda: BoundedTable(MAX_CIPHERS)
+    )
 
     def __post_init__(self) -> None:
         self.ciphers = CipherCache(self.cluster)
 
     def seals_for(self, peer: str) -> bool:
         """Return whether traffic to a peer is encrypted and signed."""
-        return self.keyring is not None and (not self.accepts_plaintext or peer in self._sealing)
+        return self.keyring is not None and (not self.accepts_plaintext or peer in self._encrypting_peers)
 
     def record_peer_mode(self, peer: str, *, sealed: bool) -> None:
-        """Record whether a peer encrypts. Only relevant while `accepts_plaintext` is set."""
+        """Record whether a peer encrypts its traffic. This does nothing unless `accepts_plaintext` is set."""
         if not self.accepts_plaintext:
             return
         if not sealed:
-            self._sealing.pop(peer, None)
-        elif peer not in self._sealing:
-            self._sealing[peer] = None
+            self._encrypting_peers.pop(peer, None)
+        elif peer not in self._encrypting_peers:
+            self._encrypting_peers[peer] = None
 
     @property
     def cluster_hash(self) -> int:
@@ -179,7 +185,7 @@ class Credentials:
 class CipherCache:
     """Derives AES-GCM ciphers from the cluster key with HKDF-SHA256, and caches them.
 
-    Each run of each sender has its own derived key, so a counter is a safe nonce (docs/security.md).
+    Each sender gets a new derived key whenever it restarts, so a counter is a safe nonce (docs/security.md).
     """
 
     def __init__(self, cluster: str) -> None:
@@ -187,9 +193,9 @@ class CipherCache:
         self._ciphers: BoundedTable[tuple[bytes, str, int, bytes], AESGCM] = BoundedTable(MAX_CIPHERS)
 
     def derive(self, key: bytes, *, name: str, boot: int, use: bytes = b"") -> AESGCM:
-        """Return the cipher for one run (`boot`) of the sender `name`. Call `keep` to cache the cipher.
+        """Return the cipher for messages from the node `name`, where `boot` is the ID of its process run.
 
-        `use` separates keys by purpose, and is empty for datagrams.
+        `use` separates keys by purpose, and is empty for datagrams. Call `keep` to cache the cipher.
         """
         found = self._ciphers.get((key, name, boot, use))
         if found is not None:
@@ -227,7 +233,7 @@ async def run_keyring_reload(path: Path, credentials: Credentials) -> None:
         problem = ""
         if found != credentials.keyring:
             credentials.keyring = found
-            log.info("the keyring changed", keys=len(found.keys))
+            log.info("reloaded the cluster keys because the key file changed", keys=len(found.keys))
 
 
 def _load(path: Path) -> Keyring | str:

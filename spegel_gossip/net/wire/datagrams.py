@@ -41,7 +41,7 @@ class EnvelopeError(DecodeError):
 
 
 WINDOW = 2048
-"""Size of the replay window: how far a counter may lag behind the newest and still be accepted.
+"""Size of the replay window: how far a datagram's counter may lag behind the highest one received.
 
 A sender uses one counter for all recipients, so each recipient sees gaps. At 1,000 datagrams per second, the
 window allows for two seconds of reordering.
@@ -49,7 +49,7 @@ window allows for two seconds of reordering.
 
 MAX_SENDERS = 16_384
 BOOTS_PER_SENDER = 2
-"""Number of a sender's most recent process runs whose datagrams are accepted.
+"""Number of process runs per sender whose datagrams are accepted: the current run and the previous one.
 
 Datagrams can be reordered across a restart. Also, a name conflict can only be detected if datagrams from both
 processes are accepted.
@@ -57,7 +57,7 @@ processes are accepted.
 
 
 class ReplayWindow:
-    """Detects replays with a sliding window of the counters received from one run of one sender."""
+    """Detects replayed datagrams from one sender process, using a sliding window of message counters."""
 
     __slots__ = ("_newest", "_seen")
 
@@ -86,7 +86,10 @@ class ReplayGuard:
         self._boots: BoundedTable[str, dict[int, ReplayWindow]] = BoundedTable(MAX_SENDERS)
 
     def accept(self, name: str, boot: int, counter: int) -> bool:
-        """Record a datagram. Return False if it is a replay, or is older than the sender's last two runs."""
+        """Record a datagram's counter, and return whether to accept the datagram.
+
+        Replays are rejected, and so are datagrams that predate the sender's last two restarts.
+        """
         # Reinsert the entry, so that the least recently heard sender is evicted first.
         windows = self._boots[name] = self._boots.get(name, {})
         window = windows.get(boot)
@@ -101,11 +104,11 @@ class ReplayGuard:
 
 
 class DatagramKind(IntEnum):
-    """Selects a datagram's handler. Values are append-only."""
+    """The protocol that a datagram belongs to, which selects its handler. Existing values must not change."""
 
     GOSSIP = 1
     DIRECTORY = 2
-    """Messages of the content directory, and of the swarm protocol that coordinates downloads."""
+    """Messages that track which nodes have which content, or that coordinate downloads between nodes."""
 
 
 MAX_DATAGRAM = 1200
@@ -114,7 +117,10 @@ MAX_DATAGRAM = 1200
 PLAINTEXT = 0
 SEALED = 1
 ANY_RECIPIENT = 0
-"""The target hash that matches any recipient, used for gossip to a seed whose name is unknown."""
+"""The recipient hash that every node accepts in a gossip datagram.
+
+Used if the recipient's name is unknown.
+"""
 
 TAG_BYTES = 16
 _BOOT_AND_COUNTER = struct.Struct("!QQ")  # boot, counter
@@ -131,7 +137,7 @@ _MISMATCHES = {
 
 @dataclass(frozen=True, slots=True)
 class OpenedDatagram:
-    """An authenticated datagram addressed to this node."""
+    """A received datagram that has been validated and, if it was encrypted, decrypted."""
 
     name: str
     boot: int
@@ -153,7 +159,7 @@ class Envelope:
         self.max_body = MAX_DATAGRAM - (
             2 + len(self._name) + _BOOT_AND_COUNTER.size + _INNER.size + TAG_BYTES
         )
-        """Maximum body size, with or without encryption."""
+        """Maximum size of a datagram body in bytes. It is the same with and without encryption."""
 
     def seal(self, kind: DatagramKind, body: bytes, *, target: str) -> bytes:
         """Build a datagram for member `target`. An empty target matches any recipient.
@@ -302,7 +308,10 @@ _RECEIVED = _counters("received")
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """The sender of a datagram. `name` and `boot` are authenticated if a cluster key is used."""
+    """The sender of a datagram.
+
+    With a cluster key, its name and process run ID (`boot`) are authenticated.
+    """
 
     name: str
     boot: int
@@ -322,11 +331,11 @@ class Datagrams:
         self._is_v6 = sock.family == socket.AF_INET6
         self._envelope = Envelope(credentials)
         self._handlers: dict[int, DatagramHandler] = {}
-        self._log_dropped = RateLimitedLog("datagram dropped")
-        self._log_unsent = RateLimitedLog("datagram not sent")
+        self._log_dropped = RateLimitedLog("dropped an incoming peer datagram")
+        self._log_unsent = RateLimitedLog("cannot send a datagram to a peer")
         self._log_failed = RateLimitedLog("unhandled exception in datagram handler")
         self.max_body = self._envelope.max_body
-        """Maximum body size in bytes."""
+        """Maximum size in bytes of a body passed to `send`."""
 
     def handle(self, kind: DatagramKind, handler: DatagramHandler) -> None:
         """Register the handler for a kind of datagram.
@@ -339,9 +348,9 @@ class Datagrams:
         self._handlers[kind] = handler
 
     def send(self, kind: DatagramKind, body: bytes, *, to: Address, target: str) -> None:
-        """Send at most `max_body` bytes without blocking. Failures are counted, not raised.
+        """Send a datagram without blocking. Socket errors are counted in a metric and not raised.
 
-        `target` is the recipient's name. It is empty only for a seed whose name is unknown.
+        `body` must not exceed `max_body` bytes. `target` is the recipient's name, or empty if it is unknown.
         """
         data = self._envelope.seal(kind, body, target=target)
         host = f"::ffff:{to.host}" if self._is_v6 and ":" not in to.host else to.host

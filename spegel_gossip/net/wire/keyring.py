@@ -74,7 +74,8 @@ def parse_keyring(text: str, *, source: str) -> Keyring:
         raise ConfigError(f"--cluster-key-file: {source} holds no key; {_RESTORE}")
     if len(keys) > MAX_KEYS:
         raise ConfigError(
-            f"--cluster-key-file: {source} holds {len(keys)} keys; remove old ones until {MAX_KEYS} are left"
+            f"--cluster-key-file: {source} holds {len(keys)} keys; remove old ones until at most {MAX_KEYS} "
+            "are left"
         )
     return Keyring(tuple(dict.fromkeys(keys)))
 
@@ -142,7 +143,9 @@ class KeyringFile:
     path: Path
 
     def add(self, text: str) -> Keyring:
-        """Append a decryption key, unless it is already present.
+        """Append the base64 key in `text`, unless it is present.
+
+        The key only decrypts until `use` selects it.
 
         Raises:
             KeyringChangeError: the text is not one key, the keyring is full, or the file cannot be written.
@@ -153,7 +156,7 @@ class KeyringFile:
         except ConfigError as exc:
             raise KeyringChangeError(str(exc).removeprefix("--cluster-key-file: ")) from exc
         if len(added) != 1:
-            raise KeyringChangeError(f"add one key at a time, not {len(added)}")
+            raise KeyringChangeError(f"the input contains {len(added)} keys; add one key at a time")
         keyring = load_keyring(self.path)
         if added[0] in keyring.keys:
             return keyring
@@ -186,7 +189,8 @@ class KeyringFile:
         """
         if self._find(wanted) == 0:
             raise KeyringChangeError(
-                "cannot remove the key that encrypts: switch to another with `keyring use` first"
+                "cannot remove the primary key, which encrypts all traffic: switch to another with "
+                "`keyring use` first"
             )
         return self._write([line for line in self._lines() if not _has_fingerprint(line, wanted)])
 
@@ -194,7 +198,8 @@ class KeyringFile:
         known = [fingerprint(key) for key in load_keyring(self.path).keys]
         if wanted not in known:
             raise KeyringChangeError(
-                f"there is no key {wanted[:FINGERPRINT_DIGITS]!r}: the keyring has {', '.join(known)}"
+                f"no key has the fingerprint {wanted[:FINGERPRINT_DIGITS]!r}: the keyring has "
+                f"{', '.join(known)}"
             )
         return known.index(wanted)
 

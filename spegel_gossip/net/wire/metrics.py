@@ -8,12 +8,12 @@ from prometheus_client import Counter, Gauge
 
 DATAGRAMS = Counter(
     "spegel_gossip_wire_datagrams",
-    "Datagrams that were sent, or received and accepted.",
+    "UDP datagrams sent to peers or accepted from them, by kind and direction.",
     ["kind", "direction"],
 )
 DATAGRAM_BYTES = Counter(
     "spegel_gossip_wire_datagram_bytes",
-    "Bytes of datagrams that were sent, or received and accepted, without IP and UDP headers.",
+    "Bytes of the UDP datagrams sent to peers or accepted from them, without IP and UDP headers.",
     ["kind", "direction"],
 )
 DROPPED = Counter(
@@ -40,9 +40,9 @@ CLOCKS_CORRECTED = Counter(
     "spegel_gossip_wire_clocks_corrected",
     "Times a request was re-signed because a peer's clock was more than 30 seconds off.",
 )
-DISPLACED = Counter(
+EVICTED = Counter(
     "spegel_gossip_wire_connections_displaced",
-    "Idle peer connections closed because the connection limit was reached.",
+    "Idle or stalled peer connections closed because the connection limit was reached.",
 )
 CONNECTIONS = Gauge(
     "spegel_gossip_wire_connections",
@@ -51,7 +51,7 @@ CONNECTIONS = Gauge(
 
 log = structlog.get_logger(__name__)
 
-QUIET_INTERVAL = 60.0
+LOG_INTERVAL = 60.0
 """Minimum seconds between log lines for the same event."""
 
 
@@ -60,7 +60,7 @@ class RateLimitedLog:
 
     def __init__(self, event: str) -> None:
         self._event = event
-        self._silent_until_at = 0.0
+        self._next_log_at = 0.0
         self._suppressed = 0
 
     def __call__(self, **fields: object) -> None:
@@ -70,15 +70,15 @@ class RateLimitedLog:
             self._suppressed = 0
 
     def failed(self, bug: Exception, **fields: object) -> None:
-        """Log an unhandled exception at error level, with its traceback."""
+        """Log an unhandled exception with its traceback at error level, at most once a minute."""
         if self._may_log():
             log.error(self._event, left_out=self._suppressed, exc_info=bug, **fields)
             self._suppressed = 0
 
     def _may_log(self) -> bool:
         now = trio.current_time()
-        if now < self._silent_until_at:
+        if now < self._next_log_at:
             self._suppressed += 1
             return False
-        self._silent_until_at = now + QUIET_INTERVAL
+        self._next_log_at = now + LOG_INTERVAL
         return True

@@ -34,7 +34,7 @@ class PeerNotConnectedError(PeerUnreachableError):
 
 
 class PeerRefusedError(WireError):
-    """The peer returned 401 or 403: its key, cluster or name is not the expected one."""
+    """The peer returned 401 or 403, usually because the cluster key, cluster name or node name differs."""
 
     def __init__(self, peer: str, reason: str, *, status: int) -> None:
         self.status = status
@@ -63,7 +63,7 @@ class ConnectionPool:
         self._expire()
         for sock in reversed([sock for sock, (to, _) in self._idle.items() if to == address]):
             del self._idle[sock]
-            if _is_quiet(sock):
+            if _is_reusable(sock):
                 return sock
             sock.close()
         return None
@@ -90,8 +90,11 @@ class ConnectionPool:
         sock.close()
 
 
-def _is_quiet(sock: trio.socket.SocketType) -> bool:
-    """Return whether an idle socket has nothing to read. A readable one was closed or has stray data."""
+def _is_reusable(sock: trio.socket.SocketType) -> bool:
+    """Return whether a pooled socket can be reused.
+
+    If it is readable, the peer closed it or sent stray data.
+    """
     poll = select.poll()
     poll.register(sock.fileno(), select.POLLIN)
     return not poll.poll(0)
@@ -147,7 +150,7 @@ class PeerResponse:
 
         self.socket = sock
         self.nonce = nonce
-        """The request's nonce."""
+        """The nonce of the request, which is needed to verify and decrypt this response."""
 
         self._release_to: tuple[ConnectionPool, Address] | None = None
         self._is_closed = False
@@ -186,7 +189,7 @@ async def read_response_head(sock: trio.socket.SocketType, *, peer: str, nonce: 
     while status < 200:  # skip interim 1xx responses
         while (end := data.find(b"\r\n\r\n", 0, MAX_HEAD_BYTES) + 4) < 4:
             if len(data) > MAX_HEAD_BYTES or not data.startswith(b"HTTP/"[: len(data)]):
-                raise PeerProtocolError(peer, "not an HTTP response")
+                raise PeerProtocolError(peer, "the peer's response is not HTTP, or its headers are too large")
             more = await sock.recv(HEAD_READ_BYTES)
             if not more:
                 raise PeerProtocolError(
@@ -214,7 +217,11 @@ async def read_body(response: PeerResponse, *, peer: str) -> bytes:
         PeerUnreachableError: the connection broke.
     """
     if response.content_length > MAX_BODY_BYTES:
-        raise PeerProtocolError(peer, f"response body too large: {response.content_length} bytes")
+        raise PeerProtocolError(
+            peer,
+            f"the peer's response body has {response.content_length} bytes, but the limit is "
+            f"{MAX_BODY_BYTES}",
+        )
     chunks = [response.head]
     left = response.content_length - len(response.head)
     try:

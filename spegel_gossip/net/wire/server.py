@@ -52,7 +52,10 @@ class PeerRequest:
 
 
 class PeerExchange:
-    """Responds to one request. Call `answer`, or stream a body between `start` and `finish`."""
+    """Sends the response to one peer request.
+
+    Call `answer` to send a whole response. To stream a body, call `start`, write the body, and call `finish`.
+    """
 
     def __init__(self, exchange: Exchange, sealer: BodySealer, *, own_name: str) -> None:
         headers = exchange.request.headers
@@ -105,7 +108,7 @@ def _count(status: int) -> None:
     metrics.REQUESTS.labels("received", f"{status // 100}xx").inc()
 
 
-LIMITS = Limits(max_connections=1024, first_timeout=5.0, idle_timeout=60.0)
+LIMITS = Limits(max_connections=1024, first_request_timeout=5.0, idle_timeout=60.0)
 """The peer server's limits. The idle timeout is longer than the client's, so the client closes first."""
 
 PeerHandler = Callable[[PeerRequest, PeerExchange], Awaitable[None]]
@@ -123,7 +126,10 @@ class PeerServer:
         tls: PeerTls | None = None,
         limits: Limits = LIMITS,
     ) -> None:
-        """`clock` returns the current Unix time in seconds. The caller must close `listener`."""
+        """Create a server, which closes `listener` when it stops.
+
+        `clock` returns the Unix time in seconds.
+        """
         self._credentials = credentials
         self._verifier = RequestVerifier(credentials, clock)
         self._sealer = BodySealer(credentials)
@@ -158,7 +164,7 @@ class PeerServer:
     async def _serve(self, exchange: Exchange) -> None:
         request, address = exchange.request, _address_of(exchange.peer)
         if address is None:
-            raise BadRequestError(400, "invalid source address")
+            raise BadRequestError(400, "the connection has an invalid source IP address or port")
         responder = self._peer_exchange(exchange)
         try:
             sender = self._verifier.check(request.method, request.target, request.headers)
@@ -225,7 +231,7 @@ class _ConnectionMetrics(Observer):
     """Records metrics for peer connections."""
 
     def __init__(self) -> None:
-        self._log_refused = RateLimitedLog("peer request refused")
+        self._log_refused = RateLimitedLog("rejected an incoming request or connection on the peer port")
 
     def opened(self) -> None:
         metrics.CONNECTIONS.inc()
@@ -234,7 +240,7 @@ class _ConnectionMetrics(Observer):
         metrics.CONNECTIONS.dec()
 
     def evicted(self) -> None:
-        metrics.DISPLACED.inc()
+        metrics.EVICTED.inc()
 
     def refused(self, reason: str, detail: str) -> None:
         metrics.REFUSED.labels(reason).inc()

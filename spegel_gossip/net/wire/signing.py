@@ -68,7 +68,7 @@ def sign_request(key: bytes, cluster: str, method: str, target: str, headers: Ma
 
 
 def sign_time(key: bytes, cluster: str, nonce: str, time_ms: str) -> str:
-    """Sign a server's current time, bound to the request with this nonce."""
+    """Sign the server's current time together with a request's nonce, so that the client can trust it."""
     return _mac(key, cluster, "time", nonce, time_ms)
 
 
@@ -103,7 +103,7 @@ def _signing_key(key: bytes, cluster: str) -> bytes:
 
 
 BODY_VERSION = 1
-USE = b"\0bodies"
+BODY_KEY_PURPOSE = b"\0bodies"
 _HEADER = struct.Struct("!BQQ")  # version, boot, counter
 
 
@@ -131,8 +131,12 @@ class BodySealer:
             raise RuntimeError("cannot encrypt without a cluster key")
         self._counter += 1
         key = credentials.keyring.primary
-        cipher = credentials.ciphers.derive(key, name=credentials.name, boot=credentials.boot, use=USE)
-        credentials.ciphers.keep(cipher, key, name=credentials.name, boot=credentials.boot, use=USE)
+        cipher = credentials.ciphers.derive(
+            key, name=credentials.name, boot=credentials.boot, use=BODY_KEY_PURPOSE
+        )
+        credentials.ciphers.keep(
+            cipher, key, name=credentials.name, boot=credentials.boot, use=BODY_KEY_PURPOSE
+        )
         header = _HEADER.pack(BODY_VERSION, credentials.boot, self._counter)
         return header + cipher.encrypt(self._counter.to_bytes(12, "big"), body, header + context.encode())
 
@@ -150,14 +154,16 @@ class BodySealer:
         _, boot, counter = _HEADER.unpack_from(data)
         header, sealed = data[: _HEADER.size], data[_HEADER.size :]
         for key in credentials.keyring.keys:
-            cipher = credentials.ciphers.derive(key, name=sender, boot=boot, use=USE)
+            cipher = credentials.ciphers.derive(key, name=sender, boot=boot, use=BODY_KEY_PURPOSE)
             try:
                 body = cipher.decrypt(counter.to_bytes(12, "big"), sealed, header + context.encode())
             except InvalidTag:
                 continue
-            credentials.ciphers.keep(cipher, key, name=sender, boot=boot, use=USE)
+            credentials.ciphers.keep(cipher, key, name=sender, boot=boot, use=BODY_KEY_PURPOSE)
             return body
-        raise DecodeError(f"cannot decrypt the body from {sender}")
+        raise DecodeError(
+            f"cannot decrypt the HTTP body from {sender}; check that both nodes use the same cluster key"
+        )
 
 
 def request_context(nonce: str) -> str:
@@ -240,7 +246,7 @@ SKEW_WINDOW = 30.0
 """Maximum difference in seconds between a request's timestamp and the local clock."""
 
 JOIN_PATH_PREFIX = "/gossip/"
-"""Path prefix under which requests may omit the recipient. A joining node does not know the seed's name."""
+"""Path prefix under which a request may omit the recipient's name, which a joining node does not know yet."""
 
 _NONCE_DIGITS = 32
 

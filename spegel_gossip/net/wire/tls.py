@@ -28,13 +28,13 @@ from spegel_gossip.net.http.connection import send_all
 log = structlog.get_logger(__name__)
 
 HANDSHAKE_TIMEOUT: Final = 2.0
-"""Seconds allowed for a handshake: two round trips and a signature on a busy node."""
+"""Timeout in seconds for a TLS handshake. It allows for two round trips and signing on a busy node."""
 
 RELOAD_INTERVAL: Final = 10.0
 """Seconds between checks for renewed certificates."""
 
 CHUNK: Final = 256 << 10
-"""Bytes relayed per step: 16 TLS records, which take about 0.25 ms."""
+"""Maximum bytes to encrypt or decrypt at once: 16 TLS records, which take about 0.25 ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class TlsFiles:
 
 
 class PeerTls:
-    """Holds the TLS contexts and runs the relay tasks of all connections."""
+    """Wraps peer connections in mutual TLS, and runs the tasks that encrypt and decrypt their traffic."""
 
     def __init__(self, files: TlsFiles) -> None:
         """Load the certificates.
@@ -70,7 +70,7 @@ class PeerTls:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the relay tasks and reload changed certificates, until cancelled."""
+        """Host the tasks that serve TLS connections, and reload changed certificates, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -88,7 +88,11 @@ class PeerTls:
         return await self._open(sock, self._server, server_side=True)
 
     async def connect(self, sock: trio.socket.SocketType) -> trio.socket.SocketType:
-        """Like `accept`, for an outgoing connection."""
+        """Take ownership of an outgoing connection, do the handshake and return a plaintext socket.
+
+        Raises:
+            OSError: the handshake failed or timed out. `sock` is closed.
+        """
         return await self._open(sock, self._client, server_side=False)
 
     async def _open(
@@ -96,7 +100,7 @@ class PeerTls:
     ) -> trio.socket.SocketType:
         if self._nursery is None:
             sock.close()
-            raise OSError("the node is stopping")
+            raise OSError("cannot open a TLS connection because this node is shutting down")
         channel = _Channel(sock, context, server_side=server_side)
         is_established = False
         try:
@@ -173,7 +177,10 @@ class _Channel:
             self._incoming.write(data)
 
     async def relay(self, relay_end: trio.socket.SocketType) -> None:
-        """Relay bytes in both directions until both end or either fails."""
+        """Copy data both ways between the TLS connection and the plaintext socket `relay_end`.
+
+        Both sockets are closed once both directions reach EOF, or either direction fails.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._until_broken, self._decrypt, relay_end, nursery.cancel_scope)

@@ -196,7 +196,7 @@ def test_a_push_pull_body_beyond_the_limit_is_not_even_parsed() -> None:
 
 def test_the_local_record_is_validated_before_it_is_sent() -> None:
     claim_codec.check_record(RECORD)
-    with pytest.raises(ConfigError, match="cannot be sent"):
+    with pytest.raises(ConfigError, match="are invalid"):
         claim_codec.check_record(make_record("x" * 254))
 
 

@@ -101,7 +101,7 @@ async def kubernetes(world: World) -> AsyncIterator[SeedSource]:
             configuration.host = server.url
 
         seeds = KubernetesSeeds(
-            "mirror/peers", port=PORT, rng=random.Random(1), configure=configure, first_back_off=0.01
+            "mirror/peers", port=PORT, rng=random.Random(1), configure=configure, initial_backoff=0.01
         )
         yield seeds
         seeds.close()

@@ -43,8 +43,8 @@ def watch(server: api.ApiServer) -> Iterator[Callable[..., KubernetesSeeds]]:
             port=PORT,
             rng=random.Random(1),
             configure=configure,
-            first_back_off=SOON,
-            watch_length=length,
+            initial_backoff=SOON,
+            watch_duration=length,
             watch_slack=slack,
         )
         made.append(seeds)
@@ -152,7 +152,7 @@ async def test_a_hanging_server_does_not_block_discovery(
     server.lists = [api.hang]
     seeds = watch()
 
-    with trio.fail_after(10), pytest.raises(DiscoveryError, match="no answer"):
+    with trio.fail_after(10), pytest.raises(DiscoveryError, match="has not responded yet"):
         await seeds.find()
 
 

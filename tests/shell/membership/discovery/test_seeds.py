@@ -9,8 +9,8 @@ import trio
 from structlog.testing import capture_logs
 
 from spegel_gossip.membership.discovery.seeds import (
-    FIRST_TIMEOUT,
-    LONGEST_TIMEOUT,
+    INITIAL_TIMEOUT,
+    MAX_TIMEOUT,
     DiscoveryError,
     NamedSeeds,
     Seeds,
@@ -134,7 +134,7 @@ async def test_a_slow_source_does_not_block_other_sources_and_gets_a_longer_time
     started_at = trio.current_time()
 
     assert await seeds() == (A,)
-    assert trio.current_time() - started_at == FIRST_TIMEOUT
+    assert trio.current_time() - started_at == INITIAL_TIMEOUT
     assert "slow" in seeds.failures
     await seeds()
     assert await seeds() == (B, A)
@@ -156,7 +156,7 @@ async def test_a_lookup_deadline_keeps_partial_results_and_records_no_failure(
     assert seeds.failures == {}
 
     # The skipped lookup did not increase the timeout.
-    slow.seconds = FIRST_TIMEOUT + 0.1
+    slow.seconds = INITIAL_TIMEOUT + 0.1
     assert await seeds() == (A,)
 
 
@@ -169,7 +169,7 @@ async def test_the_timeout_of_a_hanging_source_is_bounded(autojump_clock: trio.t
     started_at = trio.current_time()
 
     assert await seeds() == (A,)
-    assert trio.current_time() - started_at == LONGEST_TIMEOUT
+    assert trio.current_time() - started_at == MAX_TIMEOUT
 
 
 async def test_a_failure_is_logged_when_it_begins_and_when_it_ends() -> None:

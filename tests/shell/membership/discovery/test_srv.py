@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from spegel_gossip.membership.discovery.seeds import DiscoveryError
-from spegel_gossip.membership.discovery.srv import LIFETIME, SrvSeeds
+from spegel_gossip.membership.discovery.srv import QUERY_TIMEOUT, SrvSeeds
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.swim.address import Address
 
@@ -105,7 +105,7 @@ async def test_a_failing_name_server_falls_back_to_the_next(
     seeds = await seeds_of(nursery, *servers)
 
     assert await seeds.find() == [Address("10.0.0.1", 29501)]
-    assert trio.current_time() < LIFETIME
+    assert trio.current_time() < QUERY_TIMEOUT
 
 
 async def test_nxdomain_does_not_fall_back_to_other_servers(nursery: trio.Nursery) -> None:
@@ -118,7 +118,7 @@ async def test_nxdomain_does_not_fall_back_to_other_servers(nursery: trio.Nurser
 async def test_a_stream_that_ends_early_is_a_discovery_error(nursery: trio.Nursery) -> None:
     seeds = await seeds_of(nursery, NameServer(replying(flags=TRUNCATED), None))
 
-    with pytest.raises(DiscoveryError, match="no name server answers"):
+    with pytest.raises(DiscoveryError, match=r"DNS query .* failed"):
         await seeds.find()
 
 

@@ -25,7 +25,7 @@ class Served:
         listener.setblocking(False)
         self.port: int = listener.getsockname()[1]
         self.server = HttpServer(
-            listener, self.answer, Limits(max_connections=4, first_timeout=1.0, idle_timeout=60)
+            listener, self.answer, Limits(max_connections=4, first_request_timeout=1.0, idle_timeout=60)
         )
 
     async def answer(self, exchange: Exchange) -> None:

@@ -14,16 +14,16 @@ def samples(suffix: str, **labels: str) -> float:
 
 
 def late() -> float:
-    """Return how many looks were late."""
+    """Return how many samples exceeded 50 ms."""
     return samples("count") - samples("bucket", le="0.05")
 
 
-async def test_a_loop_that_was_held_up_is_seen_to_be_late() -> None:
+async def test_lag_is_recorded_when_the_event_loop_is_blocked() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run_lateness_probe)
         await trio.sleep(SAMPLE_INTERVAL / 2)
         late_before = late()
-        # What the probe is there to find: somebody who keeps the loop to himself, past any look that is due.
+        # Block the event loop for longer than the longest sampling interval.
         hold_the_loop(IDLE_INTERVAL + STOPPED)
         with trio.fail_after(LIMIT):
             while late() == late_before:
@@ -31,18 +31,18 @@ async def test_a_loop_that_was_held_up_is_seen_to_be_late() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_idle_loop_is_not_late(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_idle_event_loop_has_no_lag(autojump_clock: trio.testing.MockClock) -> None:
     sum_before, count_before = samples("sum"), samples("count")
 
     with trio.move_on_after(8 * IDLE_INTERVAL):
         await run_lateness_probe()
 
-    # Looked at ever more rarely: an idle node sleeps.
+    # The sampling interval grows while there is no lag.
     assert 7 <= samples("count") - count_before <= 10
     assert samples("sum") - sum_before < 1e-9
 
 
-async def test_a_late_loop_is_looked_at_closely_again(autojump_clock: trio.testing.MockClock) -> None:
+async def test_lag_resets_the_sampling_interval(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run_lateness_probe)
         await trio.sleep(8 * IDLE_INTERVAL)
@@ -51,5 +51,5 @@ async def test_a_late_loop_is_looked_at_closely_again(autojump_clock: trio.testi
         await trio.sleep(3.5 * SAMPLE_INTERVAL)
         nursery.cancel_scope.cancel()
 
-    # The late look, one after an interval, and one after two.
+    # The late sample, then one after a single interval and one after a doubled interval.
     assert samples("count") - count_before == 3

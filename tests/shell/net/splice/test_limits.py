@@ -35,7 +35,7 @@ async def test_stalled_readers_pin_a_bounded_amount_of_memory(tcp_pair, blob, tm
             nursery.start_soon(pump.send, sock, FileReader(tmp_path / "blob"), 0, 8 * MIB)
 
     queues = [fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)) for sock in sockets]
-    assert 0 < sum(int.from_bytes(one, sys.byteorder) for one in queues) < 100 * MIB
+    assert 0 < sum(int.from_bytes(queue, sys.byteorder) for queue in queues) < 100 * MIB
 
 
 async def test_a_relay_copies_when_the_pipe_budget_is_used_up(tcp_pair, blob, nursery, monkeypatch):

@@ -41,7 +41,7 @@ async def receive_all(sock: Sock) -> bytes:
 
 
 async def deliver(send: Callable[[Sock], Awaitable[Delivery]], connect: Connect) -> tuple[Delivery, bytes]:
-    """Send through a loopback connection and return what came out at its end."""
+    """Send through a loopback connection and return the result and the received bytes."""
     near, far = await connect()
     received = b""
     results: list[Delivery] = []
@@ -57,7 +57,7 @@ async def deliver(send: Callable[[Sock], Awaitable[Delivery]], connect: Connect)
 
 
 @pytest.mark.parametrize("size", SIZES)
-async def test_a_file_arrives_whole(size: int, tcp_pair: Connect, blob: Blob, tmp_path: Path) -> None:
+async def test_a_file_is_sent_completely(size: int, tcp_pair: Connect, blob: Blob, tmp_path: Path) -> None:
     (tmp_path / "blob").write_bytes(blob(size))
     reader = FileReader(tmp_path / "blob")
     pump = Pump()
@@ -70,7 +70,7 @@ async def test_a_file_arrives_whole(size: int, tcp_pair: Connect, blob: Blob, tm
 
 
 @pytest.mark.parametrize(("offset", "count"), RANGES)
-async def test_a_range_of_a_file_arrives_exactly(
+async def test_a_file_range_is_sent_exactly(
     offset: int, count: int, tcp_pair: Connect, blob: Blob, tmp_path: Path
 ) -> None:
     (tmp_path / "blob").write_bytes(blob(3 * MIB))
@@ -82,9 +82,7 @@ async def test_a_range_of_a_file_arrives_exactly(
     assert received == blob(3 * MIB)[offset : offset + count]
 
 
-async def test_a_file_that_is_not_in_the_page_cache_arrives_whole(
-    tcp_pair: Connect, blob: Blob, tmp_path: Path
-) -> None:
+async def test_an_uncached_file_is_sent_completely(tcp_pair: Connect, blob: Blob, tmp_path: Path) -> None:
     (tmp_path / "blob").write_bytes(blob(4 * MIB))
     reader = FileReader(tmp_path / "blob")
     fd = reader.fileno()
@@ -97,9 +95,7 @@ async def test_a_file_that_is_not_in_the_page_cache_arrives_whole(
     assert received == blob(4 * MIB)
 
 
-async def test_a_file_cut_off_while_it_is_sent_is_a_failing_source(
-    tcp_pair: Connect, blob: Blob, tmp_path: Path
-) -> None:
+async def test_a_truncated_file_is_a_source_failure(tcp_pair: Connect, blob: Blob, tmp_path: Path) -> None:
     (tmp_path / "blob").write_bytes(blob(MIB))
     reader = FileReader(tmp_path / "blob")
     os.truncate(tmp_path / "blob", 1000)
@@ -110,13 +106,13 @@ async def test_a_file_cut_off_while_it_is_sent_is_a_failing_source(
     assert received == blob(MIB)[:1000]
 
 
-@pytest.mark.parametrize("is_cut_off", [False, True])
-async def test_what_follows_a_file_on_its_connection_is_not_held_back(
-    is_cut_off: bool, tcp_pair: Connect, blob: Blob, tmp_path: Path
+@pytest.mark.parametrize("is_truncated", [False, True])
+async def test_the_socket_is_uncorked_after_sending_a_file(
+    is_truncated: bool, tcp_pair: Connect, blob: Blob, tmp_path: Path
 ) -> None:
     (tmp_path / "blob").write_bytes(blob(MIB))
     reader = FileReader(tmp_path / "blob")
-    if is_cut_off:
+    if is_truncated:
         os.truncate(tmp_path / "blob", 1000)
     near, far = await tcp_pair()
 
@@ -128,11 +124,11 @@ async def test_what_follows_a_file_on_its_connection_is_not_held_back(
         near.close()
 
 
-async def test_a_client_is_waited_for_only_after_it_refused_bytes(
+async def test_the_socket_is_not_polled_until_a_write_would_block(
     tcp_pair: Connect, blob: Blob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A corked socket counts as full while it holds back a part of a segment, for a fifth of a second,
-    # where TCP_NOTSENT_LOWAT is small.
+    # With a small TCP_NOTSENT_LOWAT, a corked socket is not writable for the 200 ms during which
+    # it holds back a partial segment.
     class NoWait:
         def register(self, fd: int, events: int) -> None: ...
 
@@ -149,16 +145,16 @@ async def test_a_client_is_waited_for_only_after_it_refused_bytes(
     assert await far.recv(5001) == blob(5000)
 
 
-async def test_no_thread_waits_for_a_client_that_takes_little(
+async def test_worker_threads_do_not_wait_for_a_slow_client(
     tcp_pair: Connect, blob: Blob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks: list[float] = []
+    polls: list[float] = []
 
     class Full:
         def register(self, fd: int, events: int) -> None: ...
 
         def poll(self, milliseconds: float) -> list[tuple[int, int]]:
-            looks.append(milliseconds)
+            polls.append(milliseconds)
             return []
 
     monkeypatch.setattr(select, "poll", Full)
@@ -170,13 +166,13 @@ async def test_no_thread_waits_for_a_client_that_takes_little(
     delivery = await Pump(PumpConfig(progress_timeout=0.1)).send(near, FileReader(tmp_path / "blob"), 0, MIB)
 
     assert delivery.ending is Ending.CLIENT_STALLED
-    assert looks == []
+    assert polls == []
 
 
-async def test_only_a_file_that_has_a_thread_has_a_pipe(
+async def test_file_transfers_use_at_most_one_pipe_per_thread(
     tcp_pair: Connect, blob: Blob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A user without privileges gets 64 large ones.
+    # An unprivileged user can have only 64 large pipes.
     (tmp_path / "blob").write_bytes(blob(MIB))
     opened: list[Pipe] = []
     at_once: list[int] = []
@@ -204,7 +200,9 @@ async def test_only_a_file_that_has_a_thread_has_a_pipe(
 
 
 @pytest.mark.parametrize("size", SIZES)
-async def test_a_blob_without_a_descriptor_arrives_whole(size: int, tcp_pair: Connect, blob: Blob) -> None:
+async def test_a_blob_without_a_file_descriptor_is_sent_completely(
+    size: int, tcp_pair: Connect, blob: Blob
+) -> None:
     reader = MemoryReader(blob(size))
 
     delivery, received = await deliver(lambda sock: Pump().send(sock, reader, 0, size), tcp_pair)
@@ -215,7 +213,7 @@ async def test_a_blob_without_a_descriptor_arrives_whole(size: int, tcp_pair: Co
 
 
 @pytest.mark.parametrize("failure", [None, ContentStoreUnavailableError("containerd is gone")])
-async def test_a_store_that_fails_in_the_middle_is_a_failing_source(
+async def test_a_store_error_during_a_transfer_is_a_source_failure(
     failure: Exception | None, tcp_pair: Connect, blob: Blob
 ) -> None:
     reader = MemoryReader(blob(MIB), fail_at=300_000, failure=failure)
@@ -229,7 +227,7 @@ async def test_a_store_that_fails_in_the_middle_is_a_failing_source(
 
 @pytest.mark.parametrize("size", SIZES[1:])
 @pytest.mark.parametrize("head", [0, 1, 4000])
-async def test_a_stream_from_a_peer_arrives_whole(
+async def test_a_peer_stream_is_relayed_completely(
     size: int, head: int, tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
     stream = ScriptedStream(blob(size), [ScriptedSource(head=head)], nursery)
@@ -243,7 +241,7 @@ async def test_a_stream_from_a_peer_arrives_whole(
 
 @pytest.mark.parametrize("then", list(Then))
 @pytest.mark.parametrize("gives", [0, 1, 700_000])
-async def test_the_next_source_goes_on_where_one_failed(
+async def test_the_next_source_resumes_at_the_failed_offset(
     then: Then, gives: int, tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
     sources = [ScriptedSource(gives, then), ScriptedSource(gives, then, head=gives), ScriptedSource()]
@@ -253,7 +251,7 @@ async def test_the_next_source_goes_on_where_one_failed(
 
     assert delivery.is_complete
     assert received == blob(3 * MIB)
-    if then is not Then.RESET:  # a reset may swallow bytes that were on their way
+    if then is not Then.RESET:  # a reset may discard bytes in flight
         assert stream.asked == [0, gives, 2 * gives]
 
 
@@ -270,7 +268,7 @@ async def test_a_range_of_a_stream_switches_sources_at_the_right_offset(
     assert stream.asked == [MIB, MIB + 123_457]
 
 
-async def test_when_every_source_failed_the_body_ends_short(
+async def test_the_body_is_truncated_if_all_sources_fail(
     tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
     sources = [ScriptedSource(1000, Then.CLOSE), ScriptedSource(500, Then.STALL)]
@@ -285,7 +283,7 @@ async def test_when_every_source_failed_the_body_ends_short(
 
 
 @pytest.mark.parametrize("error", [errno.EINVAL, errno.ENOSYS, errno.EPERM])
-async def test_where_splice_does_not_work_the_bytes_are_copied(
+async def test_a_relay_falls_back_to_copying_without_splice(
     error: int, tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
     calls: list[int] = []
@@ -306,7 +304,7 @@ async def test_where_splice_does_not_work_the_bytes_are_copied(
 
 
 @pytest.mark.parametrize("error", [errno.EINVAL, errno.ENOSYS, errno.EPERM])
-async def test_where_splice_does_not_work_a_file_arrives_as_well(
+async def test_a_file_transfer_falls_back_to_sendfile_without_splice(
     error: int, tcp_pair: Connect, blob: Blob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_splice(*_: int, **_options: int) -> int:
@@ -322,7 +320,7 @@ async def test_where_splice_does_not_work_a_file_arrives_as_well(
     assert received == blob(5 * MIB)
 
 
-async def test_a_small_pipe_does_not_cut_a_file_into_small_steps(
+async def test_a_small_pipe_does_not_cause_many_splice_calls(
     tcp_pair: Connect, blob: Blob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     splice, steps = os.splice, 0
@@ -345,7 +343,7 @@ async def test_a_small_pipe_does_not_cut_a_file_into_small_steps(
 
 
 @pytest.mark.parametrize("kind", ["file", "memory", "stream"])
-async def test_a_client_that_closes_early_is_told_from_a_failing_source(
+async def test_a_client_disconnect_is_not_a_source_failure(
     kind: str, tcp_pair: Connect, blob: Blob, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     size = 24 * MIB  # more than the socket buffers of both ends hold
@@ -370,12 +368,12 @@ async def test_a_client_that_closes_early_is_told_from_a_failing_source(
     assert results[0].ending is Ending.CLIENT_GONE
     assert results[0].moved < size
     if kind == "stream":
-        assert stream.asked == [0]  # no other source was bothered
+        assert stream.asked == [0]  # no other source was tried
         assert stream.delivered == results[0].moved
 
 
 @pytest.mark.parametrize("kind", ["file", "memory", "stream"])
-async def test_a_client_that_stops_reading_is_given_up(
+async def test_a_client_that_stops_reading_times_out(
     kind: str, tcp_pair: Connect, blob: Blob, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     size = 24 * MIB
@@ -412,7 +410,7 @@ async def test_a_cancelled_transfer_closes_its_source(
     assert pump.active == 0
 
 
-async def test_a_pipe_that_held_bytes_of_one_body_never_leaks_them_into_another(
+async def test_leftover_pipe_data_does_not_leak_into_another_response(
     tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
     # Long enough for a second body whose reader is on the same loop.
@@ -427,7 +425,7 @@ async def test_a_pipe_that_held_bytes_of_one_body_never_leaks_them_into_another(
     assert received == blob(MIB)
 
 
-async def test_a_hundred_transfers_at_once_all_arrive(
+async def test_a_hundred_concurrent_transfers_complete(
     tcp_pair: Connect, blob: Blob, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     size = MIB + 77
@@ -436,7 +434,7 @@ async def test_a_hundred_transfers_at_once_all_arrive(
     pump = Pump()
     arrived = []
 
-    async def one(number: int) -> None:
+    async def transfer(number: int) -> None:
         source = (
             FileReader(tmp_path / "blob")
             if number % 2
@@ -447,7 +445,7 @@ async def test_a_hundred_transfers_at_once_all_arrive(
 
     async with trio.open_nursery() as transfers:
         for number in range(100):
-            transfers.start_soon(one, number)
+            transfers.start_soon(transfer, number)
 
     assert arrived == [True] * 100
     pump.close()

@@ -1,4 +1,4 @@
-"""How transfers share the loop, the rate and the page cache."""
+"""How transfers share the event loop, the bandwidth limit and the page cache."""
 
 import mmap
 import os
@@ -24,7 +24,7 @@ MIB = 1 << 20
 
 
 class CountingThrottle(Throttle):
-    """Lets everything pass, and knows how much."""
+    """Counts bytes without limiting the rate."""
 
     def __init__(self) -> None:
         super().__init__(1e12)
@@ -64,7 +64,7 @@ async def read_all(sock: Sock) -> bytes:
     return bytes(received)
 
 
-async def test_who_wants_little_does_not_wait_for_who_wants_much(
+async def test_small_transfers_do_not_wait_for_a_large_one(
     tcp_pair: Connect, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     small, huge = 2 * MIB, 2048 * MIB
@@ -72,19 +72,19 @@ async def test_who_wants_little_does_not_wait_for_who_wants_much(
         file.truncate(huge)
     (tmp_path / "small").write_bytes(bytes(small))
     pump = Pump()
-    swallowed = 0
+    discarded = 0
 
-    async def swallow(sock: Sock) -> None:
-        nonlocal swallowed
+    async def discard(sock: Sock) -> None:
+        nonlocal discarded
         while data := await sock.recv(64 << 10):
-            swallowed += len(data)
+            discarded += len(data)
 
     async def send(sock: Sock, name: str, size: int) -> None:
         await pump.send(sock, FileReader(tmp_path / name), 0, size)
         sock.shutdown(socket.SHUT_WR)
 
     near, far = await tcp_pair()
-    nursery.start_soon(swallow, far)
+    nursery.start_soon(discard, far)
     nursery.start_soon(send, near, "huge", huge)
     async with trio.open_nursery() as transfers:
         for _ in range(20):
@@ -92,13 +92,13 @@ async def test_who_wants_little_does_not_wait_for_who_wants_much(
             transfers.start_soon(send, near, "small", small)
             transfers.start_soon(read_all, far)
 
-    assert swallowed < huge
+    assert discarded < huge
     nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("is_cold", [False, True], ids=["in memory", "on the disk"])
 @pytest.mark.parametrize("is_growing", [False, True], ids=["whole", "growing"])
-async def test_the_rate_is_charged_once_for_each_byte(
+async def test_each_byte_counts_once_against_the_rate_limit(
     is_growing: bool, is_cold: bool, tcp_pair: Connect, blob: Blob, tmp_path: Path
 ) -> None:
     size = 9 * MIB + 5
@@ -130,12 +130,12 @@ async def test_the_rate_is_charged_once_for_each_byte(
     assert throttle.taken == size  # however often the socket was full
 
 
-@pytest.mark.parametrize("left_with_the_head", [0, FIRST_BYTES])
+@pytest.mark.parametrize("sent_with_headers", [0, FIRST_BYTES])
 @pytest.mark.parametrize(("threshold", "is_kept"), [(None, True), (64 * MIB, True), (MIB, False)])
-async def test_the_page_cache_of_a_big_blob_is_given_back_where_that_is_configured(
+async def test_a_sent_blob_is_evicted_from_the_page_cache_only_above_the_threshold(
     threshold: int | None,
     is_kept: bool,
-    left_with_the_head: int,
+    sent_with_headers: int,
     tcp_pair: Connect,
     blob: Blob,
     tmp_path: Path,
@@ -147,12 +147,12 @@ async def test_the_page_cache_of_a_big_blob_is_given_back_where_that_is_configur
     path.read_bytes()
     pump = Pump(PumpConfig(drop_cache_above=threshold))
     near, far = await tcp_pair()
-    # What is still in a socket cannot be given back, so that is little here.
+    # Pages that are queued in a socket cannot be evicted, so keep the buffers small.
     near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
     far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
 
     async def send() -> None:
-        await pump.send(near, FileReader(path), left_with_the_head, size - left_with_the_head)
+        await pump.send(near, FileReader(path), sent_with_headers, size - sent_with_headers)
         near.shutdown(socket.SHUT_WR)
 
     async with trio.open_nursery() as both:

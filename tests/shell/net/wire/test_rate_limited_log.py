@@ -3,7 +3,7 @@ from __future__ import annotations
 import trio
 from structlog.testing import capture_logs
 
-from spegel_gossip.net.wire.metrics import QUIET_INTERVAL, RateLimitedLog
+from spegel_gossip.net.wire.metrics import LOG_INTERVAL, RateLimitedLog
 
 
 async def test_a_flood_logs_one_line_a_minute_with_the_suppressed_count(
@@ -13,7 +13,7 @@ async def test_a_flood_logs_one_line_a_minute_with_the_suppressed_count(
     with capture_logs() as lines:
         for _ in range(100):
             quiet(reason="garbage")
-        await trio.sleep(QUIET_INTERVAL)
+        await trio.sleep(LOG_INTERVAL)
         quiet(reason="garbage")
 
     assert [line["left_out"] for line in lines] == [0, 99]

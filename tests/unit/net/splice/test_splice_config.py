@@ -5,6 +5,6 @@ from spegel_gossip.net.splice.pump import PumpConfig
 
 
 @pytest.mark.parametrize("wrong", [{"progress_timeout": 0}, {"drop_cache_above": -1}])
-def test_a_pump_that_cannot_work_is_refused(wrong: dict[str, int]) -> None:
+def test_invalid_pump_settings_are_rejected(wrong: dict[str, int]) -> None:
     with pytest.raises(ConfigError, match=next(iter(wrong))):
         PumpConfig(**wrong)

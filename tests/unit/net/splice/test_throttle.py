@@ -15,21 +15,21 @@ async def seconds_for(throttle: Throttle, *counts: int) -> float:
     return trio.current_time() - began
 
 
-async def test_bytes_go_out_no_faster_than_the_rate(autojump_clock: trio.testing.MockClock) -> None:
+async def test_throughput_does_not_exceed_the_rate_limit(autojump_clock: trio.testing.MockClock) -> None:
     throttle = Throttle(RATE)
-    await throttle.take(int(RATE * BURST_SECONDS))  # what was saved up
+    await throttle.take(int(RATE * BURST_SECONDS))  # use up the initial burst
 
     assert await seconds_for(throttle, *[100] * 20) == pytest.approx(19 * 0.1, abs=0.11)
 
 
-async def test_a_pause_saves_up_no_more_than_a_burst(autojump_clock: trio.testing.MockClock) -> None:
+async def test_idle_time_allows_at_most_one_burst(autojump_clock: trio.testing.MockClock) -> None:
     throttle = Throttle(RATE)
     await trio.sleep(1000)
 
     assert await seconds_for(throttle, *[50] * 40) >= 2000 / RATE - BURST_SECONDS - 0.05 - 1e-9
 
 
-async def test_all_who_send_under_it_share_the_rate_evenly(autojump_clock: trio.testing.MockClock) -> None:
+async def test_concurrent_senders_share_the_bandwidth_evenly(autojump_clock: trio.testing.MockClock) -> None:
     throttle = Throttle(RATE)
     ended: dict[str, float] = {}
 
@@ -48,9 +48,9 @@ async def test_all_who_send_under_it_share_the_rate_evenly(autojump_clock: trio.
 
 
 @pytest.mark.parametrize(("rate", "senders"), [(2 << 20, 32), (10 << 20, 160), (64 << 20, 256)])
-@pytest.mark.parametrize("usual", [64 << 10, 1 << 20])
-async def test_whoever_sends_under_it_is_not_silent_for_as_long_as_readers_bear(
-    rate: int, senders: int, usual: int, autojump_clock: trio.testing.MockClock
+@pytest.mark.parametrize("chunk_size", [64 << 10, 1 << 20])
+async def test_throttled_senders_never_reach_the_stall_timeout(
+    rate: int, senders: int, chunk_size: int, autojump_clock: trio.testing.MockClock
 ) -> None:
     throttle = Throttle(rate)
     pauses: list[float] = []
@@ -58,7 +58,7 @@ async def test_whoever_sends_under_it_is_not_silent_for_as_long_as_readers_bear(
     async def send() -> None:
         sent_at = trio.current_time()
         for _ in range(12):
-            await throttle.take(min(usual, throttle.turn))
+            await throttle.take(min(chunk_size, throttle.turn))
             pauses.append(trio.current_time() - sent_at)
             sent_at = trio.current_time()
 
@@ -69,6 +69,6 @@ async def test_whoever_sends_under_it_is_not_silent_for_as_long_as_readers_bear(
     assert max(pauses) < TransferConfig().stall_timeout * 0.8
 
 
-def test_no_rate_at_all_is_a_mistake() -> None:
+def test_a_rate_of_zero_is_rejected() -> None:
     with pytest.raises(ValueError, match="must be positive"):
         Throttle(0)

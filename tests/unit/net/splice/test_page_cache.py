@@ -4,10 +4,10 @@ from pathlib import Path
 import pytest
 
 from fakes.page_cache import cached_pages
-from spegel_gossip.net.splice.page_cache import STEP, CacheRelease
+from spegel_gossip.net.splice.page_cache import EVICTION_BYTES, PageCacheEvictor
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
-SIZE = 3 * STEP
+SIZE = 3 * EVICTION_BYTES
 
 
 @pytest.fixture
@@ -20,25 +20,27 @@ def cached_file(tmp_path: Path) -> Path:
     return path
 
 
-async def test_a_big_file_leaves_the_cache_behind_the_place_of_sending(cached_file: Path) -> None:
+async def test_sent_pages_of_a_large_file_are_evicted(cached_file: Path) -> None:
     with cached_file.open("rb") as file:
         fd = file.fileno()
-        release = CacheRelease(fd, start=0, threshold=SIZE)
+        evictor = PageCacheEvictor(fd, start=0, threshold=SIZE)
 
-        release.sent(2 * STEP - 1)
+        evictor.sent(2 * EVICTION_BYTES - 1)
         assert cached_pages(cached_file)[0]
-        release.sent(2 * STEP)
+        evictor.sent(2 * EVICTION_BYTES)
         assert not cached_pages(cached_file)[0]
-        assert cached_pages(cached_file)[2 * STEP // PAGE]
-        release.finish(SIZE)
+        assert cached_pages(cached_file)[2 * EVICTION_BYTES // PAGE]
+        evictor.finish(SIZE)
         assert not cached_pages(cached_file)[-1]
 
 
 @pytest.mark.parametrize("threshold", [None, SIZE + 1])
-async def test_a_smaller_file_stays_cached(threshold: int | None, cached_file: Path) -> None:
+async def test_a_file_stays_cached_unless_it_reaches_the_threshold(
+    threshold: int | None, cached_file: Path
+) -> None:
     with cached_file.open("rb") as file:
-        release = CacheRelease(file.fileno(), start=0, threshold=threshold)
-        release.sent(SIZE)
-        release.finish(SIZE)
+        evictor = PageCacheEvictor(file.fileno(), start=0, threshold=threshold)
+        evictor.sent(SIZE)
+        evictor.finish(SIZE)
 
         assert cached_pages(cached_file)[0]
