@@ -13,7 +13,7 @@ import pytest
 from lab import images
 from lab.kubelet import enable_cri, pull
 from lab.node import MIRROR_PORT, PEER_PORT
-from lab.process import CommandError, wait_until
+from lab.process import PATIENCE, CommandError, wait_until
 from lab.registry import HOST, REGISTRY_PORT
 
 SEEDS = itertools.count(3500)
@@ -54,6 +54,16 @@ def wait_stored(node, name):
     wait_until(lambda: node.admin("/explain", image=name).get("stored"), what=name, logs=[node.log])
 
 
+def wait_pulled(node, name):
+    """Wait until the mirror has seen the pull finish. containerd's events may arrive after its response."""
+
+    def is_complete():
+        explained = node.admin("/explain", image=name)
+        return explained.get("stored") and explained.get("pull", {}).get("state") == "whole"
+
+    wait_until(is_complete, what=f"the pull of {name} to be complete", logs=[node.log])
+
+
 @contextmanager
 def edited(path, edit):
     original = path.read_text()
@@ -83,7 +93,9 @@ def test_a_bypass_without_a_known_cause_is_seen_in_the_pull(cluster):
 
     def is_reported():
         # Pulls in the first seconds after the node's start do not count.
-        assert pull(a, push(cluster)).image_id
+        name = push(cluster)
+        assert pull(a, name).image_id
+        wait_stored(a, name)
         return "without any request" in problems(a, "hosts-read")
 
     with edited(a.hosts / HOST / "hosts.toml", lambda text: text.replace("127.0.0.1", "127.0.0.2")):
@@ -126,7 +138,7 @@ def test_a_pull_that_skips_an_unpacked_layer_is_complete(cluster):
     assert pull(a, name).image_id
 
     assert packed[0].digest not in a.containerd.digests()
-    wait_stored(a, name)
+    wait_pulled(a, name)
     assert f"ok    {name} is here, pulled in" in doctor(a, name)[1]
 
 
@@ -143,7 +155,7 @@ def test_the_summary_names_who_resolves_and_who_sends(cluster):
 
 
 @contextmanager
-def throttling_registry(lab, image, refused):
+def throttling_registry(lab, image, refused, before_refusal=lambda: None):
     manifest = b"".join(image.root.chunks())
 
     class Handler(BaseHTTPRequestHandler):
@@ -156,6 +168,7 @@ def throttling_registry(lab, image, refused):
 
         def do_GET(self):
             if refused in self.path:
+                before_refusal()
                 self.send_error(429)
             else:
                 self.do_HEAD()
@@ -199,6 +212,26 @@ def test_a_registry_that_allows_head_and_throttles_get(cluster, form, refused):
         wait_for(puller, "image", name)
 
 
+def test_throttling_is_reported_while_a_peer_has_the_fetch_lease(cluster):
+    image = images.image(next(SEEDS))
+    name = f"{HOST}/throttled/leased@{image.root.digest}"
+    _, bystander, puller = cluster.nodes
+    requested, diagnosed = threading.Event(), threading.Event()
+
+    def delay_first_request():
+        if not requested.is_set():
+            requested.set()
+            diagnosed.wait(PATIENCE)
+
+    with throttling_registry(cluster, image, "/", delay_first_request), ThreadPoolExecutor() as pool:
+        pool.submit(pull, puller, name)
+        assert requested.wait(PATIENCE)
+        _, output = doctor(bystander, name)
+        diagnosed.set()
+
+    assert "rate limited" in output
+
+
 @pytest.mark.matrix
 def test_a_slow_registry_is_blamed_by_the_nodes_that_read_from_a_peer(cluster):
     name = push(cluster, images.image(next(SEEDS), [12 * images.MIB]))
@@ -206,6 +239,8 @@ def test_a_slow_registry_is_blamed_by_the_nodes_that_read_from_a_peer(cluster):
     with ThreadPoolExecutor() as pool:
         assert all(pool.map(lambda node: pull(node, name).image_id, cluster.nodes))
     cluster.registry.namespace.lift_bandwidth_limit()
+    for node in cluster.nodes:
+        wait_pulled(node, name)
 
     outputs = [doctor(node, name)[1] for node in cluster.nodes]
 
@@ -224,6 +259,7 @@ def test_a_slow_peer_is_still_blamed(cluster):
     assert pull(b, name).image_id
     a.namespace.lift_bandwidth_limit()
     cluster.registry.start()
+    wait_pulled(b, name)
 
     assert f"a is slow: {name}" in doctor(b, name)[1]
 
@@ -271,5 +307,6 @@ def test_an_advertised_address_that_no_machine_has(cluster):
 
     wait_for(a, "peer-tcp", f"set --advertise-address {a.address} on this node")
     assert doctor(a)[0] == 1
+    wait_for(b, "peer-tcp", f"set --advertise-address {a.address} on a")
     assert f"set --advertise-address {a.address} on a" in doctor(b)[1]
     a.restart()

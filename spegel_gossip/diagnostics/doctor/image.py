@@ -93,7 +93,7 @@ def _source(part: ExplainedPartShape) -> str:
     """Classify where a pull would get a blob: `local`, `peer`, `wait`, `upstream` or `relayed`.
 
     `relayed` means that no node has a complete copy, so the sending peer itself depends on the registry. That
-    peer's pull may even have failed already, because its fetch lease takes seconds to expire.
+    peer's pull may even have failed already, because a fetch lease can take seconds to expire.
     """
     source = part["decision"]["source"]
     has_complete_copy = any(holder["kind"] == "complete" for holder in part["holders"])
