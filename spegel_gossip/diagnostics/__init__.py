@@ -6,7 +6,7 @@ pull_log    failed pulls, and pulls that bypassed the mirror
 mirror_use  whether the runtime uses the mirror, and why not
 pull_errors the cause of a failed prefetch
 snapshots   the node's state as JSON
-explaining  what a pull of an image would do, and why
+explain     what a pull of an image would do, and why
 cluster     the state of all members: `doctor --cluster`, `images` and roll-outs
 doctor      checks of the host, an image and its registry
 status      the status page, its JSON API and /metrics

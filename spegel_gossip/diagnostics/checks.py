@@ -46,11 +46,11 @@ class Readiness:
     has_peers: Callable[[], bool]
     """Returns whether this node has reached a seed or knows another member."""
 
-    remembered: Sequence[str]
+    former_peers: Sequence[str]
     """Peer addresses saved by the previous run. Empty if DNS or Kubernetes discovery lists all nodes."""
 
     seed_failures: Callable[[], Sequence[SeedFailure]]
-    concerns: Sequence[str]
+    startup_warnings: Sequence[str]
     """Warnings added to every readiness response, such as that plaintext mode is enabled."""
 
     _listening_at: float | None = field(default=None, init=False)
@@ -80,7 +80,7 @@ class Readiness:
             if trio.current_time() < self._listening_at + SEED_TIMEOUT:
                 is_ready = False
             reasons.append(f"{isolation.summary}: serving local content and retrying")
-        return Health(is_ready=is_ready, reasons=(*reasons, *self.concerns))
+        return Health(is_ready=is_ready, reasons=(*reasons, *self.startup_warnings))
 
     def findings(self) -> Iterator[Finding]:
         summary = (
@@ -101,10 +101,10 @@ class Readiness:
                 "; ".join(remedies) or "wait a moment, or check that the seeds are running",
                 cause="no seed reached",
             )
-        if not self.remembered:
+        if not self.former_peers:
             return None
         return Check.SEEDS.warn(
-            f"this node is alone: its former peers at {some_of(self.remembered)} do not respond",
+            f"this node is alone: its former peers at {some_of(self.former_peers)} do not respond",
             "check that those nodes are running; if they were removed, no action is needed",
             cause="former peers do not respond",
         )

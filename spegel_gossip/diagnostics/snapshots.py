@@ -182,10 +182,10 @@ class Snapshots:
             },
             "held": {"now": fetches.node.held(), "total": fetches.node.verdicts["wait"]},
             "yields": fetches.node.slots.yields,
-            "bytes": self._arrived(),
+            "bytes": self._received_bytes(),
         }
 
-    def _arrived(self) -> ArrivedShape:
+    def _received_bytes(self) -> ArrivedShape:
         arrivals = self._parts.reports.arrivals
         totals = arrivals.totals
         return {
@@ -291,8 +291,8 @@ class Snapshots:
             yield _transfer(digest, "registry", "", view.holder, view.offset, view.total)
         for text, readers in parts.transfer_server.readers().items():
             served = Digest.parse(text)
-            growing = parts.store.partials().get(served)
-            total = parts.store.blobs().get(served, 0) if growing is None else growing.total
+            partial = parts.store.partials().get(served)
+            total = parts.store.blobs().get(served, 0) if partial is None else partial.total
             for reader in readers:
                 yield _transfer(text, "node", own, reader, None, total)
         sources = {download.digest: download for download in fetches.node.downloads.arriving()}

@@ -5,10 +5,11 @@ assembly      builds the components
 listeners     binds the registry and status ports
 advertising   chooses the addresses and zone to advertise
 commands      handlers for `keyring`, `purge` and `prefetch`
-resolution    wiring for name resolution
-storage       wiring for kept layers
-spares        wiring for spare copies
+resolution    wiring for image name resolution
+storage       wiring for `--keep-layers`
+spares        wiring for `--min-copies`
 cluster_view  wiring for cluster-wide reports
+diagnosis     wiring for the checks of the container runtime
 """
 
 from spegel_gossip.node.lifecycle import run_node

@@ -53,7 +53,7 @@ def source_address(destination: str) -> str | None:
     return host
 
 
-class Advertising:
+class AddressSelector:
     """Looks up the seed nodes, and derives this node's advertised addresses from the routes to them."""
 
     def __init__(
@@ -71,7 +71,7 @@ class Advertising:
         A cluster's first node has no seeds, so it uses the routes to `members` instead. After `start`,
         `on_change` is called whenever the addresses change.
         """
-        self._given = config.advertise_address
+        self._configured = config.advertise_address
         self._bound_host = config.peer_listen.host
         self._port = port
         self._seeds = seeds
@@ -83,9 +83,9 @@ class Advertising:
 
     async def start(self) -> tuple[Address, ...]:
         """Return the addresses to advertise at startup, taking at most `INITIAL_SEED_TIMEOUT` seconds."""
-        given = self._given
-        if given is not None and not ipaddress.ip_address(given).is_loopback:
-            self._addresses = (Address.make(given, self._port),)
+        configured = self._configured
+        if configured is not None and not ipaddress.ip_address(configured).is_loopback:
+            self._addresses = (Address.make(configured, self._port),)
         else:
             self._addresses = self._choose(await self._seeds(within=INITIAL_SEED_TIMEOUT))
         return self._addresses
@@ -125,14 +125,16 @@ class Advertising:
         return seeds
 
     def _choose(self, seeds: Sequence[Address]) -> tuple[Address, ...]:
-        if self._given is not None:
-            check_reachable(self._given, seeds, why=f"--advertise-address: {self._given} is on loopback")
-            return (Address.make(self._given, self._port),)
+        if self._configured is not None:
+            check_reachable(
+                self._configured, seeds, why=f"--advertise-address: {self._configured} is on loopback"
+            )
+            return (Address.make(self._configured, self._port),)
         return own_addresses(
             bound_host=self._bound_host,
             port=self._port,
             seeds=seeds,
-            held=self._addresses,
+            previous=self._addresses,
             source_towards=self._source_towards,
         )
 
@@ -193,7 +195,7 @@ def own_addresses(
     bound_host: str,
     port: int,
     seeds: Sequence[Address],
-    held: Sequence[Address] = (),
+    previous: Sequence[Address] = (),
     source_towards: Callable[[str], str | None] = source_address,
 ) -> tuple[Address, ...]:
     """Return the addresses at which other members can reach this node.
@@ -219,14 +221,14 @@ def own_addresses(
 
     towards_seeds = sources_towards(seed.host for seed in seeds)
     # An address is local if the kernel picks it as the source for reaching it.
-    still_ours = [
+    still_local = [
         address.host
-        for address in held
+        for address in previous
         if _is_routable(address.host) and source_towards(address.host) == address.host
     ]
-    confirmed = [host for host in still_ours if host in towards_seeds]
+    confirmed = [host for host in still_local if host in towards_seeds]
     usable = (
-        [*confirmed, *towards_seeds, *still_ours]
+        [*confirmed, *towards_seeds, *still_local]
         or sources_towards(_ANYWHERE)
         or sources_towards(connected_networks(_read("/proc/net/route"), _read("/proc/net/ipv6_route")))
     )

@@ -29,7 +29,7 @@ from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.net.wire.tls import PeerTls
-from spegel_gossip.node.advertising import Advertising
+from spegel_gossip.node.advertising import AddressSelector
 from spegel_gossip.node.listeners import listen, listen_for_status
 from spegel_gossip.node.resolution import is_legacy, make_prober, make_resolver
 from spegel_gossip.oci.digest import Digest
@@ -95,7 +95,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         lookup.moved(addresses)
 
     seeds = Seeds(_seed_sources(config, peers.port, rng))
-    advertising = Advertising(
+    selector = AddressSelector(
         config,
         peers.port,
         seeds,
@@ -105,7 +105,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     record = MemberRecord(
         name=config.node_name,
         boot=member_cache.next_boot(time.time()),
-        addresses=await advertising.start(),
+        addresses=await selector.start(),
         zone=config.zone,
         version=__version__,
     )
@@ -156,7 +156,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         server=peer_server,
         client=peer_client,
         member_cache=member_cache,
-        find_seeds=advertising.find_seeds,
+        find_seeds=selector.find_seeds,
         on_event=lookup.on_membership,
         clock=time.time,
     )
@@ -201,13 +201,13 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     fetcher = PeerBlobFetcher(sessions, peer_client, transfer, zone=config.zone, reports=reports)
     readiness = Readiness(
         store=store,
-        needs_seed=partial(_needs_seed, config, gossip, advertising),
+        needs_seed=partial(_needs_seed, config, gossip, selector),
         has_peers=lambda: gossip.has_reached_seed,
-        remembered=[]
+        former_peers=[]
         if _discovers_all_nodes(config)
         else [str(address) for address in member_cache.addresses],
-        seed_failures=lambda: [*advertising.seed_failures(), *gossip.seed_failures()],
-        concerns=_concerns(config, record),
+        seed_failures=lambda: [*selector.seed_failures(), *gossip.seed_failures()],
+        startup_warnings=_startup_warnings(config, record),
     )
     registry = RegistryServer(
         registry_listener,
@@ -225,7 +225,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
     diagnosis.add(gossip.findings)
     diagnosis.add(readiness.findings)
     # Until the node has joined, the readiness check reports these failures.
-    diagnosis.add(lambda: advertising.findings() if gossip.has_reached_seed else ())
+    diagnosis.add(lambda: selector.findings() if gossip.has_reached_seed else ())
     diagnosis.add(fetcher.findings)
     diagnosis.add(resolver.upstreams.findings)
     return Parts(
@@ -274,9 +274,9 @@ def _discovers_all_nodes(config: NodeConfig) -> bool:
     return bool(config.seed_dns or config.kubernetes_service)
 
 
-def _needs_seed(config: NodeConfig, gossip: Gossip, advertising: Advertising) -> bool:
+def _needs_seed(config: NodeConfig, gossip: Gossip, selector: AddressSelector) -> bool:
     """Return whether this node must contact a seed to join. False if it has no seed other than itself."""
-    if gossip.is_only_seed and not advertising.seed_failures():
+    if gossip.is_only_seed and not selector.seed_failures():
         return False
     return _discovers_all_nodes(config) or bool(config.seeds)
 
@@ -292,7 +292,7 @@ async def _has(store: ContentStore, digest: Digest) -> bool:
     return True
 
 
-def _concerns(config: NodeConfig, record: MemberRecord) -> list[str]:
+def _startup_warnings(config: NodeConfig, record: MemberRecord) -> list[str]:
     if not config.plaintext:
         return []
     addresses = ", ".join(str(address) for address in record.addresses)

@@ -17,7 +17,7 @@ from spegel_gossip.diagnostics.admin.client import has_listener
 from spegel_gossip.diagnostics.admin.server import AdminServer, show_log
 from spegel_gossip.diagnostics.checks import NodeChecks
 from spegel_gossip.diagnostics.doctor.machine import bind_error
-from spegel_gossip.diagnostics.explaining import Explainer
+from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.snapshots import Snapshots
 from spegel_gossip.diagnostics.status.app import create_status_app, export_findings

@@ -9,7 +9,7 @@ import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
-from spegel_gossip.diagnostics.cluster.reports import HeldImage, StatusReport, encode
+from spegel_gossip.diagnostics.cluster.reports import ReportedImage, StatusReport, encode
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
@@ -22,10 +22,10 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 KEYRING = Keyring((bytes(range(32)),))
 
 
-def held_image(number, tag="v1", *, platform="linux/amd64", is_complete=True) -> HeldImage:
+def held_image(number, tag="v1", *, platform="linux/amd64", is_complete=True) -> ReportedImage:
     platforms = (platform,) if is_complete else ()
     name = f"registry.example/team/app-{number}"
-    return HeldImage(name, tag, f"sha256:{number:064x}", 37_800_000, is_complete, platforms)
+    return ReportedImage(name, tag, f"sha256:{number:064x}", 37_800_000, is_complete, platforms)
 
 
 @dataclass

@@ -42,7 +42,7 @@ LIMITS = Limits(max_connections=32)
 MAX_BODY_BYTES = 64 * 1024
 """The request body size limit, which equals the size limit of a keyring file."""
 
-ANSWER_TIMEOUT = 30.0
+HANDLER_TIMEOUT = 30.0
 """Seconds that a request handler may take, including its requests to other nodes."""
 
 _Response = tuple[int, object, dict[str, str]]
@@ -78,16 +78,16 @@ class AdminServer:
             self._path.unlink(missing_ok=True)
 
     async def _serve(self, exchange: Exchange) -> None:
-        answer: _Response = 504, _error("the request timed out; see the node's log"), {}
+        response: _Response = 504, _error("the request timed out; see the node's log"), {}
         body = await exchange.read_body(MAX_BODY_BYTES)
-        with trio.move_on_after(ANSWER_TIMEOUT):
-            answer = await self._answer(exchange.request, body)
-        status, value, headers = answer
+        with trio.move_on_after(HANDLER_TIMEOUT):
+            response = await self._dispatch(exchange.request, body)
+        status, value, headers = response
         REQUESTS.labels(str(status)).inc()
         headers = {"Content-Type": "application/json", **headers}
         await exchange.answer(status, headers, json.dumps(value).encode())
 
-    async def _answer(self, request: Request, body: bytes) -> _Response:
+    async def _dispatch(self, request: Request, body: bytes) -> _Response:
         path, method = request.path, "GET" if request.method == "HEAD" else request.method
         allowed = [name for name, routes in self._routes.items() if path in routes]
         if not allowed:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from spegel_gossip.diagnostics.cluster.reports import HeldImage
+from spegel_gossip.diagnostics.cluster.reports import ReportedImage
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, ClusterImageShape
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
@@ -34,7 +34,7 @@ class _Copies:
     holders: list[str] = field(default_factory=list)
     last_holder: str = ""
 
-    def add(self, image: HeldImage, node: str, zone: str) -> None:
+    def add(self, image: ReportedImage, node: str, zone: str) -> None:
         self.tags.add(image.tag)
         self.size = max(self.size, image.size)
         if not image.is_complete or node == self.last_holder:
@@ -66,7 +66,7 @@ class Catalog:
         self._images: dict[tuple[str, str], _Copies] = {}
         self.is_truncated = False
 
-    def add(self, images: Iterable[HeldImage], *, node: str, zone: str) -> None:
+    def add(self, images: Iterable[ReportedImage], *, node: str, zone: str) -> None:
         """Add the images that the member `node` holds to the cluster-wide image list."""
         for image in images:
             key = image.repository, image.digest

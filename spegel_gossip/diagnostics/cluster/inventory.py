@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.diagnostics.cluster.reports import HeldImage
+from spegel_gossip.diagnostics.cluster.reports import ReportedImage
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.filters import ContentFilter
@@ -53,9 +53,11 @@ class _Contents:
     present: list[Digest] = field(default_factory=list)
     absent: list[Digest] = field(default_factory=list)
 
-    def as_image(self, name: Reference, digest: Digest) -> HeldImage:
+    def as_image(self, name: Reference, digest: Digest) -> ReportedImage:
         repository = f"{name.registry}/{name.repository}"
-        return HeldImage(repository, name.tag or "", str(digest), self.size, self.is_complete, self.platforms)
+        return ReportedImage(
+            repository, name.tag or "", str(digest), self.size, self.is_complete, self.platforms
+        )
 
 
 class ImageInventory:
@@ -73,7 +75,7 @@ class ImageInventory:
         if isinstance(event, ImageChanged):
             self._targets[event.name] = event.digest
 
-    async def images(self) -> list[HeldImage] | None:
+    async def images(self) -> list[ReportedImage] | None:
         """Return the local images that the registry filters allow.
 
         Return None if reading their manifests takes more than `READ_TIMEOUT`. The next call continues the
@@ -113,8 +115,8 @@ class ImageInventory:
         ]
 
     def _is_current(self, contents: _Contents) -> bool:
-        is_held = self._store.blobs().__contains__
-        return all(map(is_held, contents.present)) and not any(map(is_held, contents.absent))
+        is_stored = self._store.blobs().__contains__
+        return all(map(is_stored, contents.present)) and not any(map(is_stored, contents.absent))
 
     async def _read(self, root: Digest) -> _Contents:
         contents = _Contents()

@@ -149,9 +149,9 @@ class PullTracker:
     def _add_name(self, pull: _Pull, name: TagName | Digest, now: float) -> None:
         idle = now - pull.updated_at
         if self._unfinished(pull) and idle < STALL_TIMEOUT:
-            if self._is_held(name):
+            if self._is_stored(name):
                 return  # A pod with imagePullPolicy: Always only revalidates its image.
-        elif pull.blobs or idle > RESOLVE_WINDOW or all(map(self._is_held, pull.names)):
+        elif pull.blobs or idle > RESOLVE_WINDOW or all(map(self._is_stored, pull.names)):
             pull = _Pull(pull.repository, now)
             self._latest[pull.repository] = pull
         if name not in pull.names and len(pull.names) < MAX_NAMES:
@@ -168,7 +168,7 @@ class PullTracker:
             if not blob.is_complete and (blob.offset or digest in self._store.partials())
         }
 
-    def _is_held(self, name: TagName | Digest) -> bool:
+    def _is_stored(self, name: TagName | Digest) -> bool:
         return name in (self._store.tags() if isinstance(name, TagName) else self._store.blobs())
 
     def _add_blob(self, pull: _Pull, digest: Digest, now: float) -> None:

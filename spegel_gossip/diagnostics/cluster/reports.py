@@ -59,7 +59,7 @@ class StatusReport(NamedTuple):
     pulls: tuple[PullProgress, ...] = ()
 
 
-class HeldImage(NamedTuple):
+class ReportedImage(NamedTuple):
     repository: str
     """The repository's full name, including the registry host."""
 
@@ -75,7 +75,7 @@ class HeldImage(NamedTuple):
     """The platforms for which the node has every blob. Empty for non-image artifacts."""
 
 
-def encode(report: StatusReport | Sequence[HeldImage]) -> bytes:
+def encode(report: StatusReport | Sequence[ReportedImage]) -> bytes:
     # Findings quote file names, which need not be valid UTF-8.
     data: bytes = msgpack.packb(report, unicode_errors="replace")
     return data
@@ -91,7 +91,7 @@ def decode_status_untrusted(data: bytes) -> StatusReport:
             raise DecodeError("malformed status report")
 
 
-def decode_images_untrusted(data: bytes) -> list[HeldImage]:
+def decode_images_untrusted(data: bytes) -> list[ReportedImage]:
     images = _unpack(data)
     if not isinstance(images, tuple):
         raise DecodeError("malformed image list")
@@ -131,10 +131,10 @@ def _link(value: object) -> Link:
             raise DecodeError("malformed transfer entry in a status report")
 
 
-def _image(value: object) -> HeldImage:
+def _image(value: object) -> ReportedImage:
     match value:
         case (str(repository), str(tag), str(digest), int(size), bool(is_complete), [*platforms], *_):
-            return HeldImage(repository, tag, digest, size, is_complete, _strings(platforms))
+            return ReportedImage(repository, tag, digest, size, is_complete, _strings(platforms))
         case _:
             raise DecodeError("malformed entry in an image list")
 

@@ -22,13 +22,13 @@ def readiness(
     store: MemoryStore | None = None,
     *,
     has_seeds: bool = False,
-    remembered: Sequence[str] = (),
+    former_peers: Sequence[str] = (),
     company: list[bool] | None = None,
 ) -> Readiness:
     known = company if company is not None else [False]
     return Readiness(
         store=store or MemoryStore(), needs_seed=lambda: has_seeds, has_peers=lambda: known[-1],
-        remembered=remembered, seed_failures=lambda: FAILURES, concerns=[],
+        former_peers=former_peers, seed_failures=lambda: FAILURES, startup_warnings=[],
     )  # fmt: skip
 
 
@@ -61,7 +61,7 @@ async def test_an_unresponsive_seed_delays_readiness_by_one_second(
 
 async def test_an_isolated_restarted_node_lists_its_former_peers(autojump_clock: MockClock) -> None:
     company = [False]
-    node = readiness(remembered=["10.0.0.2:29501"], company=company)
+    node = readiness(former_peers=["10.0.0.2:29501"], company=company)
     node.listening(trio.current_time())
     await trio.sleep(SEED_TIMEOUT)
 

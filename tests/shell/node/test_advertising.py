@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.discovery.seeds import DiscoveryError, NamedSeeds, Seeds
-from spegel_gossip.node.advertising import INITIAL_SEED_TIMEOUT, Advertising
+from spegel_gossip.node.advertising import INITIAL_SEED_TIMEOUT, AddressSelector
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check
 
@@ -53,7 +53,7 @@ class Node:
         self.is_down = False
         self.members: list[Address] = []
         self.told: list[list[str]] = []
-        self._advertising = Advertising(
+        self._advertising = AddressSelector(
             NodeConfig(plaintext=True, advertise_address=given),
             PORT,
             Seeds(sources),

@@ -81,12 +81,12 @@ class Machine:
                 return own
         return self.default if self.default in self.own and ":" not in destination else None
 
-    def advertises(self, *seeds: str, held: Sequence[Address] = ()) -> tuple[Address, ...]:
+    def advertises(self, *seeds: str, previous: Sequence[Address] = ()) -> tuple[Address, ...]:
         return own_addresses(
             bound_host="::",
             port=PORT,
             seeds=[Address(seed, PORT) for seed in seeds],
-            held=held,
+            previous=previous,
             source_towards=self.source_towards,
         )
 
@@ -96,33 +96,33 @@ NEAR, FAR, SIX = Address("10.0.0.5", PORT), Address("192.168.0.5", PORT), Addres
 
 def test_late_seeds_override_the_default_route() -> None:
     machine = Machine()
-    held = machine.advertises()
-    assert held == (FAR,)
-    assert machine.advertises("10.0.0.1", held=held) == (NEAR,)
+    previous = machine.advertises()
+    assert previous == (FAR,)
+    assert machine.advertises("10.0.0.1", previous=previous) == (NEAR,)
 
 
 def test_reordered_or_missing_seeds_change_nothing() -> None:
     machine = Machine()
-    held = machine.advertises("10.0.0.1", "192.168.0.1", "fd00::1")
-    assert held == (NEAR, SIX)
+    previous = machine.advertises("10.0.0.1", "192.168.0.1", "fd00::1")
+    assert previous == (NEAR, SIX)
     for seeds in (["192.168.0.1", "10.0.0.1"], ["10.0.0.1"], ["fd00::1"], ["127.0.0.1"], []):
-        assert machine.advertises(*seeds, held=held) == held
+        assert machine.advertises(*seeds, previous=previous) == previous
 
 
 def test_an_address_that_is_no_longer_ours_is_replaced() -> None:
     machine = Machine()
-    held = machine.advertises("10.0.0.1")
+    previous = machine.advertises("10.0.0.1")
     machine.own[0] = "10.0.0.7"
-    assert machine.advertises("10.0.0.1", held=held) == (Address("10.0.0.7", PORT),)
+    assert machine.advertises("10.0.0.1", previous=previous) == (Address("10.0.0.7", PORT),)
     machine.own[0] = "172.16.0.7"
-    assert machine.advertises(held=held) == (FAR,)
+    assert machine.advertises(previous=previous) == (FAR,)
 
 
 def test_a_machine_that_gets_its_network_later_advertises_it() -> None:
-    held = own_addresses(bound_host="::", port=PORT, seeds=[], source_towards=lambda _: None)
-    assert held == (Address("127.0.0.1", PORT),)
-    assert Machine().advertises(held=held) == (FAR,)
-    assert Machine().advertises("10.0.0.1", held=held) == (NEAR,)
+    previous = own_addresses(bound_host="::", port=PORT, seeds=[], source_towards=lambda _: None)
+    assert previous == (Address("127.0.0.1", PORT),)
+    assert Machine().advertises(previous=previous) == (FAR,)
+    assert Machine().advertises("10.0.0.1", previous=previous) == (NEAR,)
 
 
 ROUTES = """\

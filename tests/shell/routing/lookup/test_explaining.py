@@ -11,7 +11,7 @@ from shell.routing.lookup.nodes import Node, Nodes, until_true
 from shell.routing.lookup.test_fetches import BLOB, MIB, cluster, find
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import DecisionShape, ExplainShape, PullShape
-from spegel_gossip.diagnostics.explaining import Explainer
+from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.diagnostics.pull_log import PullLog
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor

@@ -17,7 +17,9 @@ STATUS = reports.StatusReport(
     registries_down=("down",),
     pulls=(reports.PullProgress(image="app", state="done", total=3, links=(LINK,)),),
 )
-IMAGES = [reports.HeldImage(repository="r", tag="t", digest="d", size=1, is_complete=True, platforms=("p",))]
+IMAGES = [
+    reports.ReportedImage(repository="r", tag="t", digest="d", size=1, is_complete=True, platforms=("p",))
+]
 
 
 def wire_forms(*extra):

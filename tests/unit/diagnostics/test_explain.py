@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from spegel_gossip.diagnostics.explaining import _tag_versions, images_for
+from spegel_gossip.diagnostics.explain import _tag_versions, images_for
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind

@@ -53,7 +53,7 @@ MAX_PARTS: Final = 256
 MAX_PLATFORMS: Final = 4
 """Maximum number of platforms listed for a multi-platform image that does not support this machine."""
 
-_PULLED: Final = ("config", "layer")
+_BLOB_ROLES: Final = ("config", "layer")
 
 
 def from_registry(why: str, remedy: str = "") -> DecisionShape:
@@ -107,7 +107,7 @@ class Explainer:
             parts = await self._parts_of(root)
             shape["parts"] = await self._explain_all(parts, name, bypass)
             # `explain` itself requests manifests, so only the other blobs are evidence of a pull.
-            blobs = [part.digest for part in parts if part.role in _PULLED]
+            blobs = [part.digest for part in parts if part.role in _BLOB_ROLES]
             if (pull := self._last_pull(root, blobs, attempt, is_stored=shape["stored"])) is not None:
                 shape["pull"] = pull
         shape["summary"] = summarize(shape)
@@ -120,19 +120,19 @@ class Explainer:
     def _last_pull(
         self, root: Digest, blobs: Sequence[Digest], attempt: Attempt | None, *, is_stored: bool
     ) -> PullShape | None:
-        now, arrivals, held = trio.current_time(), self._parts.reports.arrivals, self._parts.store.blobs()
+        now, arrivals, stored = trio.current_time(), self._parts.reports.arrivals, self._parts.store.blobs()
         if is_stored and self._use is not None and not self._use.keeps_layers:
             return None  # the byte counts were discarded with the layers
-        pull = arrivals.last_pull((digest for digest in blobs if digest in held or not is_stored), now)
+        pull = arrivals.last_pull((digest for digest in blobs if digest in stored or not is_stored), now)
         if pull is None:
             return None
         # Only the requested blobs count: containerd skips a layer that it has already unpacked.
-        if all(digest in held for digest in pull.digests):
+        if all(digest in stored for digest in pull.digests):
             ended_at, unpacked_at = pull.ended_at, arrivals.unpacked_at(root, now)
             state = "unpacking" if unpacked_at == now else "whole"
         else:
             ended_at, unpacked_at = now, 0.0
-            state = "arriving" if self._is_growing(pull.digests) else "stopped"
+            state = "arriving" if self._is_downloading(pull.digests) else "stopped"
         # Include the time that the registry took to resolve the name.
         begun_at = pull.begun_at if attempt is None else min(pull.begun_at, attempt.started_at)
         upstream, peers, senders = self._received(pull.digests)
@@ -147,15 +147,15 @@ class Explainer:
             "registry_bound": self._pulls.was_registry_bound(pull.digests),
         }
 
-    def _is_growing(self, digests: Sequence[Digest]) -> bool:
+    def _is_downloading(self, digests: Sequence[Digest]) -> bool:
         parts, now = self._parts, trio.current_time()
         downloads = parts.lookup.fetches.node.downloads.arriving()
-        growing = {download.digest for download in downloads if now - download.touched_at < STALL_TIMEOUT}
+        active = {download.digest for download in downloads if now - download.touched_at < STALL_TIMEOUT}
         # Progress is tracked only with the swarm.
         return any(
             digest in parts.store.partials()
             for digest in digests
-            if digest in growing or not parts.config.swarm
+            if digest in active or not parts.config.swarm
         )
 
     def _received(self, digests: Sequence[Digest]) -> tuple[int, int, list[str]]:
@@ -221,14 +221,14 @@ class Explainer:
             return decision, known
         policy, now = self._parts.config.tag_policies.policy_of(name), time.time()
         try:
-            answer = (await self._tags.acceptable(name, policy, now))[0]
+            known = (await self._tags.acceptable(name, policy, now))[0]
         except TagPolicyError as exc:
             remedy = "set a --tag-policy that lets the cluster resolve this tag" if policy.is_never else ""
             return from_registry(exc.why, remedy), None
         except RoutingError as exc:
             return self._not_found(exc, view), None
-        source = "local" if answer.digest in self._parts.store.blobs() else "peer"
-        return {"source": source, "members": [], "why": policy.reason(answer.observed_at, now)}, answer
+        source = "local" if known.digest in self._parts.store.blobs() else "peer"
+        return {"source": source, "members": [], "why": policy.reason(known.observed_at, now)}, known
 
     def _has_resolver(self, name: Reference) -> bool:
         return self._parts.config.store is Store.CONTAINERD and self._parts.resolver.handles(name)
