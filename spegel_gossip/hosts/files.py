@@ -126,7 +126,7 @@ def _existing(config_path: ConfigPath) -> list[Path]:
 
 def _describe_folders(config: HostsConfig, directories: Sequence[Path]) -> list[HostsEntry]:
     seen = _read_all_folders(directories)
-    return describe(config.mirror_url, _wanted(config, directories, seen), seen)
+    return describe(config.mirror_url, _wanted(config, directories, seen), directories, seen)
 
 
 def _wanted(

@@ -224,21 +224,18 @@ def unremovable_folders(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, 
 
 
 def describe(
-    mirror: str, wanted: Mapping[Path, WantedMirror], seen: Mapping[Path, Folder]
+    mirror: str, wanted: Mapping[Path, WantedMirror], directories: Sequence[Path], seen: Mapping[Path, Folder]
 ) -> list[HostsEntry]:
     """Return the hosts.toml state of each registry folder, with the mirrored registries first."""
     states = {path: (True, *_describe_wanted(desired, seen.get(path))) for path, desired in wanted.items()}
     for path, folder in seen.items():
         if path in wanted:
             continue
+        reason = _unwanted_reason(path, directories, seen)
         if plan_remove(mirror, {path: folder}):
-            states[path] = (
-                False,
-                HostsState.OUTDATED,
-                "this registry is no longer mirrored: run `hosts write` to remove the mirror",
-            )
+            states[path] = False, HostsState.OUTDATED, f"{reason}: run `hosts write` to remove the mirror"
         else:
-            states[path] = False, HostsState.FOREIGN, _foreign_note(path.name)
+            states[path] = False, HostsState.FOREIGN, _foreign_note(path.name, reason)
     return [
         HostsEntry(path.name, state, is_wanted, note, str(path.parent))
         for path, (is_wanted, state, note) in states.items()
@@ -279,10 +276,15 @@ def _current_note(content: bytes, mirror: str) -> str:
     return ""
 
 
-def _foreign_note(name: str) -> str:
+def _unwanted_reason(path: Path, directories: Sequence[Path], existing: Container[Path]) -> str:
+    effective = effective_folder(_registry_of(path.name), directories, existing)
+    return "this registry is not mirrored" if effective == path else f"this folder is shadowed by {effective}"
+
+
+def _foreign_note(name: str, reason: str) -> str:
     if name == SPEGEL_BACKUP:
         return (
             "Spegel's backup of the original files, which Spegel restores when it is uninstalled; if "
             "Spegel is already gone, replace the other folders with the contents of this one"
         )
-    return "left unchanged because this registry is not mirrored"
+    return f"left unchanged because {reason}"

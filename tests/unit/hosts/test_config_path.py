@@ -203,3 +203,24 @@ def test_an_error_in_another_host_disables_the_whole_file(tmp_path, line, error)
     assert error in str(finding)
     assert "me:secret" not in str(finding)
     assert check_syntax([tmp_path], Address("127.0.0.1", 29500), "other.lan") is None
+
+
+@pytest.mark.parametrize("was_written", [False, True])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("r.lan", "r.lan"), ("_default", "r.lan"), ("_default", "_default"), ("r.lan:5000", "r.lan_5000_")],
+)
+def test_a_shadowed_folder_names_the_folder_that_containerd_reads(tmp_path, first, second, was_written):
+    used, shadowed = tmp_path / "a" / first, tmp_path / "b" / second
+    config = HostsConfig(
+        hosts_dir=ConfigPath((used.parent, shadowed.parent)), mirror=Address("127.0.0.1", 29500)
+    )
+    shadowed.mkdir(parents=True)
+    if was_written:
+        write_hosts(config)
+    used.mkdir(parents=True)
+
+    notes = {Path(entry.directory, entry.folder): entry.note for entry in show_hosts(config)}
+
+    assert f"shadowed by {used}" in notes[shadowed]
+    assert ("hosts write" in notes[shadowed]) == was_written

@@ -163,7 +163,9 @@ def test_every_folder_is_described_with_its_state() -> None:
     )
     wishes = {DIRECTORY / name: WISH for name in ("_default", "a", "b", "c", "d")}
 
-    states = [(entry.folder, entry.state, entry.is_wanted) for entry in describe(MIRROR, wishes, seen)]
+    states = [
+        (entry.folder, entry.state, entry.is_wanted) for entry in describe(MIRROR, wishes, [DIRECTORY], seen)
+    ]
 
     assert states == [
         ("_default", HostsState.CURRENT, True),
@@ -181,7 +183,7 @@ def test_spegels_leftovers_are_reported() -> None:
     merged = add_mirror(spegels, WISH, {}, is_new_folder=False)
     seen = beneath({"_backup": Folder(), "_default": Folder(merged)})
 
-    entries = {entry.folder: entry for entry in describe(MIRROR, wanted((), seen), seen)}
+    entries = {entry.folder: entry for entry in describe(MIRROR, wanted((), seen), [DIRECTORY], seen)}
 
     assert entries["_default"].state is HostsState.CURRENT
     assert "Spegel" in entries["_default"].note
@@ -192,7 +194,7 @@ def test_spegels_leftovers_are_reported() -> None:
 def test_a_file_in_which_the_operator_lists_the_mirror_is_current() -> None:
     by_hand = f'[host."{MIRROR}"]\n  capabilities = ["pull"]\n'.encode()
 
-    (entry,) = describe(MIRROR, {DIRECTORY: WISH}, {DIRECTORY: Folder(by_hand)})
+    (entry,) = describe(MIRROR, {DIRECTORY: WISH}, [DIRECTORY], {DIRECTORY: Folder(by_hand)})
 
     assert entry.state is HostsState.CURRENT
     assert "already lists" in entry.note
