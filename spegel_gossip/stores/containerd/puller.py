@@ -27,10 +27,14 @@ NAMESPACE: Final = "k8s.io"
 MAX_PULLS: Final = 4
 """The maximum number of threads that wait for pulls. A cancelled pull frees its thread immediately."""
 
+# Errors also quote image names, URLs and sizes, so `app:401` or "got 401 bytes" must not count as a status.
+_NAME = re.compile(r"/|\w[.:-]\w")
+_STATUS = r"(?::|status|code) (?:{})\b(?! !=)"
 _UNAUTHORISED = re.compile(
-    r"\b401\b|\b403\b|unauthori[sz]ed|insufficient_scope|authorization failed|access denied", re.IGNORECASE
+    _STATUS.format("401|403") + "|unauthori[sz]ed|insufficient_scope|authorization failed|access denied",
+    re.IGNORECASE,
 )
-_UNKNOWN = re.compile(r"\bnot found\b|\b404\b|manifest unknown|name unknown", re.IGNORECASE)
+_UNKNOWN = re.compile(_STATUS.format("404") + r"|\bnot found\b|manifest unknown|name unknown", re.IGNORECASE)
 
 
 class ContainerdPuller:
@@ -99,9 +103,10 @@ def _translate_error(exc: Exception) -> PullFailedError:
         return PullFailedError(
             PullProblem.UNAVAILABLE, f"lost the connection to containerd: {details[-MAX_DETAIL:]}"
         )
+    cause = " ".join("NAME:" if _NAME.search(word) else word for word in details.split())
     problem = PullProblem.FAILED
-    if _UNAUTHORISED.search(details):
+    if _UNAUTHORISED.search(cause):
         problem = PullProblem.UNAUTHORISED
-    elif code is grpc.StatusCode.NOT_FOUND or _UNKNOWN.search(details):
+    elif code is grpc.StatusCode.NOT_FOUND or _UNKNOWN.search(cause):
         problem = PullProblem.UNKNOWN_IMAGE
     return PullFailedError(problem, details[-MAX_DETAIL:])
