@@ -7,6 +7,7 @@ stored under its digest, so an archive cannot choose the paths that are written.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import posixpath
@@ -52,22 +53,29 @@ def unpack(archive: Path, into: Path, *, check_cancelled: Callable[[], None] = l
         check_cancelled: called periodically, and raises to abort
 
     Raises:
-        ContentStoreUnavailableError: the archive is invalid or corrupt, or the disk is full.
+        ContentStoreUnavailableError: the archive is unreadable or invalid, or `into` cannot be written.
     """
     extractor = _Extractor(into, check_cancelled)
     try:
         with _open_decompressed(archive) as stream, tarfile.open(fileobj=stream, mode="r|*") as members:
             extractor.extract(members)
+        extractor.finish(archive)
     except (tarfile.TarError, EOFError, zlib.error, LZMAError) as exc:
         raise ContentStoreUnavailableError(
             f"{archive} is neither a directory nor a complete archive of an OCI image layout ({exc})"
         ) from exc
     except OSError as exc:
         raise ContentStoreUnavailableError(
-            f"{archive} cannot be unpacked into {into}: {exc.strerror or exc}; set TMPDIR to a directory "
-            "with more space"
+            f"{archive} cannot be unpacked into {into}: {exc.strerror or exc}; {_remedy(exc, archive)}"
         ) from exc
-    extractor.finish(archive)
+
+
+def _remedy(error: OSError, archive: Path) -> str:
+    if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+        return "set TMPDIR to a directory with more space"
+    if error.filename == str(archive):
+        return "check the archive's path and permissions"
+    return "check that the archive is readable and that TMPDIR is writable"
 
 
 @contextmanager

@@ -1,8 +1,10 @@
 import bz2
+import errno
 import gzip
 import io
 import json
 import lzma
+import os
 import shutil
 import subprocess
 import tarfile
@@ -119,3 +121,24 @@ def test_nothing_is_written_outside_the_target_directory(tmp_path: Path) -> None
     unpacked(tmp_path, tar({**layout_files(), "../../escaped": b"x", "/escaped": b"x"}))
 
     assert {path.name for path in tmp_path.iterdir()} == {"archive", "layout"}
+
+
+@pytest.mark.parametrize("name", ["missing", "."])
+def test_an_unreadable_archive_is_not_blamed_on_tmpdir(tmp_path, name):
+    with pytest.raises(ContentStoreUnavailableError, match="check the archive's path and permissions"):
+        unpack(tmp_path / name, tmp_path / "layout")
+
+
+@pytest.mark.parametrize("step", ["chmod", "write_bytes"], ids=["blob", "index"])
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
+def test_more_space_is_advised_only_for_a_full_disk(tmp_path, monkeypatch, step, code):
+    def fail(*_):
+        raise OSError(code, os.strerror(code))
+
+    (tmp_path / "archive").write_bytes(tar(layout_files()))
+    monkeypatch.setattr(Path, step, fail)
+
+    with pytest.raises(ContentStoreUnavailableError, match=os.strerror(code)) as raised:
+        unpack(tmp_path / "archive", tmp_path / "layout")
+
+    assert ("more space" in str(raised.value)) == (code != errno.EIO)
