@@ -1,4 +1,4 @@
-"""Base exception classes, and helpers for exception groups.
+"""Base exception classes, and helpers for error messages and exception groups.
 
 Errors have separate classes only if callers handle them differently. An uncaught exception that is not a
 `SpegelGossipError` is a bug.
@@ -6,8 +6,11 @@ Errors have separate classes only if callers handle them differently. An uncaugh
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+_CREDENTIALS = re.compile(r"\A(\w+://)?.*@(?!sha\d+:)", re.DOTALL)
 
 
 class SpegelGossipError(Exception):
@@ -24,6 +27,15 @@ class ConfigError(SpegelGossipError):
 
 class DecodeError(SpegelGossipError):
     """A network message is malformed. The receiver drops the message and increments an error counter."""
+
+
+def redact_url(url: str) -> str:
+    """Replace a URL's user name and password with `***`, for use in a message.
+
+    The URL may be malformed, and a password may contain any character. Everything between the scheme and the
+    last `@` is therefore replaced. The `@` before an image digest does not count.
+    """
+    return _CREDENTIALS.sub(r"\1***@", url)
 
 
 def first_of(group: BaseExceptionGroup) -> BaseException:

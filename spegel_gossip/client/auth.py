@@ -15,6 +15,7 @@ from spegel_gossip.client.credentials import Login
 from spegel_gossip.client.endpoint import Endpoint, is_loopback
 from spegel_gossip.client.errors import CredentialsError, DeniedError, RegistryProtocolError
 from spegel_gossip.client.progress import Tell, tell_nobody
+from spegel_gossip.errors import redact_url
 
 MAX_CHALLENGE_LENGTH = 8192
 """Maximum number of characters parsed from one WWW-Authenticate header."""
@@ -219,7 +220,7 @@ class Authenticator:
             url = httpx.URL(realm)
         if url.scheme not in {"http", "https"} or not url.host or url.userinfo:
             raise RegistryProtocolError(
-                f"{self.endpoint.host} sent an invalid token server URL: {realm[:200]!r}"
+                f"{self.endpoint.host} sent an invalid token server URL: {redact_url(realm)[:200]!r}"
             )
         # A registry on loopback may be the end of an SSH tunnel or a port forward. The tunnel encrypts the
         # traffic to the registry, but not the credentials sent to a remote token server.

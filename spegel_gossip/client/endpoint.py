@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from spegel_gossip.client.errors import RegistryProtocolError
-from spegel_gossip.errors import ConfigError
+from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
 
@@ -111,7 +111,8 @@ def endpoint_of_url(url: str) -> Endpoint:
         parts = urlsplit(url)
     if parts is None or parts.scheme not in {"http", "https"} or not parts.hostname:
         raise RegistryProtocolError(
-            f"invalid URL {url[:200]!r} in a redirect or manifest: contact the registry's operator"
+            f"invalid URL {redact_url(url)[:200]!r} in a redirect or manifest: "
+            "contact the registry's operator"
         )
     name = host = parts.netloc.rpartition("@")[2]
     with suppress(InvalidReferenceError):
@@ -137,4 +138,4 @@ def _mirror_url(text: str) -> str:
         if parts.scheme in {"http", "https"} and not (parts.query or parts.fragment):
             normalize_registry(parts.netloc)
             return f"{parts.scheme}://{parts.netloc}{parts.path}".rstrip("/")
-    raise ConfigError(f"--mirror: {text!r} is not a URL: use the form http://127.0.0.1:29500")
+    raise ConfigError(f"--mirror: {redact_url(text)!r} is not a URL: use the form http://127.0.0.1:29500")

@@ -30,6 +30,7 @@ from spegel_gossip.client.errors import (
 )
 from spegel_gossip.client.progress import Tell, tell_nobody, wait_for
 from spegel_gossip.client.transport import Answer
+from spegel_gossip.errors import redact_url
 
 HTTPS_PORT = 443
 MAX_REDIRECTS = 10
@@ -295,7 +296,9 @@ def _url(endpoint: Endpoint, root: ApiRoot, ask: Ask) -> httpx.URL:
         # Paths under /v2/ are relative to the endpoint's API root.
         url = httpx.URL(root.url + ask.url.removeprefix("/v2/") if ask.url.startswith("/v2/") else ask.url)
     except httpx.InvalidURL as exc:
-        raise RegistryProtocolError(f"{endpoint.host} sent an invalid URL: {ask.url[:200]!r}") from exc
+        raise RegistryProtocolError(
+            f"{endpoint.host} sent an invalid URL: {redact_url(ask.url)[:200]!r}"
+        ) from exc
     return _with_query(url, [*ask.query, *([("ns", endpoint.registry)] if endpoint.is_mirror else [])])
 
 

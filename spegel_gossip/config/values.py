@@ -15,7 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from spegel_gossip.errors import ConfigError
+from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
@@ -205,7 +205,9 @@ def parse_default_registry(text: str) -> str:
     try:
         return normalize_registry(text)
     except InvalidReferenceError as exc:
-        raise ConfigError(f"{text!r} is not a registry: use a host name such as {DOCKER_HUB}") from exc
+        raise ConfigError(
+            f"{redact_url(text)!r} is not a registry: use a host name such as {DOCKER_HUB}"
+        ) from exc
 
 
 def parse_path(text: str) -> Path:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from spegel_gossip.errors import ConfigError
+from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.hosts.disk import HOSTS_FILE, read_folders
 from spegel_gossip.hosts.document import UneditableFileError, hosts_of, mirror_url
 from spegel_gossip.hosts.plan import Folder, effective_folder
@@ -52,7 +52,7 @@ def _errors(file: Path, content: bytes) -> Iterator[tuple[str, str]]:
         return
     document = parse_toml(content.decode())
     for host, table in [("the server", document), *document.get("host", {}).items()]:
-        server = host.rpartition("@")[2]  # without credentials
+        server = redact_url(host)
         if not isinstance(table, dict):
             yield (
                 f"{file} has a plain value instead of a table for {server}, so the whole file is ignored",
@@ -94,7 +94,7 @@ def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry
         if folder.skip_reason or re.search(rf":{mirror.port}(?:/|\Z)", first):
             return None
         reason = (
-            f"{file} lists {first} first, instead of the mirror {url}"
+            f"{file} lists {redact_url(first)} first, instead of the mirror {url}"
             if first
             else f"{file} does not list the mirror {url}"
         )

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Self
 from urllib.parse import urlsplit
 
-from spegel_gossip.errors import ConfigError
+from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
 
@@ -57,21 +57,22 @@ class RegistryUrl:
         Raises:
             ConfigError: the URL is invalid, or has a path, a query or credentials.
         """
+        shown = redact_url(text)
         try:
             parts = urlsplit(text if "://" in text else f"https://{text}")
             if parts.scheme not in {"http", "https"}:
                 raise ConfigError(
-                    f"the registry URL {text!r} is neither http nor https: use a URL such as https://ghcr.io"
+                    f"the registry URL {shown!r} is neither http nor https: use a URL such as https://ghcr.io"
                 )
             if parts.path not in {"", "/"} or parts.query or parts.fragment or "@" in parts.netloc:
                 raise ConfigError(
-                    f"the registry URL {text!r} must not have a path, query or credentials: use a URL such "
+                    f"the registry URL {shown!r} must not have a path, query or credentials: use a URL such "
                     "as https://ghcr.io"
                 )
             return cls(parts.scheme, normalize_registry(parts.netloc))
         except (ValueError, InvalidReferenceError) as exc:
             raise ConfigError(
-                f"{text!r} is not the URL of a registry: use a URL such as https://ghcr.io"
+                f"{shown!r} is not the URL of a registry: use a URL such as https://ghcr.io"
             ) from exc
 
     @property

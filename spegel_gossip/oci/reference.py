@@ -11,6 +11,7 @@ import re
 from dataclasses import dataclass
 from typing import Self
 
+from spegel_gossip.errors import redact_url
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError, InvalidTagError
 
@@ -136,6 +137,8 @@ class Reference:
             InvalidReferenceError: if `text` is not a reference.
         """
         name, at, digest_text = text.partition("@")
+        if "/" in digest_text and (shown := redact_url(text)) != text:
+            raise InvalidReferenceError(shown, "a reference must not contain credentials")
         digest: Digest | None = None
         if at:
             try:

@@ -12,7 +12,7 @@ import tomllib
 import unicodedata
 from typing import Any, Final
 
-from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.errors import SpegelGossipError, redact_url
 
 MAX_DEPTH: Final = 16
 """Maximum nesting depth of TOML dotted keys and brackets. containerd's configuration is six levels deep."""
@@ -90,7 +90,11 @@ def parse_toml(text: str, *, name: str = "the file") -> dict[str, Any]:
     try:
         return tomllib.loads(text, parse_float=str)
     except tomllib.TOMLDecodeError as exc:
-        raise TextFileError(f"{name} is not TOML ({exc}): correct it") from exc
+        # tomllib quotes duplicate keys, and the keys of hosts.toml are URLs.
+        reason = re.sub(
+            r"""(["'])((?:\\.|[^\\])*?)\1""", lambda key: key[1] + redact_url(key[2]) + key[1], str(exc)
+        )
+        raise TextFileError(f"{name} is not TOML ({reason}): correct it") from exc
 
 
 def _check_limits(text: str, name: str) -> None:
