@@ -9,8 +9,10 @@ import pytest
 from fakes.directories import UNIX_MS, SimDirectories
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
+from spegel_gossip.routing.directory.codec import encode
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
+from spegel_gossip.routing.directory.keys import PackedKey, pack_key, pack_private_tag
+from spegel_gossip.routing.directory.messages import Purge, PurgeItem, Receipt, ReceiptStatus
 
 TAG = pack_key(TagName("docker.io", "library/nginx", "latest"))
 OLD, NEW = pack_key(Digest.of(b"old")), pack_key(Digest.of(b"new"))
@@ -169,3 +171,15 @@ def test_an_expired_purge_counts_as_unacknowledged() -> None:
     assert [engine.purges.purged_at_ms(TAG, cluster.now) > 0 for engine in cluster.engines.values()] == [
         True, False, False,
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize("key", [TAG + b"\xff", TAG + b" x", pack_private_tag(b"fact"), OLD])
+def test_a_purge_of_an_invalid_tag_is_refused_and_the_rest_of_the_message_applies(key: PackedKey) -> None:
+    cluster = grown(2, seed=0)
+    engine = cluster.members["node-0"].engine
+    message = Purge(1, (PurgeItem(key, UNIX_MS), PurgeItem(TAG, UNIX_MS)))
+
+    reply = engine.receive(encode(message), "node-1", cluster.now, UNIX_MS)
+
+    assert list(engine.purges.known(cluster.now)) == [TAG]
+    assert reply == encode(Receipt(1, ReceiptStatus.REFUSED))

@@ -15,7 +15,7 @@ from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL, Adver
 from spegel_gossip.routing.directory.codec import decode_untrusted, encode, encode_response_within
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.key_owner import DescribeSwarm, KeyOwner, OnHolder
-from spegel_gossip.routing.directory.keys import PackedKey, is_tag, token_of
+from spegel_gossip.routing.directory.keys import PackedKey, is_tag, is_valid_tag, token_of
 from spegel_gossip.routing.directory.membership import RING_CHANGE_INTERVAL, RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
     Advertise,
@@ -390,7 +390,7 @@ class Directory:
         self.purges.enqueue([name for name in self.members if name != self.name], (key,), now, delay=delay)
 
     def _apply_purge(self, item: PurgeItem, now: float, unix_ms: int) -> bool:
-        if not is_tag(item.key) or not self.purges.add(item.key, item.at_ms, now, unix_ms):
+        if not is_valid_tag(item.key) or not self.purges.add(item.key, item.at_ms, now, unix_ms):
             return False
         record = self._advertisement.records.get(item.key)
         if record is not None and record.observed_at_ms <= self.purges.to_local_time(item.at_ms):

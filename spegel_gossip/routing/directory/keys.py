@@ -69,6 +69,14 @@ def is_tag(packed: PackedKey) -> bool:
     return packed[0] == _TAG
 
 
+def is_valid_tag(packed: PackedKey) -> bool:
+    """Return whether a key parses as a tag name. `is_tag` checks only the kind byte."""
+    try:
+        return isinstance(unpack_key_untrusted(packed), TagName)
+    except DecodeError:
+        return False
+
+
 def token_of(packed: PackedKey) -> int:
     """Return a key's position on the hash ring.
 
