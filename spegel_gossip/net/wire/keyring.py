@@ -212,11 +212,13 @@ class KeyringFile:
         temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
         try:
             original = path.stat()
-            descriptor = os.open(
-                temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, stat.S_IMODE(original.st_mode)
-            )
+            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             with os.fdopen(descriptor, "w") as file:
-                os.fchown(descriptor, original.st_uid, original.st_gid)
+                # The mode is set separately because `open` applies the umask, and only once the group is
+                # right. The owner changes last, because `fchmod` would need CAP_FOWNER after that.
+                os.fchown(descriptor, -1, original.st_gid)
+                os.fchmod(descriptor, stat.S_IMODE(original.st_mode))
+                os.fchown(descriptor, original.st_uid, -1)
                 file.write("".join(f"{line}\n" for line in lines))
                 file.flush()
                 os.fsync(descriptor)

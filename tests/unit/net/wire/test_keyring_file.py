@@ -42,7 +42,11 @@ def test_a_rotation_in_three_steps(file: KeyringFile) -> None:
 
 
 def test_comments_and_file_mode_are_preserved(file: KeyringFile) -> None:
-    file.use(name_of(SECOND))
+    umask = os.umask(0o077)
+    try:
+        file.use(name_of(SECOND))
+    finally:
+        os.umask(umask)
     assert file.path.read_text() == f"# the cluster's keys\n{SECOND}\n{FIRST} # since spring\n\n"
     assert file.path.stat().st_mode & 0o777 == 0o640
 
