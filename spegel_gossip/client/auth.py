@@ -190,7 +190,7 @@ class Authenticator:
         except DeniedError as exc:
             raise self.denied() from exc
         token, lifetime = self._parse(body)
-        return _Token(f"Bearer {token}", now + max(lifetime, DEFAULT_LIFETIME) - EARLY)
+        return _Token(f"Bearer {token}", now + lifetime - EARLY)
 
     def _request(self, challenge: Challenge, scopes: Scopes, credentials: Login | None) -> TokenRequest:
         realm = challenge.parameters.get("realm", "")
@@ -246,7 +246,8 @@ class Authenticator:
         lifetime = document.get("expires_in")
         if not isinstance(lifetime, int | float) or isinstance(lifetime, bool):
             return token, DEFAULT_LIFETIME
-        return token, min(float(lifetime), MAX_LIFETIME)
+        # A JSON integer may not fit in a float. This argument order also turns NaN into the default.
+        return token, min(MAX_LIFETIME, max(DEFAULT_LIFETIME, lifetime))
 
     def denied(self) -> DeniedError:
         """Return the error for a failed authentication."""

@@ -473,3 +473,16 @@ class TestDockerConfig:
 
         assert "ann" in shown
         assert not any(secret in shown for secret in ("s:cret", "identity'", "'registry'"))
+
+
+@pytest.mark.parametrize("lifetime", [10**400, -(10**400), float("nan")], ids=["huge", "negative", "nan"])
+async def test_a_token_with_an_out_of_range_lifetime_is_cached(
+    lifetime: float, harness: Harness, start: Start
+) -> None:
+    body = json.dumps({"token": "good.token", "expires_in": lifetime}).encode()
+    tokens = await start(lambda _: Response(body=body))
+    registry = await start(behind_tokens(f"{tokens.url}/token"))
+
+    await harness.pull(f"{registry.host}/team/app:v1")
+
+    assert len(tokens.requests) == 1
