@@ -172,6 +172,8 @@ class Tree:
         self._read = read
         self._choose = choose
         self.manifests: dict[Digest, ManifestDocument] = {}
+        self.children_first: list[ManifestDocument] = []
+        """The same manifests in post-order: each follows all the manifests that it references."""
         self.blobs: dict[Descriptor, Role] = {}
 
     async def visit(self, manifest: ManifestDocument, *, depth: int = 0) -> None:
@@ -194,6 +196,7 @@ class Tree:
             else:
                 # A BuildKit cache is an index whose entries are layers rather than manifests.
                 self.blobs.setdefault(entry.descriptor, Role.LAYER)
+        self.children_first.append(manifest)
 
 
 @dataclass(slots=True)

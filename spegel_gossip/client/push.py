@@ -115,9 +115,9 @@ class Pusher:
             at_once=self.config.blobs_at_once,
         )
         # Push children first: a registry rejects a manifest that references missing content.
-        for digest, manifest in reversed(tree.manifests.items()):
+        for manifest in tree.children_first:
             tag = reference.tag if manifest is top else None
-            await target.push_manifest(manifest, tag or str(digest))
+            await target.push_manifest(manifest, tag or str(manifest.descriptor.digest))
         return top.descriptor
 
     async def _gather(self, root: Digest, platform: Platform | None) -> Tree:

@@ -376,3 +376,23 @@ class TestIndexes:
             await harness.push(three.root.digest, f"{registry.host}/team/app:v2")
 
         assert upstream.manifests == {}
+
+
+async def test_a_shared_manifest_is_pushed_before_every_index_that_lists_it(
+    harness: Harness, start: Start
+) -> None:
+    def index_of(*children: images.Blob) -> images.Blob:
+        entries = [child.descriptor() for child in children]
+        document = {"schemaVersion": 2, "mediaType": images.INDEX, "manifests": entries}
+        return images.Blob.of(images.INDEX, json.dumps(document).encode())
+
+    nested = index_of(IMAGE.root)
+    root = index_of(IMAGE.root, nested)
+    source = await start(serving(images.Artifact((IMAGE.root, nested, root), IMAGE.blobs)))
+    await harness.pull(f"{source.host}/team/app:v1")
+    upstream = Upstream()
+    registry = await start(upstream)
+
+    await harness.push(root.digest, f"{registry.host}/team/app:v2")
+
+    assert list(upstream.manifests) == [IMAGE.root.digest, nested.digest, "v2"]
