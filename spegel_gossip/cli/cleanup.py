@@ -7,6 +7,7 @@ access to the API server.
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import socket
@@ -55,7 +56,7 @@ def cleanup_content(**flags: object) -> None:
 
 
 @cleanup.command("node")
-@setting_options(*HOSTS_SETTINGS, *CONTAINERD_SETTINGS, "state_dir")
+@setting_options(*HOSTS_SETTINGS, *CONTAINERD_SETTINGS, "admin_socket", "state_dir")
 @click.option(
     "--remove-hosts/--keep-hosts", default=True, help="Remove the mirror from hosts.toml.", show_default=True
 )
@@ -81,9 +82,11 @@ def cleanup_node(
     signal.signal(signal.SIGTERM, _exit)
     if remove_hosts:
         remove_hosts_until_stable(hosts_config(flags))
-    state_dir = load_settings(flags)["state_dir"]
+    values = load_settings(flags)
+    state_dir = values["state_dir"]
+    admin_socket = admin_socket_path(values["admin_socket"], state_dir)
     # A mirror that is still running would write labels and state again.
-    while (remove_content or remove_state) and has_listener(admin_socket_path(None, state_dir)):
+    while (remove_content or remove_state) and has_listener(admin_socket):
         time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
     if remove_content:
         containerd = _containerd(flags)
@@ -99,7 +102,14 @@ def cleanup_node(
     if remove_state:
         _empty(state_dir)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    with socket.create_server((address.host, address.port), family=family) as listener:
+    try:
+        listener = socket.create_server((address.host, address.port), family=family)
+    except OSError as exc:
+        raise SpegelGossipError(
+            f"--answer: cannot listen on {address} ({os.strerror(exc.errno or 0)}); cleanup is done, but "
+            "`cleanup wait` cannot confirm it: choose a free port on an address of this node"
+        ) from exc
+    with listener:
         print_line(f"cleanup is done; listening on {address}")
         while True:
             listener.accept()[0].close()

@@ -115,3 +115,40 @@ def test_keep_hosts_leaves_hosts_files_alone(tmp_path: Path) -> None:
     with cleaned(tmp_path / "nowhere", state, port, "--keep-hosts"):
         assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{port}", "--timeout", "30"]) == 0
         assert list(state.iterdir()) == []
+
+
+def test_cleanup_waits_for_a_mirror_with_a_custom_admin_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, path, port = tmp_path / "state", str(tmp_path / "a.sock"), free_port()
+    state.mkdir()
+    (state / "boot").write_text("1")
+    monkeypatch.setenv("SPEGEL_GOSSIP_ADMIN_SOCKET", path)
+
+    with (
+        socket.create_server(path, family=socket.AF_UNIX) as admin,
+        cleaned(tmp_path / "nowhere", state, port, "--keep-hosts"),
+    ):
+        admin.settimeout(30)
+        admin.accept()[0].close()
+        assert (state / "boot").exists()
+        admin.close()
+        wait_until(lambda: not (state / "boot").exists(), what="the state to be removed")
+
+
+def test_a_busy_answer_port_is_reported_with_its_flag(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        address = f"127.0.0.1:{busy.getsockname()[1]}"
+        argv = [
+            str(PROGRAM),
+            "cleanup",
+            "node",
+            "--keep-hosts",
+            f"--state-dir={tmp_path}",
+            "--answer",
+            address,
+        ]
+        result = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=False)
+
+    assert f"--answer: cannot listen on {address} (Address already in use)" in result.stderr
+    assert result.returncode == 1
