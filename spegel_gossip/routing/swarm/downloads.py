@@ -279,6 +279,13 @@ class Downloads:
         """Return the downloads that this node is fetching from upstream on behalf of the cluster."""
         return [download for download in self._downloads.values() if download.is_fetched]
 
+    def is_link_busy(self) -> bool:
+        """Return whether a blob of 1 MiB or more is arriving, from a peer or from the registry."""
+        return any(
+            (download.is_fetched or download.parent) and download.total >= STEP_BYTES and not download.is_whole
+            for download in self._downloads.values()
+        )
+
     def _growing(self) -> list[Download]:
         return [download for download in self.leases() if not (download.has_no_bytes or download.is_whole)]
 

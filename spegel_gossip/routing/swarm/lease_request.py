@@ -91,6 +91,11 @@ class LeaseRequest:
         """Whether the request has its final response, or all ring owners have been tried."""
         return self.answer is not None or not self.owner
 
+    @property
+    def is_unsent(self) -> bool:
+        """Whether the request has yet to be sent to the current ring owner."""
+        return not (self._unanswered_sends or self._has_responded)
+
     def must_send(self, now: float) -> bool:
         """Return whether the request must be sent now, and if so record the attempt.
 

@@ -41,6 +41,13 @@ The wait lets a faster node take the fetch lease.
 MAX_DELAY: Final = 0.5
 """The longest that a failed speed test delays a pull, in seconds."""
 
+RESTRICTED_DELAYS: Final = 4
+"""How long a node that failed its speed test takes one fetch lease at a time, as a multiple of its wait.
+
+One blob fills a slow link, and the other leases stay free for faster nodes that start later. The time is
+limited because a test can fail on a fast node, whose pull may need several connections.
+"""
+
 FIRST_REPEAT: Final = 2.0
 """Seconds before a speed test is first repeated. It is repeated because a burst of load can make it fail."""
 
@@ -68,33 +75,36 @@ class LinkChecks:
         self._name = self._last_peer = name
         self._zones = zones
         self._can_test_with = can_test_with
-        self._may_lease_at = -math.inf
+        self._first_lease_at = self._unrestricted_at = -math.inf
         self._checked: BoundedTable[tuple[str, str], _LastCheck] = BoundedTable(MAX_REMEMBERED)
         """For each (sending peer, tested node): when to repeat the speed test, and the transfer's rate."""
 
     def must_test_first(self, request: SwarmRequest, pull: Pull, now: float) -> bool:
         """Return whether this node must run a speed test before it fetches the blob from upstream."""
-        is_starting = not (request.offset or request.awaits_speed_test) and pull.received_bytes < STEP_BYTES
         is_large = request.total >= STEP_BYTES and _size(request, pull) >= MIN_TESTED_BYTES
-        is_tested = self._may_lease_at <= now < self._may_lease_at + RECENT
-        return is_starting and is_large and not is_tested and self.has_neighbour()
+        if request.may_lease or request.offset or not is_large:
+            return False
+        is_due = pull.received_bytes < STEP_BYTES and now >= self._unrestricted_at + RECENT
+        return now < self._unrestricted_at or (is_due and self.has_neighbour())
 
     def check_before_lease(
-        self, request: SwarmRequest, pull: Pull, now: float, *, on_pass: Callable[[], None]
-    ) -> float:
-        """Start a speed test of this node's link, unless one ran recently.
-
-        Returns the time from which the request may take a fetch lease even if the test fails.
-        """
+        self, request: SwarmRequest, pull: Pull, now: float, *, on_pass: Callable[[float], None]
+    ) -> None:
+        """Start a speed test of this node's link, unless one ran recently."""
 
         def passed(at: float) -> None:
-            self._may_lease_at = min(self._may_lease_at, at)
-            on_pass()
+            self._first_lease_at = self._unrestricted_at = at
+            on_pass(at)
 
-        if now >= self._may_lease_at + RECENT and (peers := self._peers()):
-            self._may_lease_at = now + min(DELAY_FRACTION * _size(request, pull) / ASSUMED_RATE, MAX_DELAY)
+        if now >= self._unrestricted_at + RECENT and (peers := self._peers()):
+            delay = min(DELAY_FRACTION * _size(request, pull) / ASSUMED_RATE, MAX_DELAY)
+            self._first_lease_at = now + delay
+            self._unrestricted_at = self._first_lease_at + RESTRICTED_DELAYS * delay
             self.tests.start(is_own_link_fast(peers), now, if_true=passed)
-        return self._may_lease_at
+
+    def may_lease_at(self, *, is_link_busy: bool) -> float:
+        """Return the time from which this node may take a fetch lease, even if its speed test failed."""
+        return self._unrestricted_at if is_link_busy else self._first_lease_at
 
     def check_source(self, transfer: Transfer, now: float, *, if_slow: Callable[[float], None]) -> None:
         """Test whether a source's own link limits a transfer, if a test is due. If so, call `if_slow`."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import count
 from typing import Final
 
@@ -17,7 +18,7 @@ from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.directory.messages import SwarmState
-from spegel_gossip.routing.swarm.downloads import Downloads
+from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, Downloads
 from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL, LeaseRequest
 from spegel_gossip.routing.swarm.link_checks import LinkChecks
 from spegel_gossip.routing.swarm.messages import (
@@ -121,6 +122,7 @@ class SwarmNode:
             elif download.token and (pull := self.steering.pulls.of(digest)).has_bypassed:
                 pull.upstream.failed(now)
         self.downloads.ended(digest, is_done=is_done)
+        self._resume_deferred(now)
 
     def watch_slot(self, request: SwarmRequest, now: float) -> None:
         """Start checking whether a request without bytes must give up its containerd download slot."""
@@ -300,9 +302,9 @@ class SwarmNode:
     ) -> NextAction | None:
         if response is None:
             return NextAction.SEARCH
-        if response.verdict == Verdict.TEST and not request.awaits_speed_test:
-            self._test_own_link(request)
-            return None
+        if response.verdict == Verdict.TEST and not request.may_lease:
+            return self._defer_lease(request)
+        request.is_deferred = False
         was_lease_only, request.is_lease_only = request.is_lease_only, False
         if response.verdict == Verdict.WAIT:
             return NextAction.YIELD_SLOT if self.slots.may_yield(request.digest, self._now) else None
@@ -327,19 +329,29 @@ class SwarmNode:
         self.downloads.attached(request.digest, response.stamp, owner, name)
         return NextAction.READ
 
-    def _test_own_link(self, request: SwarmRequest) -> None:
-        """Start a speed test of this node's link, and delay the request until the test passes.
+    def _defer_lease(self, request: SwarmRequest) -> NextAction | None:
+        """Start a speed test if one is due, and schedule the next request for a blob's free fetch lease.
 
-        If the test fails, the request continues after other nodes have had time to take the fetch lease.
+        Returns YIELD_SLOT if waiting would keep another lease from getting a download slot.
         """
-        pull = self.steering.pulls.of(request.digest)
-        request.may_ask_at = self._checks.check_before_lease(request, pull, self._now, on_pass=self._resume)
-        request.awaits_speed_test = True
+        digest, now = request.digest, self._now
+        pull = self.steering.pulls.of(digest)
+        self._checks.check_before_lease(request, pull, now, on_pass=self._resume_deferred)
+        is_busy = self.downloads.is_link_busy() or any(other.may_lease for other in self._exchanges)
+        # A request that cannot free its download slot must not wait for a download that may need the slot.
+        lease_at = self._checks.may_lease_at(is_link_busy=is_busy and self.slots.has_retries_left(digest, now))
+        request.may_lease, request.is_deferred = now >= lease_at, now < lease_at
+        request.may_ask_at = min(lease_at, now + REPORT_INTERVAL)
+        blocks_lease = is_busy and request.is_deferred and request.is_lease_only
+        return NextAction.YIELD_SLOT if blocks_lease and self.slots.must_yield(digest, now) else None
 
-    def _resume(self) -> None:
+    def _resume_deferred(self, now: float) -> None:
+        """Send the deferred lease requests now, because a speed test passed or a download ended."""
+        is_untested = now < self._checks.may_lease_at(is_link_busy=True)
         for request, exchange in self._exchanges.items():
-            if request.awaits_speed_test:
-                exchange.next_timer_at = request.may_ask_at = self._now
+            if request.is_deferred and exchange.is_unsent:
+                exchange.need = replace(exchange.need, is_untested=is_untested)
+                exchange.next_timer_at = request.may_ask_at = now
 
     def _count(self, response: FetchResponse | None) -> None:
         names = {int(verdict): verdict.name.lower() for verdict in Verdict}

@@ -105,7 +105,12 @@ class SwarmRequest:
         self.check_at = math.inf
         """When to check next whether a request without bytes must give up its download slot."""
 
-        self.awaits_speed_test = False
+        self.is_deferred = False
+        """Whether the request leaves the fetch lease to other nodes, because no speed test has passed."""
+
+        self.may_lease = False
+        """Whether the request has stopped waiting for a speed test, and accepts the fetch lease."""
+
         self.has_bytes = False
         self.registry: str | None = None
         """The upstream registry to fall back to if peers are slow; None if falling back is not allowed."""

@@ -99,9 +99,13 @@ class Slots:
         self._ended_at = now
         return True
 
+    def has_retries_left(self, digest: Digest, now: float) -> bool:
+        """Return whether containerd would request a blob again after another empty response."""
+        return self.can_yield and self._yielded.count(digest, now) < MAX_EMPTY_ANSWERS
+
     def may_yield(self, digest: Digest, now: float) -> bool:
         """Return whether containerd would retry if another response ended early, and if so count it."""
-        if not self.can_yield or self._yielded.count(digest, now) >= MAX_EMPTY_ANSWERS:
+        if not self.has_retries_left(digest, now):
             return False
         self._yielded.add(digest, now)
         self.yields += 1
