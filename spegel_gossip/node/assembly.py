@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import math
 import random
 import socket
 import time
@@ -185,7 +186,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         peer_client,
         peer_server,
         find_peer=lambda name: None if is_legacy(gossip, name) else lookup.peer(name),
-        upload_limit=config.upload_limit,
+        max_rate=lambda: min(config.upload_limit or math.inf, lookup.fetches.ingest_limit()),
     )
     reports = Reports(partial(local_manifest, store), store.blobs().__contains__)
     swarm = SwarmSessions(

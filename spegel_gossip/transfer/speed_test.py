@@ -39,7 +39,7 @@ class PeerSpeedTester:
         server: PeerServer,
         *,
         find_peer: Callable[[str], Peer | None],
-        upload_limit: int | None = None,
+        max_rate: Callable[[], float] = lambda: math.inf,
     ) -> None:
         """Register the two routes.
 
@@ -47,11 +47,12 @@ class PeerSpeedTester:
             client: sends requests to peers
             server: receives requests from peers
             find_peer: returns a member by name, if its release supports speed tests
-            upload_limit: the configured limit in bytes per second; a test for a higher rate fails
+            max_rate: returns the bytes/s to which the upload limit or containerd restricts this node; a test
+                for a higher rate fails
         """
         self._client = client
         self._find_peer = find_peer
-        self._upload_limit = upload_limit
+        self._max_rate = max_rate
         server.route(SEND_PATH, self._send)
         server.route(RECEIVE_PATH, self._receive)
 
@@ -89,7 +90,7 @@ class PeerSpeedTester:
 
     async def _send(self, request: PeerRequest, exchange: PeerExchange) -> None:
         test = _parse_untrusted(request)
-        if self._upload_limit is not None and test.rate > self._upload_limit:
+        if test.rate > self._max_rate():
             await exchange.answer(409)
             return
         sock, sent = await exchange.start(200, {}, content_length=test.size), 0

@@ -16,6 +16,7 @@ import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.net.backlog import ReceiveBacklog
 from spegel_gossip.net.wire.datagrams import Sender
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
@@ -93,6 +94,7 @@ class FetchDriver:
             can_test_with=self._can_test_with,
         )
         directory.attach_swarm(self.node.describe, self.node.holder_added)
+        self._backlog = ReceiveBacklog()
         self._rechecks: deque[PackedKey] = deque()
         self._streaming = 0
         self._is_changing_ring = False
@@ -176,6 +178,10 @@ class FetchDriver:
             yield
         finally:
             uplink.closed(upload, delivered=upload.poll()[0])
+
+    def ingest_limit(self) -> float:
+        """Return containerd's write rate if that limits a slow download from the registry, else infinity."""
+        return self.node.steering.ingest_limit(self._backlog.unread_bytes)
 
     def can_reach(self, name: str) -> bool:
         """Return whether the named peer is alive and has no recent connection failures."""
@@ -315,6 +321,8 @@ class FetchDriver:
             nursery.start_soon(self._recheck, self._rechecks.popleft())
         for test in self.node.speed_tests.drain():
             nursery.start_soon(self._run_speed_test, test)
+        if self.node.steering.is_fetching_slowly():
+            nursery.start_soon(self._backlog.sample_while, self.node.steering.is_fetching_slowly)
 
     def _can_test_with(self, name: str) -> bool:
         return self.speed_tester is not None and self.speed_tester.can_test_with(name)

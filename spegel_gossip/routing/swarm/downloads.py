@@ -282,7 +282,9 @@ class Downloads:
     def is_link_busy(self) -> bool:
         """Return whether a blob of 1 MiB or more is arriving, from a peer or from the registry."""
         return any(
-            (download.is_fetched or download.parent) and download.total >= STEP_BYTES and not download.is_whole
+            (download.is_fetched or download.parent)
+            and download.total >= STEP_BYTES
+            and not download.is_whole
             for download in self._downloads.values()
         )
 

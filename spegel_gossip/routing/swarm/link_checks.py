@@ -27,6 +27,7 @@ from spegel_gossip.routing.swarm.speed_tests import (
     is_source_slow,
 )
 from spegel_gossip.swim.names import name_hash
+from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
 MIN_TESTED_BYTES: Final = 32_000_000
@@ -49,7 +50,7 @@ limited because a test can fail on a fast node, whose pull may need several conn
 """
 
 FIRST_REPEAT: Final = 2.0
-"""Seconds before a speed test is first repeated. It is repeated because a burst of load can make it fail."""
+"""The initial backoff, in seconds, between speed tests. They repeat because a burst of load can fail one."""
 
 MAX_REMEMBERED: Final = 256
 
@@ -65,6 +66,7 @@ class Transfer(NamedTuple):
 class _LastCheck(NamedTuple):
     repeat_at: float = -math.inf
     rate: float = 0.0
+    attempts: int = 0
 
 
 class LinkChecks:
@@ -145,8 +147,8 @@ class LinkChecks:
         min_gain = MIN_GAIN if transfer.rate < ASSUMED_RATE / SLOW_RATIO else 2 * MIN_GAIN
         if not (is_due and can_run and gain >= min_gain):
             return False
-        interval = RECHECK_INTERVAL if last.rate else FIRST_REPEAT
-        self._checked[transfer.source, tested] = _LastCheck(now + interval, transfer.rate)
+        interval = backoff(last.attempts, first=FIRST_REPEAT, longest=RECHECK_INTERVAL)
+        self._checked[transfer.source, tested] = _LastCheck(now + interval, transfer.rate, last.attempts + 1)
         return True
 
     def _peers(self, *, but: str = "") -> list[str]:

@@ -339,7 +339,9 @@ class SwarmNode:
         self._checks.check_before_lease(request, pull, now, on_pass=self._resume_deferred)
         is_busy = self.downloads.is_link_busy() or any(other.may_lease for other in self._exchanges)
         # A request that cannot free its download slot must not wait for a download that may need the slot.
-        lease_at = self._checks.may_lease_at(is_link_busy=is_busy and self.slots.has_retries_left(digest, now))
+        lease_at = self._checks.may_lease_at(
+            is_link_busy=is_busy and self.slots.has_retries_left(digest, now)
+        )
         request.may_lease, request.is_deferred = now >= lease_at, now < lease_at
         request.may_ask_at = min(lease_at, now + REPORT_INTERVAL)
         blocks_lease = is_busy and request.is_deferred and request.is_lease_only

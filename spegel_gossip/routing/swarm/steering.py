@@ -9,7 +9,13 @@ from functools import partial
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.bottleneck import SLOW_RATIO, Bottleneck, Bottlenecks, ReaderState
+from spegel_gossip.routing.swarm.bottleneck import (
+    ASSUMED_RATE,
+    SLOW_RATIO,
+    Bottleneck,
+    Bottlenecks,
+    ReaderState,
+)
 from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, STEP_BYTES, Downloads
 from spegel_gossip.routing.swarm.link_checks import LinkChecks, Transfer
 from spegel_gossip.routing.swarm.messages import (
@@ -177,6 +183,19 @@ class Steering:
             self._send(reader, report)
         if now >= self._report_download_at and self._download.rate:
             self._report_download(now)
+
+    def is_fetching_slowly(self) -> bool:
+        """Return whether peers wait for this node's download from the registry, and it may be slow."""
+        is_slow = self._download.rate < ASSUMED_RATE / SLOW_RATIO
+        return is_slow and bool(self.uplink.readers()) and bool(self._downloads.leases())
+
+    def ingest_limit(self, unread_bytes: int) -> float:
+        """Return containerd's write rate if that limits a slow download from the registry, else infinity.
+
+        `unread_bytes` is the amount of received data that is waiting in containerd's sockets.
+        """
+        rate = self._download.rate
+        return rate if rate and unread_bytes >= STEP_BYTES and self.is_fetching_slowly() else math.inf
 
     def _report_download(self, now: float) -> None:
         """Send this node's download rate to its readers, so that they can test whether its link is slow.

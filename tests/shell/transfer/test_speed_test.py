@@ -1,3 +1,4 @@
+import math
 from contextlib import ExitStack
 
 import pytest
@@ -24,7 +25,9 @@ async def pair(nursery, monkeypatch):
 
 def make_tester(node, other, upload_limit=None):
     find_peer = {other.name: other.peer}.get
-    return PeerSpeedTester(node.client, node.server, find_peer=find_peer, upload_limit=upload_limit)
+    return PeerSpeedTester(
+        node.client, node.server, find_peer=find_peer, max_rate=lambda: upload_limit or math.inf
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,68 @@
+"""Measures TCP data that has reached this host, but that another process has not read yet.
+
+A slow registry and a slow containerd give the same download rate. Only the slow containerd (a throttled disk,
+a starved CPU) leaves megabytes in its sockets' receive queues. The mirror sees those queues only if it runs
+in the host's network namespace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+SAMPLE_INTERVAL: Final = 0.25
+
+
+class ReceiveBacklog:
+    """Samples the TCP receive queues of the other processes in this network namespace."""
+
+    def __init__(self) -> None:
+        self.unread_bytes = 0
+        """The bytes that stayed queued over the last two samples; 0 while nothing is sampled."""
+        self._is_sampling = False
+        self._queues: dict[str, int] = {}
+        self._active: set[str] = set()
+
+    async def sample_while(self, is_needed: Callable[[], bool]) -> None:
+        """Keep `unread_bytes` current until `is_needed` returns False. Concurrent calls return at once."""
+        if self._is_sampling:
+            return
+        self._is_sampling = True
+        try:
+            while is_needed():
+                # Reading the socket table is slow on a host with many connections.
+                self.add_sample(await trio.to_thread.run_sync(receive_queues, abandon_on_cancel=True))
+                await trio.sleep(SAMPLE_INTERVAL)
+        finally:
+            self.add_sample({})
+            self._is_sampling = False
+
+    def add_sample(self, queues: dict[str, int]) -> None:
+        """Update `unread_bytes` from the current length of each non-empty receive queue.
+
+        A queue counts only once its length has changed, which excludes stuck, unrelated processes.
+        """
+        before, self._queues = self._queues, queues
+        standing = before.keys() & queues.keys()
+        self._active = {name for name in standing if name in self._active or before[name] != queues[name]}
+        self.unread_bytes = sum(min(before[name], queues[name]) for name in self._active)
+
+
+def receive_queues() -> dict[str, int]:
+    """Return the number of unread bytes in each TCP socket of another process, by socket name."""
+    queues = {}
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with suppress(OSError):  # IPv6 may be disabled
+            for line in Path(table).read_text(encoding="ascii").splitlines()[1:]:
+                fields = line.split()
+                if unread := int(fields[4].partition(":")[2], 16):
+                    queues[f"socket:[{fields[9]}]"] = unread
+    with suppress(OSError):
+        for descriptor in Path("/proc/self/fd").iterdir():
+            with suppress(OSError):  # closed meanwhile
+                queues.pop(str(descriptor.readlink()), None)
+    return queues
