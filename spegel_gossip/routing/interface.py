@@ -17,8 +17,9 @@ from spegel_gossip.swim.address import Address
 
 if TYPE_CHECKING:  # the CLI imports this module for `parse_key`, and should not load the swarm
     from spegel_gossip.routing.swarm.node import SwarmNode
-    from spegel_gossip.routing.swarm.request import Fault, Source, SwarmRequest, TrickleDetector
+    from spegel_gossip.routing.swarm.request import Fault, Source, SwarmRequest
     from spegel_gossip.routing.swarm.speed_tests import SpeedTest
+    from spegel_gossip.routing.swarm.stalls import TrickleDetector
 
 OPEN_PORTS = "run `spegel-gossip members`, and open the peer port (UDP and TCP) on the unreachable nodes"
 
@@ -269,7 +270,7 @@ class Assignment:
     peer: Peer
     partial: Source | None = None
     """The stall timeout and other download parameters, or None if the peer has the whole blob."""
-    drip: TrickleDetector | None = None
+    trickle_detector: TrickleDetector | None = None
     """Detects that the peer's own download has almost stopped. None if the peer has the whole blob."""
 
 

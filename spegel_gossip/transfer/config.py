@@ -28,18 +28,21 @@ class TransferConfig:
     """
 
     slow_timeout: float = 10.0
-    """Seconds spent waiting for a peer's data before its rate is checked against recent transfers.
+    """Seconds that a peer may lag behind `min_rate` before it is abandoned, even as the only source.
 
     This is also the timeout for a peer that is busy with other requests.
     """
 
     slow_fraction: float = 0.125
-    """Another source is tried if the current one is slower than this fraction of the recent median rate."""
+    """Another source is tried if the current one is slower than this fraction of the recent median rate.
+
+    The switch happens after a lag of half the `slow_timeout`.
+    """
 
     min_rate: int = 16 << 10
     """Bytes per second below which a source counts as stalled.
 
-    If there is no other source, the transfer continues until `slow_timeout` has passed.
+    Another source is tried after a lag of `stall_timeout`.
     """
 
     max_sources: int = 5

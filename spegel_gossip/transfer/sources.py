@@ -135,7 +135,11 @@ class Sources:
         self._to_retry.pop(source.peer.name, None)
         first_byte, stall = self._timeouts(source)
         return Candidate(
-            source.peer, source.partial, source.drip, first_byte_timeout=first_byte, stall_timeout=stall
+            source.peer,
+            source.partial,
+            source.trickle_detector,
+            first_byte_timeout=first_byte,
+            stall_timeout=stall,
         )
 
     def _timeouts(self, source: Assignment) -> tuple[float, float]:

@@ -5,13 +5,10 @@ Only time spent waiting for the source counts against it: a slow client makes ev
 
 from __future__ import annotations
 
-import math
 import select
 import socket
-from collections.abc import MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from enum import Enum
 from functools import partial
 
 import trio
@@ -20,13 +17,14 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.routing.interface import AllHoldersFailedError
-from spegel_gossip.routing.swarm.request import Fault, TrickleDetector
+from spegel_gossip.routing.swarm.request import Fault
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.history import Rates, TransferHistory
+from spegel_gossip.transfer.history import TransferHistory
 from spegel_gossip.transfer.holder import HolderFailedError, Opened, Reason, Wanted, open_blob
 from spegel_gossip.transfer.interface import SlotYieldedError
 from spegel_gossip.transfer.sources import Candidate, Sources
+from spegel_gossip.transfer.watchdog import Action, Watchdog
 
 
 class PeerBlobStream:
@@ -109,9 +107,9 @@ class PeerBlobStream:
             if not self._is_handed_out:
                 self._is_handed_out = True
                 return segment
-            if segment.verdict is Judgement.YIELD_SLOT:
+            if segment.action is Action.YIELD_SLOT:
                 raise SlotYieldedError(self.digest, self.size)
-            if segment.verdict is Judgement.SLOW:
+            if segment.action is Action.TRY_OTHER:
                 return await self._replace_slow(segment, offset)
             self._leave(segment, offset, segment.failure())
         try:
@@ -148,14 +146,14 @@ class PeerBlobStream:
         if self._segment is not None:
             self._leave(self._segment, offset, self._segment.failure())
         self._source = holder.peer.name
-        if holder.partial is None:
-            pace = Pace(
-                self._config, rates=self._history.rates, totals=self._history.bytes_from, source=self._source
-            )
-        else:  # this source can send only as fast as it downloads
-            pace = Pace(self._config, drip=holder.drip, patience=holder.stall_timeout)
+        watchdog = Watchdog(
+            self._config, self._source, rates=self._history.rates, totals=self._history.bytes_from
+        )
+        watchdog.may_switch = holder.partial is None  # a relay can send only as fast as it downloads
         now = trio.current_time()
-        self._segment = PeerSegment(holder, opened, pace, now, opened.start, self._sources, judged_at=now)
+        self._segment = PeerSegment(
+            holder, opened, watchdog, now, opened.start, self._sources, checked_at=now
+        )
         self._sources.session.on_interrupt(self._interrupt)
         self._history.arrivals.reading_from(self.digest, self._segment.source)
         return self._segment
@@ -198,41 +196,20 @@ class PeerBlobStream:
         self._sources.ended(segment.holder, failure, moved_bytes=moved, seconds=seconds)
 
 
-class Judgement(Enum):
-    """Whether to keep reading from a source."""
-
-    FINE = "fine"
-
-    SLOW = "slow"
-    """The source is much slower than recent transfers. Switch if there is another source."""
-
-    DRIPPING = "dripping"
-    """The source is below the minimum rate, which counts as a stall."""
-
-    FALLEN_BEHIND = "fallen behind"
-    """A source that is still downloading slowed down sharply.
-
-    Ask the blob's ring owner for a source again.
-    """
-
-    YIELD_SLOT = "yield_slot"
-    """End the response, so that containerd can use its download slot to fetch a blob from the registry."""
-
-
 @dataclass(slots=True)
 class PeerSegment:
     """The part of a blob that one peer sends in one response. Implements `Segment`."""
 
     holder: Candidate
     opened: Opened
-    pace: Pace
+    watchdog: Watchdog
     begun_at: float
     start: int
     """The offset at which reading starts or resumes."""
 
     sources: Sources
-    judged_at: float
-    verdict: Judgement = Judgement.FINE
+    checked_at: float
+    action: Action = Action.CONTINUE
     is_interrupted: bool = False
 
     @property
@@ -267,18 +244,21 @@ class PeerSegment:
         """Check the holder's throughput. Return False to stop reading from it."""
         if self.is_interrupted:
             return False
-        since, self.judged_at = self.judged_at, trio.current_time()
-        self.sources.session.report_waiting(for_client=bool(moved) and 2 * waited < self.judged_at - since)
+        since, self.checked_at = self.checked_at, trio.current_time()
+        self.sources.session.report_waiting(for_client=bool(moved) and 2 * waited < self.checked_at - since)
         if moved:
             self.sources.received_from(self.holder)
-        self.verdict = self.pace.judge(waited=waited, moved=moved)
-        if (
+        self.action = self.watchdog.update(moved, waited=waited)
+        trickle = self.holder.trickle_detector
+        if trickle is not None and trickle.update(moved, waited=waited, timeout=self.stall_timeout):
+            self.action = Action.REASSIGN
+        elif (
             self.holder.partial is None
-            and self.verdict is Judgement.FINE
+            and self.action is Action.CONTINUE
             and self.sources.session.must_end_midway()
         ):
-            self.verdict = Judgement.YIELD_SLOT
-        return self.verdict is Judgement.FINE
+            self.action = Action.YIELD_SLOT
+        return self.action is Action.CONTINUE
 
     def interrupt(self) -> None:
         """Make the reader see the end of the stream, so that it asks for the next segment."""
@@ -288,85 +268,20 @@ class PeerSegment:
 
     def keep(self, offset: int) -> None:
         """Resume a slow source because there is no other."""
-        self.start, self.verdict = offset, Judgement.FINE
-        self.pace.keep()
+        self.start, self.action = offset, Action.CONTINUE
+        self.watchdog.may_switch = False
 
     def failure(self) -> HolderFailedError:
         """Return why the segment ended early."""
         if self.is_interrupted:
             return HolderFailedError(Reason.REROUTED, "looking for a faster path")
-        if self.verdict is Judgement.FALLEN_BEHIND:
+        if self.action is Action.REASSIGN:
             # The holder is not necessarily at fault: it may have no more data yet.
             return HolderFailedError(Reason.STALLED, "transfer rate collapsed")
-        if self.verdict is not Judgement.FINE:
+        if self.action is not Action.CONTINUE:
             return HolderFailedError(Reason.SLOW, "transfer too slow")
         poll = select.poll()
         poll.register(self.fileno(), select.POLLIN)
         if poll.poll(0):
             return HolderFailedError(Reason.ENDED, "connection closed mid-transfer")
         return HolderFailedError(Reason.STALLED, f"no data for {self.stall_timeout:g} s")
-
-
-class Pace:
-    """Detects slow sources in transfers that the swarm engine does not monitor, such as from 0.2.0 nodes.
-
-    After `slow_timeout`, the source's rate is compared with the median of recent transfers. A source below
-    `min_rate` is replaced after `stall_timeout`, or abandoned after `slow_timeout` if there is no other.
-    """
-
-    def __init__(
-        self,
-        config: TransferConfig,
-        *,
-        rates: Rates | None = None,
-        drip: TrickleDetector | None = None,
-        patience: float = 0.0,
-        totals: MutableMapping[str, int] | None = None,
-        source: str = "",
-    ) -> None:
-        """Start monitoring the rate of one source.
-
-        Pass `rates` if the source has the whole blob. If it is still downloading, pass the slowdown detector
-        `drip` and the stall timeout `patience`. Requests that share `totals` add up the bytes that a source
-        sends to them, so that a busy source is not considered slow.
-        """
-        self._totals = {} if totals is None else totals
-        self._source = source
-        self._seen = self._totals.get(source, 0)
-        self._config = config
-        self._rates = rates
-        self._drip = drip
-        self._patience = patience
-        self._dripped = 0.0
-        """Seconds by which the source has fallen behind the minimum rate."""
-        self._waited = 0.0
-        self._moved = 0
-
-    def keep(self) -> None:
-        """Accept a slow source: stop comparing its rate with that of recent transfers."""
-        self._rates = None
-
-    def judge(self, *, waited: float, moved: int) -> Judgement:
-        """Count received bytes and evaluate the rate.
-
-        Args:
-            waited: seconds spent waiting for the holder since the previous call
-            moved: bytes received since the previous call
-        """
-        if self._drip is not None and self._drip.update(moved, waited=waited, patience=self._patience):
-            return Judgement.FALLEN_BEHIND
-        total = self._totals[self._source] = self._totals.get(self._source, self._seen) + moved
-        moved, self._seen = max(moved, total - self._seen), total
-        self._waited += waited
-        self._moved += moved
-        worth = moved / self._config.min_rate if self._config.min_rate else math.inf
-        self._dripped = max(0.0, self._dripped + waited - worth)
-        if self._waited < self._config.slow_timeout:
-            is_dripping = self._rates is not None and self._dripped >= self._config.stall_timeout
-            return Judgement.SLOW if is_dripping else Judgement.FINE
-        rate = self._moved / self._waited
-        self._waited, self._moved = 0.0, 0
-        if rate < self._config.min_rate:
-            return Judgement.DRIPPING
-        usual = 0.0 if self._rates is None else self._rates.usual
-        return Judgement.SLOW if rate < usual * self._config.slow_fraction else Judgement.FINE

@@ -178,6 +178,6 @@ class VirtualMirror:
             is_silent = (is_gone or fetch.drips_until <= swarm.now) and (
                 max(fetch.grown_at, fetch.drips_until) + patience <= swarm.now
             )
-            if is_silent or fetch.request.drip.update(moved, waited=waited, patience=patience):
+            if is_silent or fetch.request.trickle_detector.update(moved, waited=waited, timeout=patience):
                 fetch.grown_at = swarm.now
                 self._left(node, fetch, Reason.UNREACHABLE if is_gone else Reason.STALLED)

@@ -18,8 +18,8 @@ from spegel_gossip.routing.swarm.messages import (
     Verdict,
 )
 from spegel_gossip.routing.swarm.owner import BlobRecord, Owner
-from spegel_gossip.routing.swarm.request import partial_stall_timeout
 from spegel_gossip.routing.swarm.slots import EMPTY_ANSWERS_MEMORY, MAX_EMPTY_ANSWERS, Slots
+from spegel_gossip.routing.swarm.stalls import partial_stall_timeout
 from spegel_gossip.swim.names import name_hash
 
 MIB = 1 << 20

@@ -50,6 +50,25 @@ def test_a_slow_node_that_already_holds_the_leases_is_replaced(upload, download,
     assert swarm.egress <= 2
 
 
+@pytest.mark.parametrize("head_start", [0.6, 1.0, 2.0])
+def test_a_slow_node_that_starts_early_costs_only_one_layer(head_start):
+    swarm = cluster(upload=40, download=40)
+    swarm.pull(["n0"], spread=0.0)
+    swarm.run(head_start)
+    assert sum(len(fetching(swarm, blob)) for blob in range(len(LAYERS))) == 1
+    assert finish(swarm) - head_start < 1.1 * 6 * SIZE / GBIT
+    assert swarm.egress <= 1.25
+
+
+@pytest.mark.parametrize("layers", [4, 20])
+def test_one_lease_at_a_time_keeps_a_slow_link_busy(layers):
+    swarm = cluster(upload=40, download=40, sizes=[SIZE // layers] * layers)
+    swarm.pull(["n0"], spread=0.0)
+    swarm.run(600.0)
+    assert_all_done(swarm)
+    assert swarm.nodes["n0"].finished_at < 1.05 * SIZE / (40 * MBIT)
+
+
 @pytest.mark.parametrize("megabits", [10, 40, 100])
 def test_a_slow_registry_is_not_mistaken_for_a_slow_lease_holder(megabits):
     swarm = cluster(registry=megabits)
@@ -75,7 +94,8 @@ def test_a_slow_first_reader_does_not_hold_back_a_warm_rollout(upload):
 
 def test_a_node_whose_peers_fail_its_speed_test_takes_the_lease_after_half_a_second():
     swarm = cluster(2, upload=1, download=1)
-    assert finish(swarm) < SIZE / (400 * MBIT) + 0.6
+    round_trips = len(LAYERS) * 0.04  # the layers are fetched one after another
+    assert finish(swarm) < SIZE / (400 * MBIT) + 0.5 + round_trips
 
 
 def test_a_slow_holder_is_bypassed_by_one_node_and_the_others_follow():

@@ -195,7 +195,11 @@ class SwarmSession(HolderSession):
         if source is None:
             return Assignment(peer)
         self._node.steering.attached(request, source, trio.current_time())
-        return Assignment(peer) if source.patience is None else Assignment(peer, source, request.drip)
+        return (
+            Assignment(peer)
+            if source.patience is None
+            else Assignment(peer, source, request.trickle_detector)
+        )
 
     def failed(self, source: Assignment, fault: Fault) -> None:
         self._request.left(source.peer.name, fault)

@@ -10,6 +10,7 @@ As a reader:
     request        one request from containerd
     lease_request  asks the blob's owners for a source or a lease
     downloads      progress reports, and when a lease is released
+    stalls         when a source counts as stalled
     pulls          groups blobs by image
     slots          when a request yields containerd's download slot
 

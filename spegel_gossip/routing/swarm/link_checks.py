@@ -77,7 +77,10 @@ class LinkChecks:
         self._name = self._last_peer = name
         self._zones = zones
         self._can_test_with = can_test_with
-        self._first_lease_at = self._unrestricted_at = -math.inf
+        self.first_lease_at = -math.inf
+        """The time from which this node may take one fetch lease, even if its speed test failed."""
+        self.unrestricted_at = -math.inf
+        """The time from which this node may take any number of fetch leases."""
         self._checked: BoundedTable[tuple[str, str], _LastCheck] = BoundedTable(MAX_REMEMBERED)
         """For each (sending peer, tested node): when to repeat the speed test, and the transfer's rate."""
 
@@ -86,8 +89,8 @@ class LinkChecks:
         is_large = request.total >= STEP_BYTES and _size(request, pull) >= MIN_TESTED_BYTES
         if request.may_lease or request.offset or not is_large:
             return False
-        is_due = pull.received_bytes < STEP_BYTES and now >= self._unrestricted_at + RECENT
-        return now < self._unrestricted_at or (is_due and self.has_neighbour())
+        is_due = pull.received_bytes < STEP_BYTES and now >= self.unrestricted_at + RECENT
+        return now < self.unrestricted_at or (is_due and self.has_neighbour())
 
     def check_before_lease(
         self, request: SwarmRequest, pull: Pull, now: float, *, on_pass: Callable[[float], None]
@@ -95,18 +98,18 @@ class LinkChecks:
         """Start a speed test of this node's link, unless one ran recently."""
 
         def passed(at: float) -> None:
-            self._first_lease_at = self._unrestricted_at = at
+            self.lift_restrictions(at)
             on_pass(at)
 
-        if now >= self._unrestricted_at + RECENT and (peers := self._peers()):
+        if now >= self.unrestricted_at + RECENT and (peers := self._peers()):
             delay = min(DELAY_FRACTION * _size(request, pull) / ASSUMED_RATE, MAX_DELAY)
-            self._first_lease_at = now + delay
-            self._unrestricted_at = self._first_lease_at + RESTRICTED_DELAYS * delay
+            self.first_lease_at = now + delay
+            self.unrestricted_at = self.first_lease_at + RESTRICTED_DELAYS * delay
             self.tests.start(is_own_link_fast(peers), now, if_true=passed)
 
-    def may_lease_at(self, *, is_link_busy: bool) -> float:
-        """Return the time from which this node may take a fetch lease, even if its speed test failed."""
-        return self._unrestricted_at if is_link_busy else self._first_lease_at
+    def lift_restrictions(self, now: float) -> None:
+        """Allow this node to take any number of fetch leases from now on."""
+        self.first_lease_at = self.unrestricted_at = now
 
     def check_source(self, transfer: Transfer, now: float, *, if_slow: Callable[[float], None]) -> None:
         """Test whether a source's own link limits a transfer, if a test is due. If so, call `if_slow`."""

@@ -153,7 +153,7 @@ class FetchResponse:
     token: int = 0
     """The id of the granted lease (permission to fetch from upstream), repeated in progress reports."""
     stamp: int = 0
-    """The requester's sequence number among the nodes that receive the blob."""
+    """The requester's sequence number among the nodes that receive the blob; in a TEST, 0 for the first."""
     depth: int = 0
     """Hops from the registry to the requester; 0 if the source has a complete copy."""
     why: str = ""

@@ -36,9 +36,10 @@ from spegel_gossip.routing.swarm.messages import (
     Verdict,
 )
 from spegel_gossip.routing.swarm.owner import Owner
-from spegel_gossip.routing.swarm.request import NextAction, Source, SwarmRequest, partial_stall_timeout
+from spegel_gossip.routing.swarm.request import NextAction, Source, SwarmRequest
 from spegel_gossip.routing.swarm.rollout import BlobRecord
 from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, Slots
+from spegel_gossip.routing.swarm.stalls import partial_stall_timeout
 from spegel_gossip.routing.swarm.steering import Steering
 
 PROGRESS_OWNERS: Final = 2
@@ -112,6 +113,8 @@ class SwarmNode:
         if download is not None and offset > download.offset:
             self.steering.received(digest, offset - download.offset, now, is_leased=bool(download.token))
         self.downloads.changed(digest, offset=offset, total=total, now=now)
+        if download is not None and download.is_whole:
+            self._resume_deferred(now)
 
     def ingest_ended(self, digest: Digest, *, is_done: bool, now: float) -> None:
         """Record that containerd committed a blob, or abandoned it."""
@@ -122,7 +125,6 @@ class SwarmNode:
             elif download.token and (pull := self.steering.pulls.of(digest)).has_bypassed:
                 pull.upstream.failed(now)
         self.downloads.ended(digest, is_done=is_done)
-        self._resume_deferred(now)
 
     def watch_slot(self, request: SwarmRequest, now: float) -> None:
         """Start checking whether a request without bytes must give up its containerd download slot."""
@@ -169,7 +171,11 @@ class SwarmNode:
         if now < request.check_at:
             return False
         request.check_at = now + RESEND_INTERVAL
-        return self.slots.must_yield(request.digest, now)
+        must_yield = self.slots.must_yield(request.digest, now)
+        if must_yield and request.is_deferred and not self.slots.has_retries_left(request.digest, now):
+            # Deferred requests that cannot free their slots would block the lease that they wait for.
+            self._checks.lift_restrictions(now)
+        return must_yield
 
     def first_byte_received(self, request: SwarmRequest) -> None:
         request.is_lease_only, request.has_bytes = False, True
@@ -303,7 +309,7 @@ class SwarmNode:
         if response is None:
             return NextAction.SEARCH
         if response.verdict == Verdict.TEST and not request.may_lease:
-            return self._defer_lease(request)
+            return self._defer_lease(request, is_first=not response.stamp)
         request.is_deferred = False
         was_lease_only, request.is_lease_only = request.is_lease_only, False
         if response.verdict == Verdict.WAIT:
@@ -325,11 +331,11 @@ class SwarmNode:
             )
         stall_timeout = partial_stall_timeout(response.depth) if response.verdict == Verdict.ATTACH else None
         request.source = Source(name, response.size, response.stamp, stall_timeout)
-        request.drip.begin()
+        request.trickle_detector.source_changed()
         self.downloads.attached(request.digest, response.stamp, owner, name)
         return NextAction.READ
 
-    def _defer_lease(self, request: SwarmRequest) -> NextAction | None:
+    def _defer_lease(self, request: SwarmRequest, *, is_first: bool) -> NextAction | None:
         """Start a speed test if one is due, and schedule the next request for a blob's free fetch lease.
 
         Returns YIELD_SLOT if waiting would keep another lease from getting a download slot.
@@ -338,10 +344,8 @@ class SwarmNode:
         pull = self.steering.pulls.of(digest)
         self._checks.check_before_lease(request, pull, now, on_pass=self._resume_deferred)
         is_busy = self.downloads.is_link_busy() or any(other.may_lease for other in self._exchanges)
-        # A request that cannot free its download slot must not wait for a download that may need the slot.
-        lease_at = self._checks.may_lease_at(
-            is_link_busy=is_busy and self.slots.has_retries_left(digest, now)
-        )
+        # If every node fails, the first keeps all leases. Split leases compete for download slots.
+        lease_at = self._checks.first_lease_at if is_first and not is_busy else self._checks.unrestricted_at
         request.may_lease, request.is_deferred = now >= lease_at, now < lease_at
         request.may_ask_at = min(lease_at, now + REPORT_INTERVAL)
         blocks_lease = is_busy and request.is_deferred and request.is_lease_only
@@ -349,7 +353,7 @@ class SwarmNode:
 
     def _resume_deferred(self, now: float) -> None:
         """Send the deferred lease requests now, because a speed test passed or a download ended."""
-        is_untested = now < self._checks.may_lease_at(is_link_busy=True)
+        is_untested = now < self._checks.unrestricted_at
         for request, exchange in self._exchanges.items():
             if request.is_deferred and exchange.is_unsent:
                 exchange.need = replace(exchange.need, is_untested=is_untested)

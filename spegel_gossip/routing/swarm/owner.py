@@ -210,8 +210,11 @@ class Owner:
         if receiver.is_untested:
             if not rollout.first_tester:
                 rollout.first_tester, rollout.others_test_at = receiver.name, now + TEST_HEAD_START
-            is_early = now < rollout.others_test_at and receiver.name != rollout.first_tester
-            return FetchResponse(id_, Verdict.WAIT if is_early else Verdict.TEST)
+            if receiver.name == rollout.first_tester:
+                return FetchResponse(id_, Verdict.TEST)
+            if now < rollout.others_test_at:
+                return FetchResponse(id_, Verdict.WAIT)
+            return FetchResponse(id_, Verdict.TEST, stamp=receiver.stamp)
         return self._grant(
             placements, receiver, id_, token, why="no node has it; this node gets the fetch lease"
         )

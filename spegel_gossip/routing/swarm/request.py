@@ -6,28 +6,16 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.keys import pack_key
-from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, SLOW_FACTOR, STALL_TIMEOUT
 from spegel_gossip.routing.swarm.messages import MAX_FAILED_SOURCES, FetchNeed
+from spegel_gossip.routing.swarm.stalls import TrickleDetector
 from spegel_gossip.swim.names import name_hash
 
 if TYPE_CHECKING:
     from spegel_gossip.routing.swarm.lease_request import LeaseRequest
-
-MAX_TRICKLE_RATE: Final = 4_000_000.0
-"""A source that sends at least this many bytes per second is not stalled, however fast it was before."""
-
-
-def partial_stall_timeout(depth: int) -> float:
-    """Return the stall timeout, in seconds, for a reader that is `depth` hops from the registry.
-
-    The timeout grows with the depth, so that the node nearest to a fault reacts first. The lease holder
-    reacts in its next report, and each descendant half a report interval after its parent.
-    """
-    return STALL_TIMEOUT + REPORT_INTERVAL * (1 + min(depth, 32) / 2)
 
 
 class NextAction(Enum):
@@ -125,7 +113,7 @@ class SwarmRequest:
         self.is_blocked = False
         """Whether the request has recently waited more for containerd than for its source."""
 
-        self.drip = TrickleDetector()
+        self.trickle_detector = TrickleDetector()
         self.failed: dict[int, None] = {}
         """Name hashes of the sources that the request cannot use."""
 
@@ -150,39 +138,3 @@ class SwarmRequest:
             missing_bytes=missing_bytes,
             is_lease_only=self.is_lease_only,
         )
-
-
-class TrickleDetector:
-    """Detects a source that still sends bytes, but far below the request's earlier rate.
-
-    Such a source never triggers the stall timeout. The blob's ring owner knows whether another source is
-    better, and may assign the same source again.
-    """
-
-    def __init__(self) -> None:
-        self._best_rate = 0.0
-        self._waited = 0.0
-        self._received = 0
-        self._lag = 0.0
-        """The accumulated delay, in seconds, of the sending peer against the lowest acceptable rate."""
-
-    def begin(self) -> None:
-        """Reset the measurement for a new source, keeping the best rate seen so far."""
-        self._lag, self._waited, self._received = 0.0, 0.0, 0
-
-    def update(self, moved: int, *, waited: float, patience: float) -> bool:
-        """Count received bytes, and return whether the source is so slow that it counts as stalled.
-
-        Args:
-            moved: bytes received since the previous call
-            waited: seconds spent waiting for the source since the previous call
-            patience: the source's stall timeout in seconds
-        """
-        self._waited += waited
-        self._received += moved
-        if self._waited >= REPORT_INTERVAL:  # a shorter sample measures one burst
-            self._best_rate = max(self._best_rate, self._received / self._waited)
-            self._waited, self._received = 0.0, 0
-        min_rate = min(self._best_rate / SLOW_FACTOR, MAX_TRICKLE_RATE)
-        self._lag = max(0.0, self._lag + waited - moved / min_rate) if min_rate else 0.0
-        return self._lag >= patience

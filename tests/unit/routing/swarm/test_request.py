@@ -1,25 +1,20 @@
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.request import (
-    MAX_TRICKLE_RATE,
-    Fault,
-    SwarmRequest,
-    TrickleDetector,
-    partial_stall_timeout,
-)
+from spegel_gossip.routing.swarm.request import Fault, SwarmRequest
+from spegel_gossip.routing.swarm.stalls import MAX_TRICKLE_RATE, TrickleDetector, partial_stall_timeout
 from spegel_gossip.swim.names import name_hash
 
 MB = 1_000_000
-PATIENCE = 2.75
+TIMEOUT = 2.75
 
 
 def seconds_until_asked(before: float, rate: float) -> float | None:
     """Return the seconds until a drop from `before` to `rate` counts as a stall; None if over a minute."""
-    drip = TrickleDetector()
+    detector = TrickleDetector()
     for _ in range(4):
-        assert not drip.update(int(before / 2), waited=0.5, patience=PATIENCE)
-    drip.begin()
+        assert not detector.update(int(before / 2), waited=0.5, timeout=TIMEOUT)
+    detector.source_changed()
     for halves in range(1, 120):
-        if drip.update(int(rate / 2), waited=0.5, patience=PATIENCE):
+        if detector.update(int(rate / 2), waited=0.5, timeout=TIMEOUT):
             return halves / 2
     return None
 
@@ -38,10 +33,10 @@ def test_a_source_that_was_always_slow_is_not_a_stall() -> None:
 
 
 def test_pauses_between_chunks_are_not_a_stall() -> None:
-    drip = TrickleDetector()
+    detector = TrickleDetector()
     for _ in range(20):
-        assert not drip.update(1 << 20, waited=0.5, patience=PATIENCE)
-        assert not drip.update(0, waited=1.5, patience=PATIENCE)
+        assert not detector.update(1 << 20, waited=0.5, timeout=TIMEOUT)
+        assert not detector.update(0, waited=1.5, timeout=TIMEOUT)
 
 
 def test_stalled_sources_are_reported_once_and_failed_sources_always() -> None:

@@ -1,0 +1,68 @@
+"""Decides when a download leaves a peer that has almost stopped sending.
+
+The swarm routes around slow links by the rates that sources report. This watchdog needs no reports, so it
+also covers sources that are faulty or run 0.2.0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import MutableMapping
+from enum import Enum, auto
+
+from spegel_gossip.routing.swarm.stalls import Lag
+from spegel_gossip.transfer.config import TransferConfig
+from spegel_gossip.transfer.history import Rates
+
+
+class Action(Enum):
+    """What to do with a running download from a peer."""
+
+    CONTINUE = auto()
+
+    TRY_OTHER = auto()
+    """Switch to another peer with the whole blob, or continue if there is none."""
+
+    ABANDON = auto()
+    """Stop reading from the peer, even if only the upstream registry is left."""
+
+    REASSIGN = auto()
+    """Request a new source from the blob's ring owner, because a relaying peer slowed down sharply."""
+
+    YIELD_SLOT = auto()
+    """End the response, so that containerd can use its download slot to fetch a blob from the registry."""
+
+
+class Watchdog:
+    """Compares one peer's transfer rate with the configured minimum and with recent transfers."""
+
+    def __init__(
+        self, config: TransferConfig, source: str, *, rates: Rates, totals: MutableMapping[str, int]
+    ) -> None:
+        """Start monitoring the peer `source`.
+
+        `totals` counts the bytes from each peer over all requests, so that a busy peer does not look slow.
+        """
+        self.may_switch = True
+        """Whether to recommend other peers. If False, the peer is left only for missing the minimum rate."""
+        self._config = config
+        self._source = source
+        self._rates = rates
+        self._totals = totals
+        self._seen = totals.get(source, 0)
+        self._behind_minimum, self._behind_usual = Lag(), Lag()
+
+    def update(self, count: int, *, waited: float) -> Action:
+        """Account for `count` bytes that arrived in `waited` seconds, and return what to do next."""
+        config = self._config
+        total = self._totals[self._source] = self._totals.get(self._source, self._seen) + count
+        count, self._seen = max(count, total - self._seen), total
+        lag = self._behind_minimum.update(count, waited=waited, min_rate=config.min_rate)
+        if lag >= config.slow_timeout:
+            return Action.ABANDON
+        if not self.may_switch:
+            return Action.CONTINUE
+        min_rate = self._rates.usual * config.slow_fraction
+        is_slow = (
+            self._behind_usual.update(count, waited=waited, min_rate=min_rate) >= config.slow_timeout / 2
+        )
+        return Action.TRY_OTHER if is_slow or lag >= config.stall_timeout else Action.CONTINUE
