@@ -1,9 +1,9 @@
 """Real containerds pull one image while a node or a link between sites is slow.
 
 Parts are named CASE-CONTESTANT, such as `slow_link-ours`. The cases are `slow_link`, `slow_link_first`,
-`slow_upload`, `slow_upload_first`, `sites`, `uniform` and `slow_holder`. In the `_first` cases the slow node
-starts first; otherwise all nodes start together. The contestants are `no_mirror`, `spegel`, `ours`, and
-`mixed`, in which every other node runs the checkout at $BEFORE.
+`slow_upload`, `slow_upload_first`, `sites`, `uniform`, `all_slow` and `slow_holder`. In the `_first` cases
+the slow node starts first; otherwise all nodes start together. The contestants are `no_mirror`, `spegel`,
+`ours`, and `mixed`, in which every other node runs the checkout at $BEFORE.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from benchmarks.harness import run
-from benchmarks.pulls import Case, measure_cases
+from benchmarks.pulls import MB, Case, measure_cases
 from e2e.herds import Links
 
 HEAD_START = 0.25
@@ -30,7 +30,10 @@ CASES = {
     "sites": Case(
         nodes=6, has_sites=True, limits={"copies between sites": 1.2}, max_ratios={"no_mirror": 1.0}
     ),
-    "uniform": Case(nodes=6, contestants=["no_mirror", "ours", "mixed"], limits={"registry copies": 1.05}),
+    "uniform": Case(
+        nodes=6, contestants=["no_mirror", "spegel", "ours", "mixed"], limits={"registry copies": 1.05}
+    ),
+    "all_slow": Case(nodes=6, links=Links(registry=1000.0, node=40.0), layers=(12 * MB,) * 4),
     "slow_holder": Case(
         nodes=2,
         links=Links(registry=400.0, node=400.0),

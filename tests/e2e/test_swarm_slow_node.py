@@ -1,4 +1,6 @@
-"""A node with a slow downlink starts a new image before its peers, which must not inherit its rate."""
+"""A slow node starts a new image before its peers, which must not inherit its rate."""
+
+import pytest
 
 from e2e import herds
 from e2e.herds import Herd
@@ -25,3 +27,23 @@ def test_the_peers_replace_a_lease_holder_whose_downlink_is_slow(lab):
     assert herd.result().failed == []
     assert herd.result().egress <= 2
     assert sum(leases["counts"]["bypassed"] for leases in lab.leases()) == 1
+
+
+@pytest.mark.matrix
+def test_the_peers_replace_a_lease_holder_whose_containerd_is_starved(lab):
+    herds.start(lab)
+    slow, *others = lab.nodes
+    image = images.image(986, [3 * SIZE])
+    reference = lab.registry.push(image, "slow/containerd")
+    lab.registry.namespace.limit_bandwidth(400)
+    with Herd(lab, image, reference) as herd:
+        herd.begin(slow)
+        herd.wait_for(1 << 20)
+        with slow.containerd.starved(0.005):
+            herd.begin(*others)
+            herd.wait_ended(others)
+            assert herd.arrived(slow) < 3 * SIZE
+        herds.lift(lab)
+        herd.wait_ended()
+    assert herd.result().failed == []
+    assert herd.result().egress <= 2

@@ -3,7 +3,10 @@
 import hashlib
 import re
 import shutil
-from collections.abc import Iterable, Sequence
+import signal
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -265,6 +268,25 @@ class Containerd:
     def ingested_bytes(self) -> int:
         """Return the bytes written so far by downloads in progress."""
         return sum(_size(path) for path in self.content.glob("ingest/*/data"))
+
+    @contextmanager
+    def starved(self, share: float) -> Iterator[None]:
+        """Let containerd run for only a share of each 0.1 s, as a CPU quota would."""
+        process, done = self._process, threading.Event()
+
+        def throttle() -> None:
+            while not done.wait(0.1 * share):
+                process.signal(signal.SIGSTOP)
+                done.wait(0.1 * (1 - share))
+                process.signal(signal.SIGCONT)
+
+        thread = threading.Thread(target=throttle)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that containerd has used since it started."""
