@@ -21,7 +21,7 @@ from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.diagnostics.admin.server import AdminServer
 from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, encode
 from spegel_gossip.diagnostics.cluster.view import ClusterView
-from spegel_gossip.node.listeners import allow_many_connections
+from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.util.findings import Check
 
 MEMBERS = 1_000
@@ -34,7 +34,7 @@ PROGRAM = Path(sys.executable).with_name("spegel-gossip")
 
 
 async def measure(bench: Bench) -> None:
-    allow_many_connections()
+    raise_open_file_limit()
     with ExitStack() as stack:
         socket = Path(stack.enter_context(tempfile.TemporaryDirectory()), "admin.sock")
         async with trio.open_nursery() as nursery:

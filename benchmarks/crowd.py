@@ -91,10 +91,10 @@ class Crowd:
 
     async def _push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
         body = self._table.answer_push_pull(request.body, request.sender, trio.current_time())
-        await exchange.answer(200, body=body, sealed=True)
+        await exchange.respond(200, body=body, sealed=True)
 
     async def _ping(self, _request: PeerRequest, exchange: PeerExchange) -> None:
-        await exchange.answer(200, sealed=True)
+        await exchange.respond(200, sealed=True)
 
 
 def main() -> None:

@@ -19,7 +19,7 @@ from e2e.herds import Herd, Links
 from lab import images, kubelet
 from lab.cluster import Lab
 from lab.containerd import NEWEST
-from lab.process import PATIENCE
+from lab.process import WAIT_TIMEOUT
 from lab.sites import remote_site
 
 MB = 1_000_000
@@ -58,7 +58,7 @@ class Case:
     """Whether every other node is in a second site, behind `SITE_LINK`."""
 
     max_rounds: int = 3
-    timeout: float = PATIENCE
+    timeout: float = WAIT_TIMEOUT
     limits: Mapping[str, float] = field(default_factory=dict)
     """Upper limits for our worst round, by figure."""
 

@@ -175,7 +175,7 @@ def _print(findings: Sequence[FindingShape]) -> None:
 
 
 def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapping[str, Any]) -> None:
-    from spegel_gossip.diagnostics.doctor.bundle import files_of_machine, write_bundle
+    from spegel_gossip.diagnostics.doctor.bundle import collect_host_files, write_bundle
     from spegel_gossip.version import __version__
 
     files = {"version.txt": __version__, "findings.json": json.dumps(response, indent=2)}
@@ -196,7 +196,7 @@ def _write_bundle(path: Path, socket: Path, response: FindingsShape, flags: Mapp
         hosts_dirs = [Path(directory) for directory in settings["hosts_dir"].split(":")]
     except ConfigError as exc:
         files["settings.txt"] = str(exc)
-    files |= dict(files_of_machine(hosts_dirs))
+    files |= dict(collect_host_files(hosts_dirs))
     write_bundle(path, files)
 
 

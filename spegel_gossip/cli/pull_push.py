@@ -239,7 +239,7 @@ def push(layout: Path, ref: str, **flags: Any) -> None:  # noqa: ANN401 - click'
         from spegel_gossip.client.config import ClientConfig
         from spegel_gossip.client.endpoint import endpoints_of
         from spegel_gossip.client.push import Pusher
-        from spegel_gossip.stores.layout.store import ImagesStore
+        from spegel_gossip.stores.layout.store import IndexServingStore
 
         platform = None if flags["platform"] is None else platform_option(flags["platform"])
         entry = find_image(directory, reference, flags["image"], display_name=str(layout))
@@ -247,7 +247,7 @@ def push(layout: Path, ref: str, **flags: Any) -> None:  # noqa: ANN401 - click'
         (endpoint,) = endpoints_of(reference.registry, plain_http=flags["plain_http"])
 
         async def work(session: Session, progress: TransferProgress) -> Descriptor:
-            pusher = Pusher(session, ImagesStore(directory), ClientConfig(), progress, random.Random())
+            pusher = Pusher(session, IndexServingStore(directory), ClientConfig(), progress, random.Random())
             return await pusher.push(
                 entry.target.digest, reference, endpoint, platform=platform, mount_from=mount_from
             )

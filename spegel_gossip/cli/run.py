@@ -27,7 +27,7 @@ from spegel_gossip.cli.settings import load_settings, setting_options
 from spegel_gossip.config import SETTINGS, NodeConfig
 from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import LogFormat, LogLevel
-from spegel_gossip.diagnostics.admin.server import keep_line
+from spegel_gossip.diagnostics.admin.server import record_log_line
 from spegel_gossip.errors import one_failure
 
 _Result = TypeVar("_Result")
@@ -124,7 +124,7 @@ def configure_logs(level: LogLevel, log_format: LogFormat) -> None:
     ]
     renderer = _renderer(log_format)
     structlog.configure(
-        processors=[*shared, *renderer, keep_line],
+        processors=[*shared, *renderer, record_log_line],
         wrapper_class=structlog.make_filtering_bound_logger(number),
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
@@ -133,7 +133,11 @@ def configure_logs(level: LogLevel, log_format: LogFormat) -> None:
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=shared,
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderer, keep_line],
+            processors=[
+                structlog.stdlib.ProcessorFormatter.remove_processors_meta,
+                *renderer,
+                record_log_line,
+            ],
         )
     )
     logging.basicConfig(level=max(number, logging.WARNING), handlers=[handler], force=True)

@@ -25,7 +25,7 @@ from spegel_gossip.registry.standalone import NoPeers
 from spegel_gossip.stores.content import ContentEvent, ContentNotFoundError, TagChanged
 from spegel_gossip.stores.layout.directory import LayoutDirectory, in_thread
 from spegel_gossip.stores.layout.index import NamedEntry, images_of
-from spegel_gossip.stores.layout.store import ImagesStore
+from spegel_gossip.stores.layout.store import IndexServingStore
 from spegel_gossip.util.health import Health
 
 DEFAULT_LISTEN = "127.0.0.1:5000"
@@ -162,7 +162,7 @@ def _spellings(tag: TagName) -> Iterator[tuple[str, str]]:
         yield repository, tag.tag
 
 
-class ServedLayout(ImagesStore):
+class ServedLayout(IndexServingStore):
     """The content store behind `serve`. It finds images with or without the registry in their name.
 
     The store does not wait for the layout to be scanned. Blobs written by other programs are verified on

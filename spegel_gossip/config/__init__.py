@@ -25,7 +25,7 @@ from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import DOCKER_HUB, Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicies, ResolvePolicy
 from spegel_gossip.oci.tag_policy import TagPolicies
-from spegel_gossip.replication.spares.placement import ABUNDANT
+from spegel_gossip.replication.spares.placement import MAX_COUNTED_COPIES
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 from spegel_gossip.swim.address import Address
@@ -573,9 +573,9 @@ def admin_socket_path(admin_socket: Path | None, state_dir: Path) -> Path:
 
 
 def _check_min_copies(count: int, store: Store) -> None:
-    if count > ABUNDANT:
+    if count > MAX_COUNTED_COPIES:
         raise ConfigError(
-            f"--min-copies is limited to {ABUNDANT}: use `prefetch` to put an image on every node"
+            f"--min-copies is limited to {MAX_COUNTED_COPIES}: use `prefetch` to put an image on every node"
         )
     if count > 1 and store is not Store.CONTAINERD:
         raise ConfigError("--min-copies needs --store containerd: remove --min-copies on this node")

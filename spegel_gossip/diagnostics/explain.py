@@ -134,11 +134,11 @@ class Explainer:
             ended_at, unpacked_at = now, 0.0
             state = "arriving" if self._is_downloading(pull.digests) else "stopped"
         # Include the time that the registry took to resolve the name.
-        begun_at = pull.begun_at if attempt is None else min(pull.begun_at, attempt.started_at)
+        started_at = pull.started_at if attempt is None else min(pull.started_at, attempt.started_at)
         upstream, peers, senders = self._received(pull.digests)
         return {
             "state": state,
-            "seconds": round(ended_at - begun_at, 3),
+            "seconds": round(ended_at - started_at, 3),
             "unpacking": round(max(0.0, unpacked_at - ended_at), 3),
             "age": round(now - ended_at, 3),
             "upstream": upstream,
@@ -171,7 +171,7 @@ class Explainer:
                 continue
             # Bytes are counted when a stream ends. Attribute the rest to the current source.
             uncounted = max(0, status.offset - arrivals.upstream_and_peers([digest])[1])
-            if arrivals.is_sent(digest):
+            if arrivals.is_streaming(digest):
                 peers += uncounted
                 senders.append(parents.get(digest, ""))
             else:

@@ -180,7 +180,7 @@ class Snapshots:
                 "refused": leases.counts["refused"],
                 "lost": {why: leases.counts[f"lost_{why}"] for why in ("stalled", "silent", "ended")},
             },
-            "held": {"now": fetches.node.held(), "total": fetches.node.verdicts["wait"]},
+            "held": {"now": fetches.node.waiting(), "total": fetches.node.verdicts["wait"]},
             "yields": fetches.node.slots.yields,
             "bytes": self._received_bytes(),
         }
@@ -299,8 +299,8 @@ class Snapshots:
         for blob, status in parts.store.partials().items():
             known = sources.get(blob)
             parent = "" if known is None else known.parent
-            origin = "registry" if known is not None and known.is_fetched else "waiting"
-            if parent or parts.reports.arrivals.is_sent(blob):
+            origin = "registry" if known is not None and known.has_active_lease else "waiting"
+            if parent or parts.reports.arrivals.is_streaming(blob):
                 origin = "node"
             yield _transfer(str(blob), origin, parent, own, status.offset, status.total)
 

@@ -178,8 +178,8 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         peer_server,
         transfer,
         pump=pump,
-        place_of=lookup.fetches.node.downloads.place_of if config.swarm else None,
-        is_given_up=lookup.fetches.node.downloads.is_given_up,
+        position_of=lookup.fetches.node.downloads.position_of if config.swarm else None,
+        is_abandoned=lookup.fetches.node.downloads.is_abandoned,
         measuring=lookup.fetches.measuring,
     )
     lookup.fetches.speed_tester = PeerSpeedTester(

@@ -26,14 +26,14 @@ from spegel_gossip.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.hosts.keeper import HostsKeeper
 from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
-from spegel_gossip.net.splice.lateness import run_lateness_probe
+from spegel_gossip.net.splice.loop_lag import monitor_loop_lag
 from spegel_gossip.net.wire.credentials import run_keyring_reload
 from spegel_gossip.node.advertising import with_zone
 from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl, purge
 from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
-from spegel_gossip.node.listeners import allow_many_connections
+from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.storage import make_retention
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -52,7 +52,7 @@ async def run_node(config: NodeConfig) -> None:
     Raises:
         ConfigError: an address, socket or file is unusable.
     """
-    allow_many_connections()
+    raise_open_file_limit()
     if config.write_hosts:
         _withdraw_if_port_taken(config)
     with ExitStack() as stack, trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
@@ -118,7 +118,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     )
     # Start what can fail through misconfiguration before announcing this node to peers.
     await nursery.start(admin.run)
-    nursery.start_soon(run_lateness_probe, checks.record_stall)
+    nursery.start_soon(monitor_loop_lag, checks.record_stall)
     nursery.start_soon(export_findings, parts.diagnosis.findings)
     # The resolver comes first, so that an image's origin is published no later than its tag.
     listeners: list[Emit] = [

@@ -64,7 +64,7 @@ def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
             log.warning("status page unavailable on loopback", problem=str(exc))
 
 
-def allow_many_connections() -> None:
+def raise_open_file_limit() -> None:
     """Raise the open-file limit, because the node may hold more connections than the usual limit of 1,024."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_FILES)

@@ -14,7 +14,7 @@ from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.http.quart import QuartHandler, add_probes
 from spegel_gossip.net.http.server import HttpServer
-from spegel_gossip.net.splice.delivery import Ending
+from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
@@ -111,7 +111,7 @@ class RegistryServer:
 
     async def _serve(self, exchange: Exchange) -> None:
         """Respond to one HTTP request and record its metrics. Stop early if the client disconnects."""
-        request, begun_at = exchange.request, trio.current_time()
+        request, started_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
         client = identify(request.headers.get("user-agent", ""))
         is_cacheable = method != "other" and client is Client.OTHER
@@ -120,13 +120,13 @@ class RegistryServer:
             if method != "other" and request.path in QUART_PATHS:
                 await self._quart(exchange)
                 return
-            with exchange.while_client_waits():
+            with exchange.cancel_on_disconnect():
                 response = await self._respond(request, client)
             if response is None:
                 raise trio.BrokenResourceError("the client disconnected before the response was ready")
         counts = metrics.counts(response.kind.value, method, response.outcome.value)
         counts.requests.inc()
-        counts.first_byte_seconds.observe(trio.current_time() - begun_at)
+        counts.first_byte_seconds.observe(trio.current_time() - started_at)
         log.debug("sending response", method=method, target=request.target, status=response.status)
         # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
@@ -139,19 +139,19 @@ class RegistryServer:
             # The promised body never follows, so containerd repeats the request.
             await exchange.start(response.status, response.headers, content_length=1)
             return
-        await exchange.answer(response.status, response.headers, response.body, reason=response.reason)
+        await exchange.respond(response.status, response.headers, response.body, reason=response.reason)
         if response.status == 200 and method != "HEAD":  # error bodies do not count as content
             counts.sent_bytes.inc(len(response.body))
 
     async def _send_blob(self, response: RegistryResponse, body: BlobBody, exchange: Exchange) -> int:
         """Send a blob response, and return the number of body bytes sent."""
-        delivery = await self._pump.answer(
+        delivery = await self._pump.respond(
             exchange, response.status, response.headers, body.source, body.part, permit=exchange.permit
         )
         metrics.DELIVERIES.labels(delivery.ending.value).inc()
         if not delivery.is_complete:
             # Clients disconnect whenever a pull is cancelled.
-            write = log.debug if delivery.ending is Ending.CLIENT_GONE else log.info
+            write = log.debug if delivery.ending is EndReason.CLIENT_GONE else log.info
             write(
                 "blob response ended before all bytes were sent",
                 path=exchange.request.path,

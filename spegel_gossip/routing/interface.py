@@ -248,7 +248,7 @@ class FetchRouter(Protocol):
             OwnersUnreachableError: no ring owner responded. `Router.lookup` may still succeed.
         """
 
-    def left(self, digest: Digest) -> None:
+    def request_aborted(self, digest: Digest) -> None:
         """Report that containerd's request for a blob ended before the last byte was sent."""
 
 

@@ -145,7 +145,7 @@ class PartialRemoved:
 
 
 @dataclass(frozen=True, slots=True)
-class PartialLeft:
+class PartialInterrupted:
     """Emitted when a blob's download is interrupted. The data stays on disk for another pull to resume."""
 
     digest: Digest
@@ -167,7 +167,7 @@ ContentEvent = (
     | ImageRemoved
     | PartialChanged
     | PartialRemoved
-    | PartialLeft
+    | PartialInterrupted
     | AvailabilityChanged
 )
 

@@ -25,7 +25,7 @@ from spegel_gossip.stores.content import (
     ImageChanged,
     ImageRemoved,
     PartialChanged,
-    PartialLeft,
+    PartialInterrupted,
     PartialRemoved,
     PartialStatus,
     TagChanged,
@@ -183,7 +183,7 @@ class Inventory:
 
     def abandon_partial(self, digest: Digest) -> None:
         """Emit an event to report that a blob's download was interrupted."""
-        self._emit(PartialLeft(digest))
+        self._emit(PartialInterrupted(digest))
 
     def set_availability(self, availability: Availability) -> None:
         metrics.CONNECTED.set(availability.is_connected)

@@ -72,11 +72,11 @@ def _never(_digest: Digest) -> bool:
 class Reports:
     """Logs each pulled image, with the byte counts from `arrivals`."""
 
-    def __init__(self, read: ReadManifest = _nothing, is_held: Callable[[Digest], bool] = _never) -> None:
-        """`read` returns a local manifest, and `is_held` whether a blob is in the store."""
+    def __init__(self, read: ReadManifest = _nothing, is_stored: Callable[[Digest], bool] = _never) -> None:
+        """`read` returns a local manifest, and `is_stored` whether a blob is in the store."""
         self.arrivals = Arrivals()
         self._read_manifest = read
-        self._is_held = is_held
+        self._is_stored = is_stored
         self._images: BoundedTable[str, _Image] = BoundedTable(MAX_IMAGES)
         """Images not logged yet, by tag or digest."""
 
@@ -118,7 +118,7 @@ class Reports:
             return  # its manifests are tracked when they arrive
         manifests = {root: top}
         if top.kind is ManifestKind.INDEX:
-            for child in [entry.digest for entry in top.children if self._is_held(entry.digest)]:
+            for child in [entry.digest for entry in top.children if self._is_stored(entry.digest)]:
                 if (below := await self._read_manifest(child)) is not None:
                     manifests[child] = below
         images = [manifest for manifest in manifests.values() if manifest.kind is not ManifestKind.INDEX]
@@ -134,7 +134,7 @@ class Reports:
         now = trio.current_time()
         for name, image in list(self._images.items()):
             # A tag implies that the image was complete, even if its layers have been discarded since.
-            is_here = image.has_tag or all(map(self._is_held, image.parts))
+            is_here = image.has_tag or all(map(self._is_stored, image.parts))
             if not is_here or self.arrivals.is_pending(image.parts):
                 image.complete_since = now
                 is_over = now >= image.give_up_at
@@ -157,7 +157,7 @@ def line(arrived: Arrived, layers: int) -> str:
     return (
         f"image pulled: {layers} {'layer' if layers == 1 else 'layers'}, {_megabytes(arrived.bytes)} MB: "
         f"upstream {_megabytes(upstream)}, peers {_megabytes(arrived.from_peers)}, "
-        f"{arrived.ended_at - arrived.begun_at:.1f} s"
+        f"{arrived.ended_at - arrived.started_at:.1f} s"
     )
 
 
@@ -166,7 +166,7 @@ def _fields(arrived: Arrived, layers: int) -> dict[str, object]:
         "layers": layers,
         "bytes": arrived.bytes,
         **{origin.value: count for origin, count in arrived.by_origin.items()},
-        "seconds": round(arrived.ended_at - arrived.begun_at, 3),
+        "seconds": round(arrived.ended_at - arrived.started_at, 3),
     }
 
 
@@ -203,7 +203,7 @@ class Arrivals:
         arrival = self._arrivals.get(digest)
         return arrival is not None and arrival.is_manifest
 
-    def asked(self, digest: Digest, now: float, *, is_manifest: bool = False) -> None:
+    def requested(self, digest: Digest, now: float, *, is_manifest: bool = False) -> None:
         """Record a request for a missing blob."""
         arrival = self._arrivals.get(digest)
         if arrival is None or arrival.is_settled:
@@ -234,7 +234,7 @@ class Arrivals:
         if arrival is not None and not arrival.is_settled:
             arrival.received[origin] += count
 
-    def given(self, digest: Digest, size: int) -> None:
+    def attribute_to_peers(self, digest: Digest, size: int) -> None:
         """Attribute the whole blob to peers, including any part that was served from memory."""
         arrival = self._arrivals.get(digest)
         if arrival is not None and not arrival.is_settled:
@@ -253,7 +253,7 @@ class Arrivals:
             arrival.size, arrival.ended_at = size, now
             self._settle(arrival)
 
-    def is_sent(self, digest: Digest) -> bool:
+    def is_streaming(self, digest: Digest) -> bool:
         """Return whether a peer is currently sending the blob to this node."""
         arrival = self._arrivals.get(digest)
         return arrival is not None and arrival.streams > 0
@@ -286,14 +286,14 @@ class Arrivals:
         ends = {
             digest: now if arrival.size is None else arrival.ended_at for digest, arrival in known.items()
         }
-        begun_at = math.inf
+        started_at = math.inf
         found: list[Digest] = []
         for digest in sorted(known, key=ends.__getitem__, reverse=True):
-            if found and ends[digest] < begun_at - MAX_PULL_GAP:
+            if found and ends[digest] < started_at - MAX_PULL_GAP:
                 break
-            begun_at = min(begun_at, known[digest].begun_at)
+            started_at = min(started_at, known[digest].started_at)
             found.append(digest)
-        return Pull(tuple(found), begun_at, ends[found[0]])
+        return Pull(tuple(found), started_at, ends[found[0]])
 
     def so_far(self, digests: Iterable[Digest]) -> dict[Origin, int]:
         """Return the bytes received so far. For an incomplete blob, only the peers' share is known."""
@@ -324,9 +324,9 @@ class Arrivals:
             arrival.is_reported = True
             for origin, count in arrival.by_origin().items():
                 sums[origin] += count
-        begun_at = min(arrival.begun_at for arrival in unreported.values())
+        started_at = min(arrival.started_at for arrival in unreported.values())
         return Arrived(
-            tuple(unreported), sums, begun_at, max(arrival.ended_at for arrival in unreported.values())
+            tuple(unreported), sums, started_at, max(arrival.ended_at for arrival in unreported.values())
         )
 
     def is_pending(self, digests: Iterable[Digest]) -> bool:
@@ -354,7 +354,7 @@ class Pull:
     """Blobs that were requested by one pull."""
 
     digests: tuple[Digest, ...]
-    begun_at: float
+    started_at: float
     ended_at: float
 
 
@@ -368,7 +368,7 @@ class Arrived:
     by_origin: dict[Origin, int]
     """The number of bytes from each origin. The sum is the total size of the downloaded blobs."""
 
-    begun_at: float
+    started_at: float
     ended_at: float
 
     @property
@@ -383,7 +383,7 @@ class Arrived:
 
 @dataclass(slots=True)
 class _Arrival:
-    begun_at: float
+    started_at: float
     is_manifest: bool
     received: Counter[Origin] = field(default_factory=Counter)
     latest_peer: str | None = None

@@ -21,7 +21,7 @@ class TransferConfig:
     stall_timeout: float = 2.0
     """Seconds without data from a peer that has the whole blob, after which the next peer is tried."""
 
-    answer_timeout: float = 20.0
+    search_timeout: float = 20.0
     """Seconds to find any source before containerd is sent to the registry.
 
     This is well below containerd's own timeout (1 to 5 minutes; none in 1.6).
@@ -74,11 +74,11 @@ class TransferConfig:
         return min(self.max_uploads, self.upload_rate // self.min_upload_rate)
 
     def __post_init__(self) -> None:
-        for name in ("first_byte_timeout", "stall_timeout", "answer_timeout", "slow_timeout"):
+        for name in ("first_byte_timeout", "stall_timeout", "search_timeout", "slow_timeout"):
             if getattr(self, name) <= 0:
                 raise ConfigError(f"{name} must be > 0 seconds, got {getattr(self, name)}")
         if self.min_upload_rate < 1:
-            raise ConfigError(f"min_upload_rate must be at least 1 byte a second, got {self.min_upload_rate}")
+            raise ConfigError(f"min_upload_rate must be at least 1 byte/s, got {self.min_upload_rate}")
         if self.upload_rate is not None and self.upload_rate < self.min_upload_rate:
             raise ConfigError(
                 f"an upload limit of {self.upload_rate} bytes per second is so low that peers would "
@@ -94,7 +94,7 @@ class TransferConfig:
 
 
 BACKGROUND_CONFIG = TransferConfig(
-    is_background=True, first_byte_timeout=3 * MAX_BACKGROUND_PAUSE, answer_timeout=6 * MAX_BACKGROUND_PAUSE
+    is_background=True, first_byte_timeout=3 * MAX_BACKGROUND_PAUSE, search_timeout=6 * MAX_BACKGROUND_PAUSE
 )
 """Settings for low-priority transfers, which a peer may delay while it serves image pulls.
 

@@ -16,7 +16,7 @@ from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import BAN_TIMEOUT, TransferHistory
-from spegel_gossip.transfer.holder import BLOBS_PATH, Wanted, ask
+from spegel_gossip.transfer.holder import BLOBS_PATH, Wanted, send_request
 from spegel_gossip.transfer.manifests import SingleFlight, manifest_from
 from spegel_gossip.transfer.sources import Candidate, Sources
 from spegel_gossip.transfer.stream import PeerBlobStream
@@ -51,10 +51,12 @@ class PeerBlobFetcher:
             InvalidRangeError: the blob is shorter than `start`.
             SlotYieldedError: the download slot is needed for another blob, so containerd must retry.
         """
-        history, begun_at = self._history, trio.current_time()
-        history.arrivals.asked(digest, begun_at)
-        if history.empty_answers.is_limit_reached(digest, begun_at):
-            raise AllHoldersFailedError(digest, ["too many empty responses"])
+        history, started_at = self._history, trio.current_time()
+        history.arrivals.requested(digest, started_at)
+        if history.empty_responses.is_limit_reached(digest, started_at):
+            raise AllHoldersFailedError(
+                digest, ["earlier attempts to stream this blob from peers ended without any data"]
+            )
         sources = await self._sources(digest, Purpose.FETCH)
         stream = PeerBlobStream(
             Wanted(digest, start, stop, is_background=self._config.is_background),
@@ -64,30 +66,30 @@ class PeerBlobFetcher:
             config=self._config,
         )
         try:
-            with metrics.HELD.track_inprogress(), self._in_time(sources, may_yield=True):
+            with metrics.HELD.track_inprogress(), self._search_deadline(sources, may_yield=True):
                 await sources.session.begin(stream.fetch_first_byte)
         except BaseException:
             # The stream may have opened just as the client left.
             await stream.aclose(delivered=0)
             raise
-        metrics.FIRST_BYTE_SECONDS.labels("blob").observe(trio.current_time() - begun_at)
+        metrics.FIRST_BYTE_SECONDS.labels("blob").observe(trio.current_time() - started_at)
         return stream
 
     @contextmanager
-    def _in_time(self, sources: Sources, *, may_yield: bool = False) -> Iterator[None]:
-        """Apply `answer_timeout` to the search for a source.
+    def _search_deadline(self, sources: Sources, *, may_yield: bool = False) -> Iterator[None]:
+        """Apply `search_timeout` to the search for a source.
 
         A timeout raises `SlotYieldedError` if `may_yield` is set and containerd will retry the request.
         Otherwise it raises `AllHoldersFailedError`.
         """
-        timeout = self._config.answer_timeout
+        timeout = self._config.search_timeout
         try:
             with trio.fail_after(timeout):
                 yield
         except trio.TooSlowError:
             if may_yield:
                 sources.session.timed_out()
-            attempts = [*sources.attempts, f"no source within {timeout:g} s"]
+            attempts = [*sources.attempts, f"no peer started sending within {timeout:g} s"]
             raise AllHoldersFailedError(sources.digest, attempts) from None
 
     def reject(self, digest: Digest) -> None:
@@ -117,9 +119,9 @@ class PeerBlobFetcher:
         yield Finding(
             check=Check.WRONG_BLOBS,
             level=Level.FAIL,
-            summary=f"corrupt data came from {some_of(sorted(banned))}, or from another source of that blob",
-            remedy="check that node's disk and remove the damaged blob: "
-            "the log here names its digest, `ctr -n k8s.io content rm DIGEST` removes it there",
+            summary=f"corrupt data came from {some_of(sorted(banned))}, or another sender of the same blob",
+            remedy="check the sender's disk, find the blob's digest in this node's log, "
+            "and run `ctr -n k8s.io content rm DIGEST` on the sender",
         )
 
     async def size(self, digest: Digest) -> int:
@@ -129,14 +131,14 @@ class PeerBlobFetcher:
             RoutingError: as for `open`.
         """
         sources = await self._sources(digest, Purpose.READ)
-        with self._in_time(sources):
+        with self._search_deadline(sources):
             _, size = await sources.first(partial(self._size_from, digest))
         return size
 
     async def _size_from(self, digest: Digest, holder: Candidate) -> int:
-        patience = holder.first_byte_timeout
+        timeout = holder.first_byte_timeout
         path = f"{BLOBS_PATH}{digest}"
-        response = await ask(self._client, holder.peer, "HEAD", path, headers={}, patience=patience)
+        response = await send_request(self._client, holder.peer, "HEAD", path, headers={}, time_limit=timeout)
         await response.aclose(drained=True)
         return response.content_length
 
@@ -146,9 +148,9 @@ class PeerBlobFetcher:
         Raises:
             RoutingError: as for `open`. A digest mismatch counts as a failed holder.
         """
-        self._history.arrivals.asked(digest, trio.current_time(), is_manifest=True)
+        self._history.arrivals.requested(digest, trio.current_time(), is_manifest=True)
         content = await self._manifests.get(digest, may_lease=may_lease)
-        self._history.arrivals.given(digest, len(content))
+        self._history.arrivals.attribute_to_peers(digest, len(content))
         return content
 
     async def _sources(self, digest: Digest, purpose: Purpose) -> Sources:
@@ -163,12 +165,12 @@ class PeerBlobFetcher:
 
     async def _fetch_manifest(self, digest: Digest, may_lease: bool) -> bytes:
         sources = await self._sources(digest, Purpose.FETCH if may_lease else Purpose.READ)
-        begun_at = trio.current_time()
+        started_at = trio.current_time()
         try:
-            with metrics.HELD.track_inprogress(), self._in_time(sources):
+            with metrics.HELD.track_inprogress(), self._search_deadline(sources):
                 holder, data = await sources.first(partial(manifest_from, digest, self._client))
         finally:
             sources.session.close(is_abandoned=False)
-        metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - begun_at)
+        metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - started_at)
         self._history.received(digest, holder, len(data))
         return data

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.swarm.slots import EmptyAnswers
+from spegel_gossip.routing.swarm.slots import EmptyResponses
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Arrivals, Origin
 from spegel_gossip.transfer.sources import Candidate
@@ -42,7 +42,7 @@ class TransferHistory:
     def __init__(self, zone: str, arrivals: Arrivals) -> None:
         self.rates = Rates()
         self.bans = SenderBans(trio.current_time)
-        self.empty_answers = EmptyAnswers()
+        self.empty_responses = EmptyResponses()
         self.active_at: BoundedTable[str, float] = BoundedTable(MAX_REMEMBERED)
         """The time at which each peer last sent bytes to this node."""
         self.bytes_from: BoundedTable[str, int] = BoundedTable(MAX_REMEMBERED)

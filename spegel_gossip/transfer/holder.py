@@ -25,7 +25,7 @@ TAIL_HEADER = "Spegel-Gossip-Tail"
 BEHIND_HEADER = "Spegel-Gossip-Behind"
 """Header of a 503 response: the source's own download of the blob is not ahead of the requester's."""
 
-PlaceOf = Callable[[Digest], tuple[int, int]]
+PositionOf = Callable[[Digest], tuple[int, int]]
 """Returns this node's download position for a blob: the offset, and a stamp that orders equal offsets."""
 
 BUSY_HEADER = "Spegel-Gossip-Busy"
@@ -83,7 +83,7 @@ class Reason(Enum):
     """The connection ended before the last byte."""
 
 
-TROUBLES = frozenset(
+UNEXPECTED_FAILURES = frozenset(
     {
         Reason.UNAVAILABLE,
         Reason.UNREACHABLE,
@@ -145,15 +145,15 @@ class Opened:
 
 
 async def open_blob(
-    client: PeerClient, peer: Peer, wanted: Wanted, *, patience: float, tail: TailRequest | None = None
+    client: PeerClient, peer: Peer, wanted: Wanted, *, time_limit: float, tail: TailRequest | None = None
 ) -> Opened:
     """Request a blob or a byte range from a holder.
 
-    `patience` is the first-byte timeout in seconds. `tail` is sent to a holder that is still downloading the
+    `time_limit` is the first-byte timeout in seconds. `tail` is sent to a holder that is still downloading the
     blob.
 
     Raises:
-        HolderFailedError: `ask` failed, or the response does not match the request.
+        HolderFailedError: `send_request` failed, or the response does not match the request.
         InvalidRangeError: the blob is shorter than the range's start.
     """
     range_header = wanted.range_header
@@ -162,9 +162,9 @@ async def open_blob(
         headers[TAIL_HEADER] = tail.header()
     if wanted.is_background:
         headers[BACKGROUND_HEADER] = "1"
-    give_up_at = trio.current_time() + patience
-    response = await ask(
-        client, peer, "GET", f"{BLOBS_PATH}{wanted.digest}", headers=headers, patience=patience
+    give_up_at = trio.current_time() + time_limit
+    response = await send_request(
+        client, peer, "GET", f"{BLOBS_PATH}{wanted.digest}", headers=headers, time_limit=time_limit
     )
     try:
         opened = _check(response, wanted)
@@ -177,19 +177,19 @@ async def open_blob(
     return opened
 
 
-async def ask(
-    client: PeerClient, peer: Peer, method: str, path: str, *, headers: Mapping[str, str], patience: float
+async def send_request(
+    client: PeerClient, peer: Peer, method: str, path: str, *, headers: Mapping[str, str], time_limit: float
 ) -> PeerResponse:
     """Send a GET or HEAD request, and return a 200 or 206 response once its headers have arrived.
 
-    `patience` is the timeout in seconds for connecting and receiving the headers.
+    `time_limit` is the timeout in seconds for connecting and receiving the headers.
 
     Raises:
         HolderFailedError: there is no response, or an error response.
         InvalidRangeError: the blob is shorter than the range's start.
     """
     try:
-        with trio.move_on_after(patience):
+        with trio.move_on_after(time_limit):
             response = await client.open(peer, method, path, headers=headers)
             if response.status in {200, 206}:
                 return response
@@ -201,7 +201,7 @@ async def ask(
         raise HolderFailedError(Reason.UNREACHABLE, exc.reason) from exc
     except WireError as exc:
         raise HolderFailedError(Reason.WRONG_ANSWER, exc.reason) from exc
-    raise HolderFailedError(Reason.UNREACHABLE, f"no answer within {patience:g} s")
+    raise HolderFailedError(Reason.UNREACHABLE, f"the peer did not respond within {time_limit:g} s")
 
 
 async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> None:
@@ -214,11 +214,11 @@ async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> Non
             await trio.lowlevel.wait_readable(response.socket)
             has_byte = bool(await response.socket.recv(1, socket.MSG_PEEK))
         except OSError as exc:
-            raise HolderFailedError(Reason.ENDED, f"connection lost: {exc}") from exc
+            raise HolderFailedError(Reason.ENDED, f"the connection to the peer was lost: {exc}") from exc
         if not has_byte:
-            raise HolderFailedError(Reason.EMPTY, "connection closed before the first byte")
+            raise HolderFailedError(Reason.EMPTY, "the peer closed the connection before sending any data")
         return
-    raise HolderFailedError(Reason.STALLED, "timed out waiting for the response body")
+    raise HolderFailedError(Reason.STALLED, "the peer sent headers but no data before the timeout")
 
 
 def _check(response: PeerResponse, wanted: Wanted) -> Opened:
@@ -226,7 +226,7 @@ def _check(response: PeerResponse, wanted: Wanted) -> Opened:
     if wanted.range_header is None:
         if response.status != 200:
             raise HolderFailedError(
-                Reason.WRONG_ANSWER, f"HTTP {response.status} to a request without a range"
+                Reason.WRONG_ANSWER, f"expected HTTP 200 for a whole blob, but got {response.status}"
             )
         opened = Opened(response, 0, response.content_length, response.content_length)
     else:
@@ -235,20 +235,23 @@ def _check(response: PeerResponse, wanted: Wanted) -> Opened:
         if response.status != 206 or match is None:
             raise HolderFailedError(
                 Reason.WRONG_ANSWER,
-                f"unexpected range response {response.status} with Content-Range {value[:80]!r}",
+                f"invalid response to a range request: HTTP {response.status}, Content-Range {value[:80]!r}",
             )
         first, last, size = (int(text) for text in match.groups())
         opened = Opened(response, first, last + 1, size)
         promised = min(size, size if wanted.stop is None else wanted.stop)
         if (opened.start, opened.stop) != (wanted.start, promised):
-            raise HolderFailedError(Reason.WRONG_ANSWER, f"it sends {value[:80]}, not {wanted.range_header}")
+            raise HolderFailedError(
+                Reason.WRONG_ANSWER, f"requested {wanted.range_header}, but the peer sent {value[:80]}"
+            )
         if response.content_length != opened.stop - opened.start:
             raise HolderFailedError(
-                Reason.WRONG_ANSWER, f"Content-Length {response.content_length} does not fit {value[:80]}"
+                Reason.WRONG_ANSWER,
+                f"Content-Length {response.content_length} does not match Content-Range {value[:80]}",
             )
     if wanted.size is not None and opened.size != wanted.size:
         raise HolderFailedError(
-            Reason.WRONG_ANSWER, f"the peer's copy has {opened.size} bytes, not {wanted.size}"
+            Reason.WRONG_ANSWER, f"the peer's copy has {opened.size} bytes, but {wanted.size} were expected"
         )
     return opened
 
@@ -256,16 +259,16 @@ def _check(response: PeerResponse, wanted: Wanted) -> Opened:
 def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailedError | InvalidRangeError:
     status = response.status
     if status == 404:
-        return HolderFailedError(Reason.MISS, "blob not found")
+        return HolderFailedError(Reason.MISS, "the peer does not have the blob")
     if status == 416 and (match := _UNSATISFIED.fullmatch(response.headers.get("content-range", ""))):
         return InvalidRangeError(headers.get("Range", ""), int(match[1]))
     if status == 503 and BUSY_HEADER.lower() in response.headers:
-        return HolderFailedError(Reason.BUSY, "upload limit reached")
+        return HolderFailedError(Reason.BUSY, "the peer is at its limit of concurrent uploads")
     if status == 503 and BEHIND_HEADER.lower() in response.headers:
-        return HolderFailedError(Reason.STALLED, "its partial copy is not ahead of this node's")
+        return HolderFailedError(Reason.STALLED, "the peer has downloaded no more of the blob than this node")
     if status >= 500:
-        return HolderFailedError(Reason.UNAVAILABLE, f"HTTP {status}")
-    return HolderFailedError(Reason.WRONG_ANSWER, f"HTTP {status}")
+        return HolderFailedError(Reason.UNAVAILABLE, f"the peer responded with HTTP {status}")
+    return HolderFailedError(Reason.WRONG_ANSWER, f"the peer responded with HTTP {status}")
 
 
 @dataclass(frozen=True, slots=True)

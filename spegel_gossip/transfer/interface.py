@@ -20,7 +20,9 @@ class SlotYieldedError(SpegelGossipError):
     def __init__(self, digest: Digest, size: int) -> None:
         self.digest = digest
         self.size = size
-        super().__init__(f"{digest} is pending; download slot yielded")
+        super().__init__(
+            f"ended the response for {digest} early to free a download slot; the client will retry"
+        )
 
 
 class Segment(Protocol):
@@ -45,10 +47,10 @@ class Segment(Protocol):
     def fileno(self) -> int:
         """The file descriptor of the non-blocking socket that carries the body bytes after `head`."""
 
-    def gather(self, count: int) -> None:
+    def set_low_watermark(self, count: int) -> None:
         """Set how many bytes must arrive before the socket becomes readable (SO_RCVLOWAT)."""
 
-    def keeps_pace(self, *, waited: float, moved: int) -> bool:
+    def check_progress(self, *, waited: float, moved: int) -> bool:
         """Report progress periodically. False means that the caller should switch to the next segment.
 
         Since the last call, `moved` bytes were read and `waited` seconds were spent waiting for the source.

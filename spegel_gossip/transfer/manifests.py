@@ -12,7 +12,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.routing.interface import RoutingError
 from spegel_gossip.transfer import metrics
-from spegel_gossip.transfer.holder import MANIFESTS_PATH, TAIL_HEADER, HolderFailedError, Reason, ask
+from spegel_gossip.transfer.holder import MANIFESTS_PATH, TAIL_HEADER, HolderFailedError, Reason, send_request
 from spegel_gossip.transfer.sources import Candidate
 
 
@@ -20,7 +20,7 @@ class _Flight:
     """A fetch in progress, shared by concurrent requests."""
 
     def __init__(self) -> None:
-        self.landed = trio.Event()
+        self.done = trio.Event()
         self.data: bytes | None = None
         self.failure: RoutingError | None = None
 
@@ -47,7 +47,7 @@ class SingleFlight:
             RoutingError: the fetch failed. Every waiter gets the error.
         """
         while (flight := self._flights.get((digest, may_lease))) is not None:
-            await flight.landed.wait()
+            await flight.done.wait()
             if flight.failure is not None:
                 raise flight.failure
             if flight.data is not None:
@@ -67,7 +67,7 @@ class SingleFlight:
             return flight.data
         finally:
             del self._flights[digest, may_lease]
-            flight.landed.set()
+            flight.done.set()
 
 
 async def manifest_from(digest: Digest, client: PeerClient, holder: Candidate) -> bytes:
@@ -76,37 +76,41 @@ async def manifest_from(digest: Digest, client: PeerClient, holder: Candidate) -
     Raises:
         HolderFailedError: the holder does not respond, or the digest does not match.
     """
-    tail, patience = holder.tail_request(0), holder.first_byte_timeout
+    tail, time_limit = holder.tail_request(0), holder.first_byte_timeout
     headers = {} if tail is None else {TAIL_HEADER: tail.header()}
     path = f"{MANIFESTS_PATH}{digest}"
-    response = await ask(client, holder.peer, "GET", path, headers=headers, patience=patience)
+    response = await send_request(client, holder.peer, "GET", path, headers=headers, time_limit=time_limit)
     data = None
     try:
         data = await _read(response, holder.stall_timeout)
     finally:
         await response.aclose(drained=data is not None)
     if not digest.matches(data):
-        raise HolderFailedError(Reason.WRONG_ANSWER, "digest mismatch")
+        raise HolderFailedError(
+            Reason.WRONG_ANSWER, "the peer's manifest does not match the requested digest"
+        )
     return data
 
 
-async def _read(response: PeerResponse, patience: float) -> bytes:
+async def _read(response: PeerResponse, time_limit: float) -> bytes:
     length = response.content_length
     if length > MAX_MANIFEST_BYTES:
-        raise HolderFailedError(Reason.WRONG_ANSWER, f"manifest too large: {length} bytes")
+        raise HolderFailedError(
+            Reason.WRONG_ANSWER, f"the peer's manifest has {length} bytes; the limit is {MAX_MANIFEST_BYTES}"
+        )
     chunks = [response.head]
     left = length - len(response.head)
     while left > 0:
         data = None
-        with trio.move_on_after(patience):
+        with trio.move_on_after(time_limit):
             try:
                 data = await response.socket.recv(left)
             except OSError as exc:
-                raise HolderFailedError(Reason.ENDED, f"connection lost: {exc}") from exc
+                raise HolderFailedError(Reason.ENDED, f"the connection to the peer was lost: {exc}") from exc
         if data is None:
-            raise HolderFailedError(Reason.STALLED, f"no data for {patience:g} s")
+            raise HolderFailedError(Reason.STALLED, f"the peer sent no data for {time_limit:g} s")
         if not data:
-            raise HolderFailedError(Reason.ENDED, f"it ended {left} bytes early")
+            raise HolderFailedError(Reason.ENDED, f"the peer's response ended {left} bytes early")
         chunks.append(data)
         left -= len(data)
     return b"".join(chunks)

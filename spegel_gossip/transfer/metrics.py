@@ -6,7 +6,7 @@ from prometheus_client import Counter, Gauge, Histogram
 
 BYTES = Counter(
     "spegel_gossip_transfer_bytes",
-    "Bytes of blobs and manifests between nodes, by direction and source.",
+    "Bytes of blobs and manifests transferred between this node and its peers, by direction and source.",
     ["direction", "source"],
 )
 
@@ -42,7 +42,7 @@ FIRST_BYTE_SECONDS = Histogram(
 
 SOURCE_SWITCHES = Counter(
     "spegel_gossip_transfer_source_switches",
-    "Sources abandoned for another, by reason.",
+    "Times that a download stopped using a peer before it had the whole blob, by reason.",
     ["reason"],
 )
 
@@ -54,11 +54,11 @@ UPLOADS = Counter(
 
 MANIFEST_CACHE_HITS = Counter(
     "spegel_gossip_transfer_manifest_cache_hits",
-    "Manifest requests coalesced with a concurrent one.",
+    "Manifest requests that shared a fetch already in progress for the same manifest.",
 )
 
 # Kept because dashboards made for the first release may use this metric (docs/compatibility.md).
-Counter("spegel_gossip_transfer_hedges", "Always 0: transfers are not hedged.")
+Counter("spegel_gossip_transfer_hedges", "Unused and always 0. Kept for existing dashboards.")
 
 HELD = Gauge(
     "spegel_gossip_transfer_requests_held",
@@ -67,5 +67,5 @@ HELD = Gauge(
 
 BANS = Counter(
     "spegel_gossip_transfer_bans",
-    "Peers banned for a blob that failed verification.",
+    "Times that a peer was banned for sending part of a blob that failed verification.",
 )

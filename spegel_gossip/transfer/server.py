@@ -14,7 +14,7 @@ import structlog
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.net.http.head import NO_HEADERS
-from spegel_gossip.net.splice.delivery import Ending, Outlet, Throttle
+from spegel_gossip.net.splice.delivery import BodyWriter, EndReason, Throttle
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.oci.digest import Digest
@@ -40,7 +40,7 @@ from spegel_gossip.transfer.holder import (
     BUSY_HEADER,
     MANIFESTS_PATH,
     TAIL_HEADER,
-    PlaceOf,
+    PositionOf,
     TailRequest,
     is_ahead,
     parse_tail_untrusted,
@@ -73,8 +73,8 @@ class TransferServer:
         config: TransferConfig,
         *,
         pump: Pump,
-        place_of: PlaceOf | None = None,
-        is_given_up: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
+        position_of: PositionOf | None = None,
+        is_abandoned: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
         measuring: Callable[[Upload], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         """Register the HTTP routes for blobs and manifests.
@@ -84,15 +84,15 @@ class TransferServer:
             server: receives requests from peers
             config: the limits on concurrent uploads and on bandwidth
             pump: sends the response bodies; shared by the whole process
-            place_of: returns this node's download position for a blob; None serves only complete blobs
-            is_given_up: returns whether the local download of a blob has stopped at the given offset
+            position_of: returns this node's download position for a blob; None serves only complete blobs
+            is_abandoned: returns whether the local download of a blob has stopped at the given offset
             measuring: returns a context manager that samples an upload's rate
         """
         self._measuring = measuring
         self._readers = Readers(config.max_partial_uploads)
         self._store = store
-        self._place_of = place_of
-        self._is_given_up = is_given_up
+        self._position_of = position_of
+        self._is_abandoned = is_abandoned
         self._max_uploads = config.uploads_at_once
         self._pump = pump
         self._throttle = None if config.upload_rate is None else Throttle(config.upload_rate)
@@ -117,7 +117,7 @@ class TransferServer:
                 await self._upload(self._check(path, request), request, exchange)
         except _RefusedError as exc:
             metrics.UPLOADS.labels(exc.outcome).inc()
-            await exchange.answer(exc.status, headers=exc.headers)
+            await exchange.respond(exc.status, headers=exc.headers)
 
     async def _upload(self, digest: Digest, request: PeerRequest, exchange: PeerExchange) -> None:
         self._uploads += 1
@@ -125,7 +125,7 @@ class TransferServer:
         try:
             source = await self._open(digest, request)
             try:
-                await self._answer(request, exchange, digest, source)
+                await self._respond(request, exchange, digest, source)
             finally:
                 await source.aclose()
         finally:
@@ -154,7 +154,11 @@ class TransferServer:
         except ContentNotFoundError:
             raise _RefusedError(404, "miss") from None
         except ContentStoreUnavailableError as exc:
-            log.debug("upload refused: content store unavailable", digest=str(digest), reason=str(exc))
+            log.debug(
+                "refused a peer's blob request because the content store is unavailable",
+                digest=str(digest),
+                reason=str(exc),
+            )
             raise _RefusedError(503, "unavailable") from exc
 
     async def _open_growing(self, digest: Digest, request: PeerRequest) -> PartialBlob:
@@ -164,14 +168,14 @@ class TransferServer:
             ContentNotFoundError: there is no partial copy, or the peer did not request one.
         """
         child = parse_tail_untrusted(request.headers.get(TAIL_HEADER.lower()))
-        if child is None or self._place_of is None or request.method != "GET":
+        if child is None or self._position_of is None or request.method != "GET":
             raise ContentNotFoundError(digest)
         growing = await self._store.open_partial(digest)
         try:
             status = growing.poll()
             if status is None or status.total == 0 or self._has_no_more(digest, status, child):
                 raise ContentNotFoundError(digest)
-            _, stamp = self._place_of(digest)
+            _, stamp = self._position_of(digest)
             if not is_ahead(status, stamp, child):
                 raise _RefusedError(503, "behind", {BEHIND_HEADER: str(status.offset)})
             if self._readers.is_full(str(digest)):
@@ -188,22 +192,22 @@ class TransferServer:
         better sources by then, and waiting would occupy one of its own slots.
         """
         is_waiting = status.offset <= child.offset and status.offset < status.total
-        return is_waiting and self._is_given_up(digest, status.offset)
+        return is_waiting and self._is_abandoned(digest, status.offset)
 
     def _measure(
-        self, reader: str, source: BlobReader | PartialBlob, body: ByteRange, outlet: Outlet
+        self, reader: str, source: BlobReader | PartialBlob, body: ByteRange, writer: BodyWriter
     ) -> AbstractContextManager[object]:
         def poll() -> tuple[int, int]:
             if is_committed(source):
-                return outlet.acknowledged(), body.length
+                return writer.acknowledged(), body.length
             status = None
             with suppress(OSError):  # this runs in the timer loop; the upload itself reports disk errors
                 status = source.poll()
-            return outlet.acknowledged(), 0 if status is None else min(status.offset, body.stop) - body.start
+            return writer.acknowledged(), 0 if status is None else min(status.offset, body.stop) - body.start
 
         return self._measuring(Upload(reader, poll))
 
-    async def _answer(
+    async def _respond(
         self, request: PeerRequest, exchange: PeerExchange, digest: Digest, source: BlobReader | PartialBlob
     ) -> None:
         size = source.size if is_committed(source) else source.total
@@ -228,11 +232,11 @@ class TransferServer:
         with self._readers.reading(str(digest), request.sender, is_partial=not is_committed(source)):
             if is_committed(source):
                 kind = "read" if source.fileno() is None else "file"
-                delivery = await self._pump.answer(
+                delivery = await self._pump.respond(
                     exchange, status, headers, source, body, throttle=self._throttle, observer=measure
                 )
             else:
-                kind, is_over = GROWING, partial(self._is_given_up, digest)
+                kind, is_over = GROWING, partial(self._is_abandoned, digest)
                 sock = await exchange.start(status, headers, content_length=body.length)
                 delivery = await self._pump.send_growing(
                     sock,
@@ -247,9 +251,9 @@ class TransferServer:
         metrics.BYTES.labels("sent", kind).inc(delivery.moved)
         metrics.UPLOADS.labels(delivery.ending.value).inc()
         # A partial copy that was abandoned before its first byte is not an error here.
-        if delivery.ending is Ending.SOURCE_FAILED and (kind != GROWING or delivery.moved):
+        if delivery.ending is EndReason.SOURCE_FAILED and (kind != GROWING or delivery.moved):
             log.warning(
-                "upload ended early; the peer will use another source",
+                "cannot read the rest of a blob that a peer is downloading; the peer will use another source",
                 digest=str(digest),
                 peer=request.sender,
                 reason=delivery.detail,

@@ -14,7 +14,13 @@ from spegel_gossip.routing.interface import AllHoldersFailedError, Assignment, B
 from spegel_gossip.routing.swarm.rollout import SILENCE_TIMEOUT
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
-from spegel_gossip.transfer.holder import TROUBLES, HolderFailedError, Reason, TailRequest, fault_of
+from spegel_gossip.transfer.holder import (
+    UNEXPECTED_FAILURES,
+    HolderFailedError,
+    Reason,
+    TailRequest,
+    fault_of,
+)
 
 log = structlog.get_logger(__name__)
 
@@ -67,9 +73,9 @@ class Sources:
         """Seconds spent waiting for peers that sent nothing, since a peer last sent data."""
 
     async def first(
-        self, ask: Callable[[Candidate], Awaitable[T]], *, offset: int = 0
+        self, request: Callable[[Candidate], Awaitable[T]], *, offset: int = 0
     ) -> tuple[Candidate, T]:
-        """Return the first source for which `ask` does not raise `HolderFailedError`, and the result.
+        """Return the first source for which `request` does not raise `HolderFailedError`, and the result.
 
         Raises:
             RoutingError: no node has the blob, no owner responded, or every source failed.
@@ -78,7 +84,7 @@ class Sources:
             holder = await self._next(offset)
             asked_at = trio.current_time()
             try:
-                result = await self._try(ask, holder)
+                result = await self._try(request, holder)
             except HolderFailedError as exc:
                 self._lost += trio.current_time() - asked_at
                 self._give_up(holder, exc)
@@ -101,13 +107,15 @@ class Sources:
             # A stalled transfer is not reported, because a report marks the source as healthy.
             self.session.transferred(holder.peer, moved_bytes=moved_bytes, seconds=seconds)
 
-    async def _try(self, ask: Callable[[Candidate], Awaitable[T]], holder: Candidate) -> T:
+    async def _try(self, request: Callable[[Candidate], Awaitable[T]], holder: Candidate) -> T:
         if self._is_banned(holder.peer.name):
-            raise HolderFailedError(Reason.BANNED, "banned: it may have sent corrupt data for this blob")
+            raise HolderFailedError(
+                Reason.BANNED, "banned because the peer may have sent corrupt data for this blob"
+            )
         with trio.CancelScope() as scope:
             self.session.on_interrupt(scope.cancel)
-            return await ask(holder)
-        raise HolderFailedError(Reason.REROUTED, "looking for a faster path")
+            return await request(holder)
+        raise HolderFailedError(Reason.REROUTED, "the transfer was interrupted to switch to a faster source")
 
     def _give_up(self, holder: Candidate, failure: HolderFailedError) -> None:
         name, reason = holder.peer.name, failure.reason
@@ -117,8 +125,13 @@ class Sources:
         if (attempt := f"{name}: {failure}") not in self.attempts:
             self.attempts.append(attempt)
         metrics.SOURCE_SWITCHES.labels(reason.value).inc()
-        write = log.info if reason in TROUBLES else log.debug
-        write("source abandoned", digest=str(self.digest), holder=name, reason=str(failure))
+        write = log.info if reason in UNEXPECTED_FAILURES else log.debug
+        write(
+            "stopped downloading a blob from a peer",
+            digest=str(self.digest),
+            holder=name,
+            reason=str(failure),
+        )
         self.session.failed(holder, fault_of(reason, is_growing=holder.partial is not None))
 
     def _serves_others(self, name: str) -> bool:
@@ -144,9 +157,9 @@ class Sources:
 
     def _timeouts(self, source: Assignment) -> tuple[float, float]:
         config = self._config
-        if source.partial is not None and source.partial.patience is not None:
+        if source.partial is not None and source.partial.stall_timeout is not None:
             # After `SILENCE_TIMEOUT`, the blob's ring owner knows whether the source is alive.
-            return SILENCE_TIMEOUT, source.partial.patience
+            return SILENCE_TIMEOUT, source.partial.stall_timeout
         if source.peer.name in self._was_busy:
             return config.slow_timeout, config.slow_timeout
         usual = config.first_byte_timeout

@@ -91,7 +91,7 @@ class PeerSpeedTester:
     async def _send(self, request: PeerRequest, exchange: PeerExchange) -> None:
         test = _parse_untrusted(request)
         if test.rate > self._max_rate():
-            await exchange.answer(409)
+            await exchange.respond(409)
             return
         sock, sent = await exchange.start(200, {}, content_length=test.size), 0
         # The peer closes the connection when its test times out.
@@ -101,7 +101,7 @@ class PeerSpeedTester:
         exchange.finish(sent=sent)
 
     async def _receive(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        await exchange.answer(200 if await self._get(SEND_PATH, _parse_untrusted(request)) else 409)
+        await exchange.respond(200 if await self._get(SEND_PATH, _parse_untrusted(request)) else 409)
 
 
 async def _discard_body(response: PeerResponse) -> bool:

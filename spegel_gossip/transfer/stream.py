@@ -129,9 +129,9 @@ class PeerBlobStream:
         if self._segment is not None:
             self._leave(self._segment, offset)
         if self._is_exhausted and is_empty:
-            self._history.empty_answers.add(self.digest, trio.current_time())
+            self._history.empty_responses.add(self.digest, trio.current_time())
         elif self._is_exhausted:
-            self._history.empty_answers.forget(self.digest)
+            self._history.empty_responses.forget(self.digest)
         has_begun = self._wanted.size is not None
         if has_begun:
             metrics.IN_FLIGHT.labels("received").dec()
@@ -142,7 +142,7 @@ class PeerBlobStream:
     async def _open(self, offset: int) -> PeerSegment:
         """Open the next source at `offset`. The current source, if any, is closed only if that succeeds."""
         wanted = replace(self._wanted, start=offset)
-        holder, opened = await self._sources.first(partial(self._ask, wanted), offset=offset)
+        holder, opened = await self._sources.first(partial(self._request, wanted), offset=offset)
         if self._segment is not None:
             self._leave(self._segment, offset, self._segment.failure())
         self._source = holder.peer.name
@@ -158,11 +158,11 @@ class PeerBlobStream:
         self._history.arrivals.reading_from(self.digest, self._segment.source)
         return self._segment
 
-    async def _ask(self, wanted: Wanted, holder: Candidate) -> Opened:
+    async def _request(self, wanted: Wanted, holder: Candidate) -> Opened:
         tail = holder.tail_request(wanted.start)
         try:
             return await open_blob(
-                self._client, holder.peer, wanted, patience=holder.first_byte_timeout, tail=tail
+                self._client, holder.peer, wanted, time_limit=holder.first_byte_timeout, tail=tail
             )
         except InvalidRangeError as exc:
             if wanted.start >= max(self._sources.session.size, wanted.size or 0):
@@ -188,7 +188,7 @@ class PeerBlobStream:
         self._segment = None
         segment.opened.response.close(drained=offset == segment.opened.stop and not segment.is_interrupted)
         moved = max(0, offset - segment.opened.start)
-        seconds = trio.current_time() - segment.begun_at
+        seconds = trio.current_time() - segment.started_at
         self._history.received(self.digest, segment.holder, moved)
         if moved:
             self._history.bans.record_sender(self.digest, segment.source)
@@ -203,7 +203,7 @@ class PeerSegment:
     holder: Candidate
     opened: Opened
     watchdog: Watchdog
-    begun_at: float
+    started_at: float
     start: int
     """The offset at which reading starts or resumes."""
 
@@ -236,11 +236,11 @@ class PeerSegment:
         """The file descriptor of the socket that carries the body bytes after `head`."""
         return self.opened.response.socket.fileno()
 
-    def gather(self, count: int) -> None:
+    def set_low_watermark(self, count: int) -> None:
         """Set how many bytes must arrive before the socket becomes readable (SO_RCVLOWAT)."""
         self.opened.response.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
-    def keeps_pace(self, *, waited: float, moved: int) -> bool:
+    def check_progress(self, *, waited: float, moved: int) -> bool:
         """Check the holder's throughput. Return False to stop reading from it."""
         if self.is_interrupted:
             return False
@@ -274,14 +274,16 @@ class PeerSegment:
     def failure(self) -> HolderFailedError:
         """Return why the segment ended early."""
         if self.is_interrupted:
-            return HolderFailedError(Reason.REROUTED, "looking for a faster path")
+            return HolderFailedError(
+                Reason.REROUTED, "the transfer was interrupted to switch to a faster source"
+            )
         if self.action is Action.REASSIGN:
             # The holder is not necessarily at fault: it may have no more data yet.
-            return HolderFailedError(Reason.STALLED, "transfer rate collapsed")
+            return HolderFailedError(Reason.STALLED, "the peer's transfer rate dropped sharply")
         if self.action is not Action.CONTINUE:
-            return HolderFailedError(Reason.SLOW, "transfer too slow")
+            return HolderFailedError(Reason.SLOW, "the peer sent the blob too slowly")
         poll = select.poll()
         poll.register(self.fileno(), select.POLLIN)
         if poll.poll(0):
-            return HolderFailedError(Reason.ENDED, "connection closed mid-transfer")
-        return HolderFailedError(Reason.STALLED, f"no data for {self.stall_timeout:g} s")
+            return HolderFailedError(Reason.ENDED, "the peer closed the connection mid-transfer")
+        return HolderFailedError(Reason.STALLED, f"the peer sent no data for {self.stall_timeout:g} s")

@@ -20,7 +20,7 @@ from lab.process import wait_until
 from spegel_gossip.diagnostics.status.app import MAX_VIEWERS
 
 TESTS = Path(__file__).parents[1]
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 PICTURES = os.environ.get("PICTURES")
 
 POOR_CONTRAST = """
@@ -76,7 +76,7 @@ class Stage:
         self.end()
         argv = [sys.executable, "-m", "browser.scenes", scene, str(self.port)]
         self.process = subprocess.Popen(argv, cwd=TESTS)
-        wait_until(self.answers, what=f"the scene {scene}", timeout=PATIENCE)
+        wait_until(self.answers, what=f"the scene {scene}", timeout=WAIT_TIMEOUT)
 
     def show(self, scene: str) -> None:
         self.play(scene)
@@ -103,7 +103,7 @@ class Stage:
         return found
 
     def wait_for(self, id_: str, text: str) -> None:
-        wait_until(lambda: text in self.text(id_), what=f"{text!r} in #{id_}", timeout=PATIENCE)
+        wait_until(lambda: text in self.text(id_), what=f"{text!r} in #{id_}", timeout=WAIT_TIMEOUT)
 
     def picture(self, name: str) -> None:
         if PICTURES:
@@ -131,7 +131,7 @@ def browser() -> Iterator[Browser]:
             return False
 
     try:
-        wait_until(listens, what="chromedriver", timeout=PATIENCE)
+        wait_until(listens, what="chromedriver", timeout=WAIT_TIMEOUT)
         page = Browser(port)
         yield page
         page.quit()
@@ -166,7 +166,9 @@ def test_a_roll_out_is_drawn_live_as_a_tree(stage: Stage) -> None:
     assert [stage.text(id_) for id_ in ("verdict", "healthy", "saved")] == ["healthy", "5 of 5", "2.1 GB"]
     stage.browser.run("document.querySelector('#rollouts summary').click()")
     before = stage.text("rollouts")
-    wait_until(lambda: stage.text("rollouts") != before, what="progress without a reload", timeout=PATIENCE)
+    wait_until(
+        lambda: stage.text("rollouts") != before, what="progress without a reload", timeout=WAIT_TIMEOUT
+    )
     assert "done, 1.0 MB" in stage.text("rollouts"), "a finished roll-out stays expanded"
     assert stage.browser.console_messages() == []
 
@@ -205,7 +207,7 @@ def test_a_node_that_is_killed_or_frozen_is_not_shown_as_ready(stage: Stage, end
         stage.process.send_signal(signal.SIGCONT)
     else:
         stage.play("empty")
-    wait_until(lambda: stage.text("ready") == "ready", what="the page to resume", timeout=PATIENCE)
+    wait_until(lambda: stage.text("ready") == "ready", what="the page to resume", timeout=WAIT_TIMEOUT)
 
 
 def test_a_page_over_the_viewer_limit_resumes_when_another_closes(stage: Stage) -> None:
@@ -213,7 +215,7 @@ def test_a_page_over_the_viewer_limit_resumes_when_another_closes(stage: Stage) 
     with ExitStack() as others:
         for _ in range(MAX_VIEWERS):
             others.enter_context(
-                urllib.request.urlopen(f"http://127.0.0.1:{stage.port}/api/live", timeout=PATIENCE)
+                urllib.request.urlopen(f"http://127.0.0.1:{stage.port}/api/live", timeout=WAIT_TIMEOUT)
             ).read(1)
         stage.browser.open(f"http://127.0.0.1:{stage.port}/")
         stage.wait_for("away", "too many viewers")

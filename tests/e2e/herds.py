@@ -16,7 +16,7 @@ from typing import Self
 from lab.cluster import Lab
 from lab.images import Artifact
 from lab.node import Node
-from lab.process import PATIENCE, Process, wait_until
+from lab.process import WAIT_TIMEOUT, Process, wait_until
 
 SAMPLE_INTERVAL = 0.04
 """Seconds between two looks at what has arrived; eight nodes are looked at, on two cores."""
@@ -90,7 +90,7 @@ class _Arrival:
 @dataclass
 class _Pull:
     process: Process
-    begun_at: float
+    started_at: float
     log: Path
     ended_at: float | None = None
     arrival: _Arrival = field(default_factory=_Arrival)
@@ -176,7 +176,7 @@ class Herd:
         for pull in self._pulls.values():
             pull.arrival.longest_pause = 0.0
 
-    def wait_ended(self, nodes: Collection[Node] | None = None, *, timeout: float = PATIENCE) -> None:
+    def wait_ended(self, nodes: Collection[Node] | None = None, *, timeout: float = WAIT_TIMEOUT) -> None:
         """Wait until these pulls have ended, well or not; by default all."""
         asked = self._pulls if nodes is None else nodes
         wait_until(
@@ -186,7 +186,7 @@ class Herd:
             logs=[log for node in asked for log in (self._pulls[node].log, node.log)],
         )
 
-    def end(self, nodes: Collection[Node], *, timeout: float = PATIENCE) -> None:
+    def end(self, nodes: Collection[Node], *, timeout: float = WAIT_TIMEOUT) -> None:
         """Wait until these pulls have ended, and give up by Ctrl-C those that hang."""
         try:
             self.wait_ended(nodes, timeout=timeout)
@@ -211,9 +211,9 @@ class Herd:
         pull = self._pulls[node]
         ended_at = pull.ended_at
         if ended_at is None:
-            return PullResult(succeeded=False, seconds=time.monotonic() - pull.begun_at, longest_pause=0.0)
+            return PullResult(succeeded=False, seconds=time.monotonic() - pull.started_at, longest_pause=0.0)
         succeeded = pull.process.returncode == 0 and not node.containerd.wrong_digests(self.image.digests)
-        return PullResult(succeeded, ended_at - pull.begun_at, pull.arrival.longest_pause)
+        return PullResult(succeeded, ended_at - pull.started_at, pull.arrival.longest_pause)
 
     def _watch(self) -> None:
         while not self._ended.wait(SAMPLE_INTERVAL):

@@ -14,7 +14,7 @@ from lab import images
 from lab.absent import not_run
 from lab.cluster import Lab, missing_for_lab
 from lab.containerd import BOTH, ContainerdMissingError
-from shell.stores.conformance import MIB, PATIENCE, StoreConformance, content_of, read_all, root_of
+from shell.stores.conformance import MIB, WAIT_TIMEOUT, StoreConformance, content_of, read_all, root_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.content import BlobRemoved, ContentNotFoundError, PartialChanged
@@ -77,7 +77,7 @@ async def test_a_pull_in_progress_is_a_partial_that_can_be_tailed(
         partial = await bench.store.open_partial(layer)
         assert partial.total == 8 * MIB
         tailed = b""
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT):
             while len(tailed) < partial.total:
                 status = partial.poll()
                 assert status is not None

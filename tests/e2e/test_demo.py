@@ -14,7 +14,7 @@ from lab.process import Process, wait_until
 
 DEMO = [sys.executable, "-c", "from spegel_gossip.cli.main import main; main()", "demo"]
 SMALL = ["--nodes", "3", "--size", "12"]
-PATIENCE = 110.0
+WAIT_TIMEOUT = 110.0
 ON_A_SMALL_DISK = 'mount -t tmpfs -o size=64m tmpfs "$0" && exec "$@"'
 
 
@@ -54,7 +54,7 @@ def wait_for(words: str, demo: Process) -> None:
     wait_until(
         lambda: words in demo.log.read_text(),
         what=words,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         logs=[demo.log],
         still_possible=demo.is_running,
     )
@@ -62,7 +62,7 @@ def wait_for(words: str, demo: Process) -> None:
 
 def test_the_demo_passes_its_checks_and_cleans_up(folder: Path) -> None:
     done = subprocess.run(
-        [*DEMO, *SMALL, "--seed", "4"], capture_output=True, text=True, timeout=PATIENCE, check=False
+        [*DEMO, *SMALL, "--seed", "4"], capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
@@ -85,7 +85,9 @@ def test_an_interrupted_demo_stops_its_processes_and_cleans_up(
 ) -> None:
     demo = start(folder, "--size", "200")
     wait_for("2/5", demo)
-    wait_until(lambda: any(folder.glob("tmp/*/node-?/layout/ingest/*/data")), what="a pull", timeout=PATIENCE)
+    wait_until(
+        lambda: any(folder.glob("tmp/*/node-?/layout/ingest/*/data")), what="a pull", timeout=WAIT_TIMEOUT
+    )
 
     demo.signal(number)
 
@@ -117,7 +119,7 @@ def test_a_failed_check_is_reported_with_the_logs(folder: Path) -> None:
 
     os.kill(registry, signal.SIGKILL)
 
-    assert demo.wait(PATIENCE) == 1
+    assert demo.wait(WAIT_TIMEOUT) == 1
     told = demo.log.read_text()
     assert "Check failed: all 3 pull it" in told
     assert "expected: no failure" in told
@@ -138,7 +140,7 @@ def test_a_demo_that_is_kept_running_can_be_queried_until_ctrl_c(folder: Path) -
         [*DEMO[:-1], "members", "--state-dir", str(where / "node-4")],
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         check=True,
     )
     demo.signal(signal.SIGINT)
@@ -157,7 +159,7 @@ def test_insufficient_disk_space_is_reported_before_anything_starts(folder: Path
         [*small, *DEMO],
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         check=False,
     )
 

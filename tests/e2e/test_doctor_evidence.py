@@ -13,7 +13,7 @@ import pytest
 from lab import images
 from lab.kubelet import enable_cri, pull
 from lab.node import MIRROR_PORT, PEER_PORT
-from lab.process import PATIENCE, CommandError, wait_until
+from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 from lab.registry import HOST, REGISTRY_PORT
 
 SEEDS = itertools.count(3500)
@@ -221,11 +221,11 @@ def test_throttling_is_reported_while_a_peer_has_the_fetch_lease(cluster):
     def delay_first_request():
         if not requested.is_set():
             requested.set()
-            diagnosed.wait(PATIENCE)
+            diagnosed.wait(WAIT_TIMEOUT)
 
     with throttling_registry(cluster, image, "/", delay_first_request), ThreadPoolExecutor() as pool:
         pool.submit(pull, puller, name)
-        assert requested.wait(PATIENCE)
+        assert requested.wait(WAIT_TIMEOUT)
         _, output = doctor(bystander, name)
         diagnosed.set()
 

@@ -110,11 +110,11 @@ class ScriptedSegment:
         """Return the receiving socket's descriptor."""
         return self.sock.fileno()
 
-    def gather(self, count: int) -> None:
+    def set_low_watermark(self, count: int) -> None:
         """Make the socket readable only once `count` bytes are buffered."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
-    def keeps_pace(self, *, waited: float, moved: int) -> bool:
+    def check_progress(self, *, waited: float, moved: int) -> bool:
         """Accept any transfer rate."""
         return True
 

@@ -25,7 +25,7 @@ from spegel_gossip.routing.directory.hedged_lookup import (
 from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.directory.messages import (
     Advertise,
-    KeyAnswer,
+    KeyResult,
     LookupKey,
     LookupPurpose,
     LookupRequest,
@@ -208,7 +208,7 @@ class SimDirectories:
         names = {engine.name_of(hashed) for hashed in self.ask(owner, key).holders}
         return {name or "a member it does not know" for name in names}
 
-    def ask(self, owner: str, key: PackedKey) -> KeyAnswer:
+    def ask(self, owner: str, key: PackedKey) -> KeyResult:
         """Return an owner's response to a lookup from a non-member with the same ring."""
         engine = self.members[owner].engine
         asked = LookupKey(key, view_of(engine.owners(key)))

@@ -26,7 +26,7 @@ from spegel_gossip.stores.content import (
     ContentStoreUnavailableError,
     Emit,
     PartialChanged,
-    PartialLeft,
+    PartialInterrupted,
     PartialRemoved,
     PartialStatus,
     TagChanged,
@@ -240,7 +240,7 @@ class MemoryIngest:
 
     def keep(self) -> None:
         """Stop writing, but keep the data so that another pull can resume."""
-        self._store._tell(PartialLeft(self.digest))
+        self._store._tell(PartialInterrupted(self.digest))
 
     def abort(self) -> None:
         """Discard the download."""

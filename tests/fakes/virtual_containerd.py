@@ -140,7 +140,7 @@ class VirtualContainerd:
         waited = swarm.now - fetch.waits_since
         swarm.longest_wait = max(swarm.longest_wait, waited)
         has_no_bytes = fetch.has_no_bytes
-        if waited >= CONFIG.answer_timeout:
+        if waited >= CONFIG.search_timeout:
             if has_no_bytes and not node.swarm.slots.may_yield(fetch.request.digest, swarm.now):
                 swarm.left_alone(node, fetch)
                 self.go_upstream(node, fetch)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from spegel_gossip.routing.directory.keys import PackedKey
-from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED, KeyAnswer
+from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED, KeyResult
 from spegel_gossip.swim.names import name_hash
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class VirtualDirectory:
         fetch = self._swarm.nodes[self.name].fetches.get(self._swarm.blob_of[key])
         return fetch is not None and fetch.is_done
 
-    def lookup_locally(self, key: PackedKey, now: float, unix_ms: int) -> KeyAnswer:
+    def lookup_locally(self, key: PackedKey, now: float, unix_ms: int) -> KeyResult:
         swarm = self._swarm
         number = swarm.blob_of[key]
         told = [one for one in swarm.holders[number] if (self.name, one, number) not in swarm.untold]
@@ -51,4 +51,4 @@ class VirtualDirectory:
         if len(held) > MAX_HOLDERS_ANSWERED:
             held = swarm.rng.sample(held, MAX_HOLDERS_ANSWERED)
         holders = tuple(name_hash(one) for one in held)
-        return KeyAnswer(is_young=False, has_same_view=True, holders=holders, size=swarm.sizes[number])
+        return KeyResult(is_young=False, has_same_view=True, holders=holders, size=swarm.sizes[number])

@@ -34,7 +34,7 @@ class VirtualMirror:
         self.leave(node, fetch)
         fetch.turn += 1
         fetch.request.offset = fetch.offset
-        node.swarm.ask(fetch.request, self._swarm.now, self._swarm.unix_ms)
+        node.swarm.request_source(fetch.request, self._swarm.now, self._swarm.unix_ms)
         self._swarm.flush(node)
 
     def go_on(self, node: VirtualNode, request: SwarmRequest) -> None:
@@ -65,7 +65,7 @@ class VirtualMirror:
         """Disconnect a request from its source, and stop waiting for a new source."""
         self.leave(node, fetch)
         node.swarm.cancel(fetch.request)
-        node.downloads.left(fetch.request.digest)
+        node.downloads.request_aborted(fetch.request.digest)
         self._swarm.flush(node)
         self.end_given_up(node)
 
@@ -129,7 +129,7 @@ class VirtualMirror:
 
     def _left(self, node: VirtualNode, fetch: Fetch, reason: Reason) -> None:
         """Abandon a source for the given reason, and request another."""
-        fetch.request.left(fetch.source, fault_of(reason, is_growing=True))
+        fetch.request.source_failed(fetch.source, fault_of(reason, is_growing=True))
         self.ask(node, fetch)
 
     def tail(self, node: VirtualNode, fetch: Fetch, turn: int) -> None:
@@ -153,7 +153,7 @@ class VirtualMirror:
             if (
                 readers
                 and not gone.is_done
-                and parent.downloads.is_given_up(gone.request.digest, gone.offset)
+                and parent.downloads.is_abandoned(gone.request.digest, gone.offset)
             ):
                 self.copy_ended(parent, gone)
 
@@ -173,11 +173,13 @@ class VirtualMirror:
             source = fetch.request.source
             if fetch.is_done or not fetch.is_open or fetch.source in {"", REGISTRY} or source is None:
                 continue
-            patience = source.patience or CONFIG.stall_timeout
+            stall_timeout = source.stall_timeout or CONFIG.stall_timeout
             is_gone = swarm.is_cut(node.name, fetch.source)
             is_silent = (is_gone or fetch.drips_until <= swarm.now) and (
-                max(fetch.grown_at, fetch.drips_until) + patience <= swarm.now
+                max(fetch.grown_at, fetch.drips_until) + stall_timeout <= swarm.now
             )
-            if is_silent or fetch.request.trickle_detector.update(moved, waited=waited, timeout=patience):
+            if is_silent or fetch.request.trickle_detector.update(
+                moved, waited=waited, timeout=stall_timeout
+            ):
                 fetch.grown_at = swarm.now
                 self._left(node, fetch, Reason.UNREACHABLE if is_gone else Reason.STALLED)

@@ -37,7 +37,7 @@ def has_source(swarm: VirtualSwarm, asker: VirtualNode, asked: Fetch) -> bool:
             continue
         told_at, told = swarm.reported.get((decider, node.name, swarm.keys[blob]), (float("-inf"), 0))
         is_known = ANSWER_DELAY < swarm.now - told_at < SILENCE_TIMEOUT and node.can_serve_partial
-        has_more = not node.downloads.is_given_up(swarm.digests[blob], fetch.offset)
+        has_more = not node.downloads.is_abandoned(swarm.digests[blob], fetch.offset)
         is_ahead = told > asked.offset and is_known and has_more
         is_recorded = node.name in swarm.holders[blob] and (decider, node.name, blob) not in swarm.untold
         if is_recorded or (is_ahead and _is_fed(swarm, node.name, blob)):

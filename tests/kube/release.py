@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 from kube.objects import is_rolled_out
 from kubelab.cluster import KubeCluster, holds_yet
 from kubelab.node import KubeNode
-from lab.process import PATIENCE, CommandError, wait_until
+from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 from lab.registry import HOST
 
 NAME = "spegel-gossip"
@@ -169,7 +169,7 @@ class Release:
         # Use the admin socket, which works with both pod and host networking.
         connection = http.client.HTTPConnection("localhost")
         connection.sock = link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        link.settimeout(PATIENCE)
+        link.settimeout(WAIT_TIMEOUT)
         with closing(connection):
             try:
                 link.connect(str(node.machine.path(ADMIN_SOCKET)))

@@ -20,7 +20,7 @@ from kubelab.runtime import PAUSE_IMAGE, runtime
 from lab.cluster import missing_for_lab
 from lab.images import Artifact
 from lab.network import Namespace, Network
-from lab.process import PATIENCE, CommandError, run, wait_until
+from lab.process import WAIT_TIMEOUT, CommandError, run, wait_until
 from lab.registry import HOST, REGISTRY_PORT, Registry
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -232,7 +232,9 @@ class KubeCluster:
     def shell_argv(self, script: str) -> list[str]:
         return self._as_administrator("sh", "-ec", script)
 
-    def _client(self, name: str, *arguments: str, stdin: str | None = None, timeout: float = PATIENCE) -> str:
+    def _client(
+        self, name: str, *arguments: str, stdin: str | None = None, timeout: float = WAIT_TIMEOUT
+    ) -> str:
         return run(*self._as_administrator(name, *arguments), timeout=timeout, input_text=stdin)
 
     def _as_administrator(self, *argv: str) -> list[str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kubelab.cgroups import Cgroup
 from lab.network import Namespace
-from lab.process import PATIENCE, Process, run, tail, wait_until
+from lab.process import WAIT_TIMEOUT, Process, run, tail, wait_until
 
 BIN = Path("/opt/kubelab/bin")
 _BOOT = Path(__file__).with_name("machine.sh")
@@ -128,7 +128,7 @@ class Machine:
             still_possible=init.is_running,
         )
 
-    def run(self, *argv: str, timeout: float = PATIENCE) -> str:
+    def run(self, *argv: str, timeout: float = WAIT_TIMEOUT) -> str:
         """Run a command on the machine and return its output."""
         return run(*self._argv(_ENTER, "run", *argv), timeout=timeout)
 

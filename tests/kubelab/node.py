@@ -9,7 +9,7 @@ from kubelab.machine import BIN, Machine
 from kubelab.programs import cni_directory, program
 from kubelab.runtime import PAUSE_IMAGE, Runtime
 from lab.network import Namespace
-from lab.process import PATIENCE, CommandError, wait_until
+from lab.process import WAIT_TIMEOUT, CommandError, wait_until
 
 API_PORT = 6443
 _PULL_TIMEOUT = 120.0
@@ -150,7 +150,7 @@ class KubeNode:
         text = self.machine.path(_KUBECONFIG).read_text()
         return text.replace("127.0.0.1", self.address)
 
-    def ctr(self, *arguments: str, timeout: float = PATIENCE) -> str:
+    def ctr(self, *arguments: str, timeout: float = WAIT_TIMEOUT) -> str:
         """Run ctr on the namespace k8s.io."""
         address = f"--address={self.runtime.socket}"
         return self.machine.run("ctr", address, "-n", "k8s.io", *arguments, timeout=timeout)
@@ -163,7 +163,7 @@ class KubeNode:
         """Remove an image and its unshared layers, as the kubelet does."""
         self._crictl("rmi", reference)
 
-    def _crictl(self, *arguments: str, timeout: float = PATIENCE) -> None:
+    def _crictl(self, *arguments: str, timeout: float = WAIT_TIMEOUT) -> None:
         endpoint = f"--runtime-endpoint=unix://{self.runtime.socket}"
         self.machine.run("crictl", endpoint, f"--timeout={timeout:g}s", *arguments, timeout=timeout)
 

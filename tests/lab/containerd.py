@@ -12,7 +12,7 @@ from pathlib import Path
 
 from lab.images import Blob
 from lab.network import Namespace
-from lab.process import PATIENCE, CommandError, Process, run, tail, wait_until
+from lab.process import WAIT_TIMEOUT, CommandError, Process, run, tail, wait_until
 
 TOOLS = Path(__file__).resolve().parents[2] / ".tools"
 """Where scripts/build-containerd leaves the versions it builds."""
@@ -201,7 +201,7 @@ class Containerd:
             self._process.kill()
             self._process = None
 
-    def ctr(self, *arguments: str, timeout: float = PATIENCE) -> str:
+    def ctr(self, *arguments: str, timeout: float = WAIT_TIMEOUT) -> str:
         """Run ctr on the node in the `k8s.io` namespace, and return its output."""
         return run(*self._ctr_argv(*arguments), timeout=timeout)
 
@@ -212,7 +212,7 @@ class Containerd:
         local: bool = False,
         arguments: Sequence[str] = (),
         hosts: Path | None = None,
-        timeout: float = PATIENCE,
+        timeout: float = WAIT_TIMEOUT,
     ) -> None:
         """Pull and unpack an image through hosts.toml, using the transfer service if available.
 
@@ -232,7 +232,7 @@ class Containerd:
         """Start a pull and return the process of ctr; its status is 0 when the pull succeeded."""
         return Process(self._pull_argv(reference, local, arguments), log=log)
 
-    def fetch(self, reference: str, *, timeout: float = PATIENCE) -> None:
+    def fetch(self, reference: str, *, timeout: float = WAIT_TIMEOUT) -> None:
         """Pull without unpacking, for charts, signatures and other artifacts."""
         arguments = ("content", "fetch", "--all-platforms", "--hosts-dir", str(self._hosts), reference)
         self.ctr(*arguments, timeout=timeout)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 import grpc
 from google.protobuf.wrappers_pb2 import BytesValue
 
-from lab.process import PATIENCE, wait_until
+from lab.process import WAIT_TIMEOUT, wait_until
 from spegel_gossip.stores.containerd.api import cri_pb2
 
 
@@ -25,7 +25,7 @@ def _field(number, data):
 def _call(containerd, method, request):
     options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1)]
     with grpc.insecure_channel(f"unix:{containerd.socket}", options=options) as channel:
-        return channel.unary_unary(f"/runtime.v1.ImageService/{method}")(request, timeout=4 * PATIENCE)
+        return channel.unary_unary(f"/runtime.v1.ImageService/{method}")(request, timeout=4 * WAIT_TIMEOUT)
 
 
 def enable_cri(nodes):

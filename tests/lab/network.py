@@ -18,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from lab.process import PATIENCE, CommandError, run
+from lab.process import WAIT_TIMEOUT, CommandError, run
 
 API_SERVER_ADDRESS = "10.96.0.1"
 """The usual address of a cluster's `kubernetes` Service."""
@@ -76,7 +76,7 @@ class Namespace:
         """Return the command that runs `argv` in this namespace."""
         return ["ip", "netns", "exec", self.name, *argv]
 
-    def run(self, *argv: str, timeout: float = PATIENCE) -> str:
+    def run(self, *argv: str, timeout: float = WAIT_TIMEOUT) -> str:
         """Run a command in this namespace and return its output."""
         return run(*self.argv(*argv), timeout=timeout)
 

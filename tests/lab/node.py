@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from lab.containerd import Containerd
 from lab.network import API_SERVER_ADDRESS, Namespace
-from lab.process import PATIENCE, Process, run, tail, wait_until
+from lab.process import WAIT_TIMEOUT, Process, run, tail, wait_until
 
 MIRROR_PORT = 29500
 PEER_PORT = 29501
@@ -168,7 +168,7 @@ class Node:
     def admin(self, path: str, **query: str) -> Any:
         """Query the admin socket directly, which is faster than the CLI. Raises OSError if unreachable."""
         link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        link.settimeout(PATIENCE)
+        link.settimeout(WAIT_TIMEOUT)
         connection = http.client.HTTPConnection("localhost")
         connection.sock = link
         with closing(connection):

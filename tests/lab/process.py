@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-PATIENCE = 90.0
+WAIT_TIMEOUT = 90.0
 """The default timeout in seconds. It is generous because the machine may be busy."""
 
 STOP_TIMEOUT = 40.0
@@ -31,7 +31,7 @@ class CommandError(RuntimeError):
         self.output = output
 
 
-def run(*argv: str, timeout: float = PATIENCE, input_text: str | None = None) -> str:
+def run(*argv: str, timeout: float = WAIT_TIMEOUT, input_text: str | None = None) -> str:
     """Run a command to its end and return its standard output.
 
     Raises:
@@ -62,7 +62,7 @@ def wait_until(
     condition: Callable[[], bool],
     *,
     what: str,
-    timeout: float = PATIENCE,
+    timeout: float = WAIT_TIMEOUT,
     logs: Sequence[Path] = (),
     still_possible: Callable[[], bool] = lambda: True,
 ) -> float:
@@ -119,7 +119,7 @@ class Process:
         """Send a signal, unless the process has exited."""
         self._popen.send_signal(number)
 
-    def wait(self, timeout: float = PATIENCE) -> int:
+    def wait(self, timeout: float = WAIT_TIMEOUT) -> int:
         """Wait for the process to exit, and return its status.
 
         Raises:
@@ -143,7 +143,7 @@ class Process:
     def kill(self) -> int:
         """Send SIGKILL and return the exit status."""
         self.signal(signal.SIGKILL)
-        return self._popen.wait(PATIENCE)
+        return self._popen.wait(WAIT_TIMEOUT)
 
     def resident_bytes(self) -> int:
         """Resident memory, in bytes (VmRSS)."""

@@ -32,7 +32,7 @@ from spegel_gossip.routing.directory.messages import (
     Advice,
     DownloadProgress,
     EndOfSync,
-    KeyAnswer,
+    KeyResult,
     LookupKey,
     LookupRequest,
     LookupResponse,
@@ -79,10 +79,10 @@ swarm_states = st.builds(
     SwarmState, st.lists(arrivals, max_size=MAX_DOWNLOADS_LISTED).map(tuple), u64, u64, st.none() | advice
 )
 key_answers = st.one_of(
-    st.builds(KeyAnswer, st.booleans(), st.booleans(), hashes, u64),
-    st.builds(KeyAnswer, st.booleans(), st.booleans(), hashes, u64, digest_keys, u64),
+    st.builds(KeyResult, st.booleans(), st.booleans(), hashes, u64),
+    st.builds(KeyResult, st.booleans(), st.booleans(), hashes, u64, digest_keys, u64),
     st.builds(
-        KeyAnswer,
+        KeyResult,
         st.booleans(),
         st.booleans(),
         hashes,

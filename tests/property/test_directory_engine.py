@@ -16,7 +16,7 @@ from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.directory.messages import (
     Advertise,
     EndOfSync,
-    KeyAnswer,
+    KeyResult,
     LookupKey,
     LookupPurpose,
     LookupRequest,
@@ -170,7 +170,7 @@ class Fuzzer:
             Advertise(number, rng.randrange(1, 5), rng.randrange(3), records, end_of_sync),
             Resync(number, rng.choice((5, 4))),
             LookupRequest(number, purpose, asked),
-            LookupResponse(number, 0, (KeyAnswer(is_young=True, has_same_view=True),)),
+            LookupResponse(number, 0, (KeyResult(is_young=True, has_same_view=True),)),
             Miss(number, self.key(), name_hash(rng.choice([*NAMES, "me"]))),
             Recheck(number, self.key()),
             Purge(number, (PurgeItem(self.key(), UNIX_MS + rng.randrange(-(10**8), 10**6)),)),

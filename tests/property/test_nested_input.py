@@ -36,7 +36,7 @@ CLAIM = Claim(make_record("c"), 5, MemberState.DEAD, "b", 60.0)
 SPREADING = messages.SwarmState(
     (messages.DownloadProgress(1, 2, 3, 4, 5),), 1, 2, messages.Advice((1,), False, "why")
 )
-ANSWER = messages.KeyAnswer(
+ANSWER = messages.KeyResult(
     True, True, (1,), 3, KEY, 4, (messages.TagVersion(KEY, 5, (6,)),), (7,), 8, SPREADING
 )
 

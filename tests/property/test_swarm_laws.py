@@ -18,7 +18,7 @@ from spegel_gossip.routing.swarm.messages import (
     Verdict,
 )
 from spegel_gossip.routing.swarm.owner import BlobRecord, Owner
-from spegel_gossip.routing.swarm.slots import EMPTY_ANSWERS_MEMORY, MAX_EMPTY_ANSWERS, Slots
+from spegel_gossip.routing.swarm.slots import EMPTY_RESPONSES_TTL, MAX_EMPTY_RESPONSES, Slots
 from spegel_gossip.routing.swarm.stalls import partial_stall_timeout
 from spegel_gossip.swim.names import name_hash
 
@@ -131,7 +131,7 @@ class Asked:
         need = FetchNeed(step.offset, total, is_lease_only=step.is_lease_only)
         ask = FetchRequest(self.ids, KEY, 0, need, step.must_decide)
         self.parents.pop(step.name, None)
-        told = self.leases.ask(step.name, ask, step.failed, step.stalled, self.now, 1_000)
+        told = self.leases.handle_request(step.name, ask, step.failed, step.stalled, self.now, 1_000)
         if told.verdict == Verdict.LEASE and told.token != self.tokens.get(step.name):
             assert step.must_decide or (self.known.is_first and not self.known.is_young)
         if step.is_lease_only:
@@ -211,7 +211,7 @@ def test_a_receiver_tells_each_end_and_then_falls_silent(
     for (what, digest, offset), pause in taken:
         match what:
             case "asked":
-                downloads.asked(digest, offset=offset, total=TOTAL, now=now)
+                downloads.requested(digest, offset=offset, total=TOTAL, now=now)
             case "leased":
                 downloads.leased(digest, 7, now=now)
             case "attached":
@@ -219,10 +219,10 @@ def test_a_receiver_tells_each_end_and_then_falls_silent(
             case "changed":
                 downloads.changed(digest, offset=offset, total=TOTAL, now=now)
             case "left":
-                downloads.left(digest)
+                downloads.request_aborted(digest)
             case _:
                 downloads.ended(digest, is_done=what == "done")
-        place, _ = downloads.place_of(digest)
+        place, _ = downloads.position_of(digest)
         assert 0 <= place <= TOTAL
         assert len(downloads.leases()) <= len(DIGESTS)
         now += pause
@@ -239,7 +239,7 @@ def test_a_receiver_tells_each_end_and_then_falls_silent(
     assert downloads.next_report_at() is None
 
 
-@given(st.lists(st.tuples(st.booleans(), st.floats(0.0, EMPTY_ANSWERS_MEMORY / 2)), max_size=40))
+@given(st.lists(st.tuples(st.booleans(), st.floats(0.0, EMPTY_RESPONSES_TTL / 2)), max_size=40))
 def test_containerd_never_gets_more_answers_without_a_byte_than_it_stands(
     taken: list[tuple[bool, float]],
 ) -> None:
@@ -253,7 +253,7 @@ def test_containerd_never_gets_more_answers_without_a_byte_than_it_stands(
             in_a_row += 1
         else:
             in_a_row = 0  # it was answered otherwise
-        assert in_a_row <= MAX_EMPTY_ANSWERS
+        assert in_a_row <= MAX_EMPTY_RESPONSES
         now += pause
 
 

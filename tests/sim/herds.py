@@ -7,7 +7,7 @@ from fakes.virtual_mirror import CONFIG
 from fakes.virtual_node import REGISTRY
 from fakes.virtual_swarm import VirtualSwarm
 from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL
-from spegel_gossip.routing.swarm.slots import MAX_EMPTY_ANSWERS
+from spegel_gossip.routing.swarm.slots import MAX_EMPTY_RESPONSES
 
 MIB = 1 << 20
 GBIT = 125_000_000.0
@@ -51,7 +51,7 @@ def assert_sound(swarm: VirtualSwarm, *, faults: int = 0) -> None:
     Each fault may cost one more registry fetch, and two faults that hit both owners may cost a third.
     """
     assert max(swarm.most_upstream.values(), default=0) <= max(MAX_FETCHERS, 2 + faults)
-    assert swarm.longest_wait <= MAX_EMPTY_ANSWERS * CONFIG.answer_timeout + 2 * RESEND_INTERVAL
+    assert swarm.longest_wait <= MAX_EMPTY_RESPONSES * CONFIG.search_timeout + 2 * RESEND_INTERVAL
     assert swarm.most_partial_uploads <= swarm.max_partial_uploads + len(swarm.sizes)
     assert swarm.needless_404s == []
     assert circles(swarm) == []

@@ -85,7 +85,7 @@ class AdminServer:
         status, value, headers = response
         REQUESTS.labels(str(status)).inc()
         headers = {"Content-Type": "application/json", **headers}
-        await exchange.answer(status, headers, json.dumps(value).encode())
+        await exchange.respond(status, headers, json.dumps(value).encode())
 
     async def _dispatch(self, request: Request, body: bytes) -> _Response:
         path, method = request.path, "GET" if request.method == "HEAD" else request.method
@@ -177,7 +177,7 @@ MAX_LINE_CHARACTERS = 4_000
 _log_lines: deque[str] = deque(maxlen=MAX_LOG_LINES)
 
 
-def keep_line(_logger: object, _method: str, line: Any) -> Any:  # noqa: ANN401 - a structlog processor
+def record_log_line(_logger: object, _method: str, line: Any) -> Any:  # noqa: ANN401 - a structlog processor
     """Keep a rendered log line for support bundles. This is structlog's last processor."""
     _log_lines.append(str(line)[:MAX_LINE_CHARACTERS])
     return line

@@ -140,7 +140,7 @@ class Collector:
 
     async def _serve(self, path: str, _request: PeerRequest, exchange: PeerExchange) -> None:
         status, body = await self._own_report(path)
-        await exchange.answer(status, body=body, sealed=True)
+        await exchange.respond(status, body=body, sealed=True)
 
 
 async def _fan_out(items: Iterable[_Item], work: Callable[[_Item], Awaitable[None]]) -> None:

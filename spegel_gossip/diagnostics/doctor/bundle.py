@@ -70,7 +70,7 @@ def redact(text: str) -> str:
     return text
 
 
-def files_of_machine(
+def collect_host_files(
     hosts_dirs: Sequence[Path], *, roots: Sequence[Path] = (Path("/"), NODE_ROOT)
 ) -> Iterator[tuple[str, str]]:
     """Yield the name and content of containerd's configuration files and of the mirror's log files.

@@ -131,8 +131,8 @@ def containerd(
         check_configuration,
         read_configuration,
     )
+    from spegel_gossip.stores.containerd.listing import choose_root
     from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
-    from spegel_gossip.stores.containerd.survey import choose_root
     from spegel_gossip.stores.content import ContentStoreUnavailableError
 
     error = diagnose_socket(config.address)

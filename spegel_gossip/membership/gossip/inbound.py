@@ -131,8 +131,8 @@ async def serve_connect_back(
     """
     peer = peer_of(request.sender)
     if peer is None:
-        await exchange.answer(404, sealed=True)
+        await exchange.respond(404, sealed=True)
         return
     failure = await probe_tcp(client, peer)
     result = "OK" if failure is None else failure.fault.name
-    await exchange.answer(200, body=f"{result} {request.address.host}".encode(), sealed=True)
+    await exchange.respond(200, body=f"{result} {request.address.host}".encode(), sealed=True)

@@ -67,19 +67,19 @@ class Streams:
     async def serve_push_pull(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Respond to a peer's request to synchronise membership tables."""
         if request.method != "POST":
-            await exchange.answer(405, headers={"Allow": "POST"})
+            await exchange.respond(405, headers={"Allow": "POST"})
             return
         async with self._serving:
             body = await self._run_in_steps(
                 self._engine.answer_push_pull_in_turns(request.body, request.sender)
             )
-            await exchange.answer(200, body=body, sealed=True)
+            await exchange.respond(200, body=body, sealed=True)
 
     async def serve_ping(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Respond to a ping over TCP. The response is padded on request, to test large packets."""
         wanted = request.query.get("bytes", "")
         padding = PADDING if wanted == str(PADDING) else 0
-        await exchange.answer(200, body=bytes(padding), sealed=True)
+        await exchange.respond(200, body=bytes(padding), sealed=True)
 
     async def _run(self, stream: Stream) -> None:
         try:

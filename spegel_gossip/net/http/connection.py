@@ -218,7 +218,7 @@ async def close_gracefully(sock: trio.socket.SocketType) -> None:
 class Exchange:
     """An HTTP request, and the methods to respond to it.
 
-    Call `answer` to send a whole response. To stream a body, call `start`, write the body, and call `finish`.
+    Call `respond` for a whole response. To stream a body, call `start`, write the body, and call `finish`.
     """
 
     __slots__ = (
@@ -263,7 +263,7 @@ class Exchange:
         """
         return self._connection.permit
 
-    def while_client_waits(self) -> AbstractContextManager[trio.CancelScope]:
+    def cancel_on_disconnect(self) -> AbstractContextManager[trio.CancelScope]:
         """Return a cancel scope that is cancelled if the client disconnects."""
         return self._connection.disconnects.watching(self._connection.fd)
 
@@ -286,7 +286,7 @@ class Exchange:
         self._has_unread_body = False
         return body
 
-    async def answer(
+    async def respond(
         self, status: int, headers: Mapping[str, str] = NO_HEADERS, body: bytes = b"", *, reason: str = ""
     ) -> None:
         """Send a buffered response.

@@ -62,7 +62,7 @@ class QuartHandler:
         raw_request = render_request(request.method, request.target, fields)
         response = _ResponseEnd(has_body=request.method != "HEAD")
         parser = httptools.HttpResponseParser(response)
-        with exchange.while_client_waits() as waiting:
+        with exchange.cancel_on_disconnect() as waiting:
             async with await trio.open_unix_socket(self._address) as stream:
                 await stream.send_all(raw_request)
                 while not response.is_complete:

@@ -199,4 +199,4 @@ def _is_disconnect(exc: Exception) -> bool:
 
 
 async def _send_error(exchange: Exchange, status: int, reason: str) -> None:
-    await exchange.answer(status, {"Content-Type": "application/json"}, render_error(reason))
+    await exchange.respond(status, {"Content-Type": "application/json"}, render_error(reason))

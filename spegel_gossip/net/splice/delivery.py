@@ -40,7 +40,7 @@ class SourceFailedError(TransferError):
     """The file or peer that supplies a blob ended early. The client must see a truncated response."""
 
 
-class Ending(Enum):
+class EndReason(Enum):
     """The reason why sending a response body ended. The values are metric labels."""
 
     COMPLETE = "complete"
@@ -63,13 +63,13 @@ class Delivery:
     moved: int
     """Bytes handed to the client's socket."""
 
-    ending: Ending
+    ending: EndReason
     detail: str = ""
     """The error message for the log, if any."""
 
     @property
     def is_complete(self) -> bool:
-        return self.ending is Ending.COMPLETE
+        return self.ending is EndReason.COMPLETE
 
 
 BURST_SECONDS = 0.25
@@ -124,7 +124,7 @@ QUEUE_BUDGET = 32 << 20
 MIN_QUEUE, MAX_QUEUE = 32 << 10, 1 << 20
 
 
-class Outlet:
+class BodyWriter:
     """Wraps a client's socket while one response body is sent, to count bytes and detect stalls."""
 
     def __init__(

@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.net.http.connection import DISCONNECT_ERRNOS
-from spegel_gossip.net.splice.delivery import ClientGoneError, Outlet, SourceFailedError
+from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError, SourceFailedError
 from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
 from spegel_gossip.stores.content import PartialBlob
 
@@ -75,7 +75,7 @@ class FileSender:
         """Number of transfers that are using or waiting for a worker thread."""
 
     async def send(
-        self, outlet: Outlet, fd: int, offset: int, available: int, *, is_fresh: bool = False
+        self, writer: BodyWriter, fd: int, offset: int, available: int, *, is_fresh: bool = False
     ) -> int:
         """Send up to `available` bytes from `offset`, and return the number sent.
 
@@ -86,28 +86,28 @@ class FileSender:
             ClientGoneError: the client disconnected.
             ClientStalledError: the client stopped reading.
         """
-        count = outlet.turn(available)
-        await outlet.wait_for_bandwidth(count)
+        count = writer.turn(available)
+        await writer.wait_for_bandwidth(count)
         while True:
-            sent, is_full = await self._send_slice(outlet, fd, offset, count, is_fresh=is_fresh)
-            outlet.record_sent(sent)
+            sent, is_full = await self._send_slice(writer, fd, offset, count, is_fresh=is_fresh)
+            writer.record_sent(sent)
             if is_full:
-                await outlet.wait_writable()
+                await writer.wait_writable()
             if sent:
                 return sent
 
     async def _send_slice(
-        self, outlet: Outlet, fd: int, offset: int, count: int, *, is_fresh: bool
+        self, writer: BodyWriter, fd: int, offset: int, count: int, *, is_fresh: bool
     ) -> tuple[int, bool]:
         self._ready += 1
         seconds = ROUND_SECONDS * min(1, THREADS / self._ready)
         try:
             if is_fresh and count <= MAX_INLINE_BYTES and self._ready <= THREADS:
                 await trio.lowlevel.checkpoint()
-                if sent := _send_cached(outlet.fileno(), fd, offset, count):
+                if sent := _send_cached(writer.fileno(), fd, offset, count):
                     return sent, sent < count
             return await trio.to_thread.run_sync(
-                _send, outlet.fileno(), fd, self._pipes, offset, count, seconds, limiter=self._threads
+                _send, writer.fileno(), fd, self._pipes, offset, count, seconds, limiter=self._threads
             )
         except OSError as exc:
             if exc.errno in DISCONNECT_ERRNOS:
@@ -186,7 +186,7 @@ The receiving peer normally times out first.
 
 
 async def send_growing_file(
-    outlet: Outlet,
+    writer: BodyWriter,
     growing: PartialBlob,
     offset: int,
     count: int,
@@ -223,9 +223,9 @@ async def send_growing_file(
                     f"cannot send the blob beyond offset {offset}: this node's download of it has stalled"
                 )
             # Without a write, a disconnect would go unnoticed and keep the connection slot occupied.
-            outlet.check_open()
+            writer.check_open()
             with trio.move_on_after(POLL_INTERVAL):
                 await growing.change()
             continue
-        offset += await files.send(outlet, growing.fileno(), offset, available, is_fresh=True)
+        offset += await files.send(writer, growing.fileno(), offset, available, is_fresh=True)
         deadline = trio.current_time() + GROWTH_TIMEOUT

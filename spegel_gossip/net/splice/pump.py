@@ -16,11 +16,11 @@ import trio
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.net.http.limits import Permit
 from spegel_gossip.net.splice.delivery import (
+    BodyWriter,
     ClientGoneError,
     ClientStalledError,
     Delivery,
-    Ending,
-    Outlet,
+    EndReason,
     SourceFailedError,
     Throttle,
 )
@@ -63,7 +63,7 @@ class Responder(Protocol):
         """Record the number of body bytes sent."""
 
 
-Observer = Callable[[Outlet], AbstractContextManager[object]]
+Observer = Callable[[BodyWriter], AbstractContextManager[object]]
 """A callback that returns a context manager, which measures a transfer while its response body is sent."""
 
 READ_CHUNK = 256 << 10
@@ -117,7 +117,7 @@ class Pump:
         while self._active:
             await self._idle.wait()
 
-    async def answer(
+    async def respond(
         self,
         exchange: Responder,
         status: int,
@@ -149,7 +149,7 @@ class Pump:
         finally:
             if sock is None:
                 await close_source(source)
-        sent_with_headers, delivery = len(first), Delivery(0, Ending.COMPLETE)
+        sent_with_headers, delivery = len(first), Delivery(0, EndReason.COMPLETE)
         if sent_with_headers < part.length:
             delivery = await self.send(
                 sock,
@@ -182,18 +182,18 @@ class Pump:
         socket must stay open until this returns, because a worker thread may be using it. `throttle` applies
         only to local content.
         """
-        outlet = self._outlet(sock, throttle, permit)
+        writer = self._writer(sock, throttle, permit)
         if not is_committed(source):
-            work = partial(self._send_stream, outlet, source, offset, count)
+            work = partial(self._send_stream, writer, source, offset, count)
         elif (fd := source.fileno()) is not None:
-            work = partial(self._send_file, outlet, fd, offset, count)
+            work = partial(self._send_file, writer, fd, offset, count)
         else:
-            work = partial(self._send_buffered, outlet, source, offset, count)
+            work = partial(self._send_buffered, writer, source, offset, count)
         try:
-            with observer(outlet):
-                return await self._deliver(outlet, work)
+            with observer(writer):
+                return await self._deliver(writer, work)
         finally:
-            await close_source(source, delivered=outlet.moved)
+            await close_source(source, delivered=writer.moved)
 
     async def send_growing(
         self,
@@ -210,19 +210,19 @@ class Pump:
 
         The body ends early once `is_over(size)` reports that the download has stopped.
         """
-        outlet = self._outlet(sock, throttle)
+        writer = self._writer(sock, throttle)
         try:
             work = partial(
                 send_growing_file,
-                outlet,
+                writer,
                 growing,
                 offset,
                 count,
                 files=self._files,
                 is_over=is_over,
             )
-            with observer(outlet):
-                return await self._deliver(outlet, work)
+            with observer(writer):
+                return await self._deliver(writer, work)
         finally:
             with trio.move_on_after(CLOSE_TIMEOUT, shield=True):
                 await growing.aclose()
@@ -231,10 +231,10 @@ class Pump:
         """Release the idle pipes."""
         self._pipes.close()
 
-    def _outlet(
+    def _writer(
         self, sock: trio.socket.SocketType, throttle: Throttle | None, permit: Permit | None = None
-    ) -> Outlet:
-        return Outlet(
+    ) -> BodyWriter:
+        return BodyWriter(
             sock,
             progress_timeout=self._config.progress_timeout,
             throttle=throttle,
@@ -242,42 +242,42 @@ class Pump:
             count_transfers=lambda: self.active,
         )
 
-    async def _deliver(self, outlet: Outlet, work: Callable[[], Awaitable[None]]) -> Delivery:
+    async def _deliver(self, writer: BodyWriter, work: Callable[[], Awaitable[None]]) -> Delivery:
         self._active += 1
         if self._idle.is_set():
             self._idle = trio.Event()
         try:
             await work()
         except ClientGoneError as exc:
-            return Delivery(outlet.moved, Ending.CLIENT_GONE, str(exc))
+            return Delivery(writer.moved, EndReason.CLIENT_GONE, str(exc))
         except ClientStalledError as exc:
-            return Delivery(outlet.moved, Ending.CLIENT_STALLED, str(exc))
+            return Delivery(writer.moved, EndReason.CLIENT_STALLED, str(exc))
         except SourceFailedError as exc:
-            return Delivery(outlet.moved, Ending.SOURCE_FAILED, str(exc))
+            return Delivery(writer.moved, EndReason.SOURCE_FAILED, str(exc))
         finally:
             self._active -= 1
             if not self._active:
                 self._idle.set()
-        return Delivery(outlet.moved, Ending.COMPLETE)
+        return Delivery(writer.moved, EndReason.COMPLETE)
 
-    async def _send_file(self, outlet: Outlet, fd: int, offset: int, count: int) -> None:
+    async def _send_file(self, writer: BodyWriter, fd: int, offset: int, count: int) -> None:
         stop = offset + count
         # Include the bytes that were sent with the headers.
         read_from = max(0, offset - FIRST_BYTES)
         evictor = PageCacheEvictor(fd, start=read_from, threshold=self._config.drop_cache_above)
-        with outlet.corked():
+        with writer.corked():
             while offset < stop:
-                offset += await self._files.send(outlet, fd, offset, stop - offset)
+                offset += await self._files.send(writer, fd, offset, stop - offset)
                 evictor.sent(offset)
         evictor.finish(offset)
 
-    async def _send_buffered(self, outlet: Outlet, reader: BlobReader, offset: int, count: int) -> None:
+    async def _send_buffered(self, writer: BodyWriter, reader: BlobReader, offset: int, count: int) -> None:
         stop = offset + count
         while offset < stop:
             data = b""
-            with trio.move_on_at(outlet.deadline):
+            with trio.move_on_at(writer.deadline):
                 try:
-                    data = await reader.read_at(offset, min(outlet.turn(READ_CHUNK), stop - offset))
+                    data = await reader.read_at(offset, min(writer.turn(READ_CHUNK), stop - offset))
                 except ContentStoreError as exc:
                     raise SourceFailedError(str(exc)) from exc
             if not data:
@@ -285,21 +285,21 @@ class Pump:
                     f"the content store returned no data at offset {offset} of the blob, with "
                     f"{stop - offset} bytes remaining"
                 )
-            await outlet.wait_for_bandwidth(len(data))
-            await outlet.write(data)
+            await writer.wait_for_bandwidth(len(data))
+            await writer.write(data)
             offset += len(data)
 
-    async def _send_stream(self, outlet: Outlet, stream: BlobStream, offset: int, count: int) -> None:
-        sent_before = outlet.moved
-        while (moved := outlet.moved - sent_before) < count:
-            segment = await self._next_segment(outlet, stream, offset + moved)
+    async def _send_stream(self, writer: BodyWriter, stream: BlobStream, offset: int, count: int) -> None:
+        sent_before = writer.moved
+        while (moved := writer.moved - sent_before) < count:
+            segment = await self._next_segment(writer, stream, offset + moved)
             wanted = min(segment.length, count - moved)
             head = memoryview(segment.head)[:wanted]
-            await outlet.write(head)
-            await self._socket_copier.move(segment, outlet, wanted - len(head))
+            await writer.write(head)
+            await self._socket_copier.move(segment, writer, wanted - len(head))
 
-    async def _next_segment(self, outlet: Outlet, stream: BlobStream, offset: int) -> Segment:
-        with trio.move_on_at(outlet.deadline):
+    async def _next_segment(self, writer: BodyWriter, stream: BlobStream, offset: int) -> Segment:
+        with trio.move_on_at(writer.deadline):
             try:
                 return await stream.next_segment(offset)
             except SpegelGossipError as exc:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 
 import trio
 
-from spegel_gossip.net.splice.delivery import ClientGoneError, Outlet
+from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError
 from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
 from spegel_gossip.transfer.interface import Segment
 
@@ -51,7 +51,7 @@ class PeerReader:
     def set_low_watermark(self, count: int) -> None:
         """Set the number of bytes at which the socket becomes readable (SO_RCVLOWAT)."""
         if count != self._low_watermark:
-            self._segment.gather(count)
+            self._segment.set_low_watermark(count)
             self._low_watermark = count
 
     async def wait(self, max_bytes: int, *, until: float) -> bool:
@@ -113,7 +113,7 @@ class PeerReader:
 
     def _check_throughput(self) -> bool:
         """Report the peer's throughput since the last check, and return whether to keep reading from it."""
-        keeps = self._segment.keeps_pace(waited=self._waited, moved=self._moved)
+        keeps = self._segment.check_progress(waited=self._waited, moved=self._moved)
         self._waited, self._moved, self._checked_at = 0.0, 0, trio.current_time()
         return keeps
 
@@ -178,7 +178,7 @@ class SocketCopier:
         self.can_splice = True
         """Whether to use splice. This becomes False once the kernel reports that splice is unsupported."""
 
-    async def move(self, segment: Segment, outlet: Outlet, count: int) -> None:
+    async def move(self, segment: Segment, writer: BodyWriter, count: int) -> None:
         """Relay up to `count` bytes from a peer to a client.
 
         Return early if the peer disconnects, stalls or is too slow.
@@ -187,18 +187,18 @@ class SocketCopier:
             ClientGoneError: the client disconnected.
             ClientStalledError: the client stopped reading.
         """
-        stop = outlet.moved + count
+        stop = writer.moved + count
         source = PeerReader(segment)
         self._active += 1
         needs_fixed_buffer = self._active > MAX_AUTOTUNED
         try:
             with _fixed_receive_buffer(source.fileno()) if needs_fixed_buffer else contextlib.nullcontext():
-                if count and not (self.can_splice and await self._try_splice(source, outlet, stop)):
-                    await self._copy(source, outlet, stop)
+                if count and not (self.can_splice and await self._try_splice(source, writer, stop)):
+                    await self._copy(source, writer, stop)
         finally:
             self._active -= 1
 
-    async def _try_splice(self, source: PeerReader, outlet: Outlet, stop: int) -> bool:
+    async def _try_splice(self, source: PeerReader, writer: BodyWriter, stop: int) -> bool:
         """Relay bytes from a peer to a client with splice.
 
         Return False if the caller must copy the bytes instead, because splice is unavailable or the pipe is
@@ -208,20 +208,20 @@ class SocketCopier:
             if not pipe.is_large_enough:
                 return False
             try:
-                await self._splice(source, outlet, stop, pipe)
+                await self._splice(source, writer, stop, pipe)
             finally:
                 with contextlib.suppress(OSError):  # closed
                     source.set_low_watermark(1)
         return self.can_splice
 
-    async def _splice(self, source: PeerReader, outlet: Outlet, stop: int, pipe: Pipe) -> None:
+    async def _splice(self, source: PeerReader, writer: BodyWriter, stop: int, pipe: Pipe) -> None:
         has_more = True
-        while outlet.moved < stop and source.should_continue():
-            room = min(stop - outlet.moved, outlet.queue_limit)
+        while writer.moved < stop and source.should_continue():
+            room = min(stop - writer.moved, writer.queue_limit)
             # containerd writes whole MiBs. Waiting for bytes beyond the next MiB boundary would delay every
             # node that reads the blob from this node.
-            batch = min(room, MAX_BATCH_BYTES - outlet.moved % MAX_BATCH_BYTES)
-            if not has_more and not await source.wait(batch, until=outlet.deadline):
+            batch = min(room, MAX_BATCH_BYTES - writer.moved % MAX_BATCH_BYTES)
+            if not has_more and not await source.wait(batch, until=writer.deadline):
                 return
             turn = BYTES_PER_ITERATION // min(self._active, RELAYS_PER_ITERATION)
             wanted = min(turn, pipe.capacity, room)
@@ -240,27 +240,27 @@ class SocketCopier:
             has_more = filled > wanted // 2
             pipe.pending = filled
             source.record_received(filled)
-            await self._drain(pipe, outlet)
+            await self._drain(pipe, writer)
 
-    async def _drain(self, pipe: Pipe, outlet: Outlet) -> None:
+    async def _drain(self, pipe: Pipe, writer: BodyWriter) -> None:
         # Drain completely before refilling. Otherwise EAGAIN could mean a full pipe as well as an idle
         # source, and bytes could be left behind at the end.
         while pipe.pending:
             try:
-                moved = self._splice_call(pipe.reader, outlet.fileno(), pipe.pending, flags=SPLICE_FLAGS)
+                moved = self._splice_call(pipe.reader, writer.fileno(), pipe.pending, flags=SPLICE_FLAGS)
             except BlockingIOError:
-                await outlet.wait_writable()
+                await writer.wait_writable()
                 continue
             except OSError as exc:
                 raise ClientGoneError(f"the client disconnected: {exc}") from exc
             pipe.pending -= moved
-            outlet.record_sent(moved)
+            writer.record_sent(moved)
 
-    async def _copy(self, source: PeerReader, outlet: Outlet, stop: int) -> None:
-        while outlet.moved < stop:
-            data = await source.receive(min(COPY_CHUNK, stop - outlet.moved), until=outlet.deadline)
+    async def _copy(self, source: PeerReader, writer: BodyWriter, stop: int) -> None:
+        while writer.moved < stop:
+            data = await source.receive(min(COPY_CHUNK, stop - writer.moved), until=writer.deadline)
             if not data:
                 return
-            await outlet.write(data)
+            await writer.write(data)
             if not source.should_continue():
                 return

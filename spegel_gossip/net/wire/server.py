@@ -54,7 +54,7 @@ class PeerRequest:
 class PeerExchange:
     """Sends the response to one peer request.
 
-    Call `answer` to send a whole response. To stream a body, call `start`, write the body, and call `finish`.
+    Call `respond` for a whole response. To stream a body, call `start`, write the body, and call `finish`.
     """
 
     def __init__(self, exchange: Exchange, sealer: BodySealer, *, own_name: str) -> None:
@@ -65,7 +65,7 @@ class PeerExchange:
         self._own_name = own_name
         self._wants_sealed = headers.get(signing.SEALED) == "1"
 
-    async def answer(
+    async def respond(
         self,
         status: int,
         headers: Mapping[str, str] = NO_HEADERS,
@@ -84,13 +84,13 @@ class PeerExchange:
             body = self._sealer.seal(body, context=response_context(self._nonce, status))
             fields[signing.SEALED] = "1"
         _count(status)
-        await self._exchange.answer(status, fields, body)
+        await self._exchange.respond(status, fields, body)
 
     async def refuse(self, status: int, headers: Mapping[str, str]) -> None:
         """Reject an unauthenticated request with an empty response, and close the connection."""
         self._wants_sealed = False
         self._exchange.is_last = True
-        await self.answer(status, headers=headers)
+        await self.respond(status, headers=headers)
 
     async def start(
         self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes = b""
@@ -176,7 +176,7 @@ class PeerServer:
         path = request.path
         handler = self._handler(path)
         if handler is None:
-            await responder.answer(404)
+            await responder.respond(404)
             return
         peer_request = PeerRequest(
             request.method, path, request.query(), request.headers, body, sender, address
@@ -186,10 +186,10 @@ class PeerServer:
         except DecodeError as exc:
             self._metrics.refused("body", f"{sender}: {exc}")
             if not exchange.has_sent_headers:
-                await responder.answer(400)
+                await responder.respond(400)
 
     async def _send_error(self, exchange: Exchange, status: int, _reason: str) -> None:
-        await self._peer_exchange(exchange).answer(status)
+        await self._peer_exchange(exchange).respond(status)
 
     def _peer_exchange(self, exchange: Exchange) -> PeerExchange:
         return PeerExchange(exchange, self._sealer, own_name=self._credentials.name)

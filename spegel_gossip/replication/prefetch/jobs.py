@@ -84,10 +84,10 @@ class Jobs:
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         """Respond to a peer's prefetch request with the pull's progress, queuing the pull if it is new."""
         if request.method != "POST":
-            await exchange.answer(405, headers={"Allow": "POST"})
+            await exchange.respond(405, headers={"Allow": "POST"})
             return
         status = self.poll(decode_request_untrusted(request.body))
-        await exchange.answer(200, body=encode_status(status), sealed=True)
+        await exchange.respond(200, body=encode_status(status), sealed=True)
 
     def poll(self, request: PrefetchRequest) -> PullStatus:
         """Return the progress of the requested image pull, queuing the pull if the request's id is new."""

@@ -16,7 +16,7 @@ from typing import Final
 Zones = Mapping[str, str]
 """Maps each member's name to its zone, or to an empty string if the zone is unknown."""
 
-ABUNDANT: Final = 64
+MAX_COUNTED_COPIES: Final = 64
 """The number of pulled copies at which an image is no longer replicated, even to zones that seem to lack it.
 
 A lookup returns at most this many holders and prefers the caller's zone, so holders in other zones could be
@@ -106,7 +106,7 @@ class Placement:
         self._holders |= {name: zones[name] for name in copies.complete}
         # Only visible copies can make a spare surplus.
         needed = choose(self.wanted, {name: zones[name] for name in own}, ranked(self.key, spare), zones)
-        if self.node not in spare or (self.node in needed and len(own) < ABUNDANT):
+        if self.node not in spare or (self.node in needed and len(own) < MAX_COUNTED_COPIES):
             self._surplus_since = None
         elif self._surplus_since is None:
             self._surplus_since = now
@@ -150,7 +150,7 @@ class Placement:
             pending: members that have already accepted, and are preferred
             is_excluded: whether a member cannot take a spare
         """
-        if len(self.copies.own) >= ABUNDANT or not self.is_coordinator(now):
+        if len(self.copies.own) >= MAX_COUNTED_COPIES or not self.is_coordinator(now):
             return []
         covered = set(self._holders.values()) - {""}
         is_spread = len(covered) >= self.wanted or set(zones.values()) <= covered | {""}

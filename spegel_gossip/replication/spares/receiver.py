@@ -79,7 +79,7 @@ class Receiver:
         self._pulled_at = -math.inf
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        await exchange.answer(self.consider(decode_offer_untrusted(request.body)).value, sealed=True)
+        await exchange.respond(self.consider(decode_offer_untrusted(request.body)).value, sealed=True)
 
     def consider(self, image: Image) -> Reply:
         if self._is_stored(image):

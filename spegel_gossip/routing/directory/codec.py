@@ -30,7 +30,7 @@ from spegel_gossip.routing.directory.messages import (
     DirectoryKind,
     DownloadProgress,
     EndOfSync,
-    KeyAnswer,
+    KeyResult,
     LookupKey,
     LookupRequest,
     LookupResponse,
@@ -142,7 +142,7 @@ def encode_response_within(answer: LookupResponse, max_bytes: int) -> bytes:
     return encoded
 
 
-def _truncate(answer: KeyAnswer, limit: int) -> KeyAnswer:
+def _truncate(answer: KeyResult, limit: int) -> KeyResult:
     return replace(
         answer,
         holders=answer.holders[:limit],
@@ -280,7 +280,7 @@ def _end_of_sync(value: object) -> EndOfSync:
     return EndOfSync(integer(epoch, U64), summary, integer(last, U64))
 
 
-def _answer_fields(answer: KeyAnswer) -> list[object]:
+def _answer_fields(answer: KeyResult) -> list[object]:
     flags = (_FLAG_YOUNG if answer.is_young else 0) | (_FLAG_SAME_VIEW if answer.has_same_view else 0)
     # The third field, partial holders, is unused in every release.
     fields: list[object] = [flags, _pack_hashes(answer.holders), b"", answer.size]
@@ -298,11 +298,11 @@ def _answer_fields(answer: KeyAnswer) -> list[object]:
     return fields
 
 
-def _key_answer(value: object) -> KeyAnswer:
+def _key_answer(value: object) -> KeyResult:
     fields = array(value, at_least=4)
     flags = integer(fields[0], U64)
     digest = packed_key(fields[4]) if len(fields) > 5 and fields[4] is not None else None
-    return KeyAnswer(
+    return KeyResult(
         is_young=bool(flags & _FLAG_YOUNG),
         has_same_view=bool(flags & _FLAG_SAME_VIEW),
         holders=_unpack_hashes(fields[1]),

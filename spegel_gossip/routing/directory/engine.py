@@ -20,7 +20,7 @@ from spegel_gossip.routing.directory.membership import RING_CHANGE_INTERVAL, Rin
 from spegel_gossip.routing.directory.messages import (
     Advertise,
     EngineCounts,
-    KeyAnswer,
+    KeyResult,
     LookupKey,
     LookupPurpose,
     LookupRequest,
@@ -237,7 +237,7 @@ class Directory:
 
     def lookup_locally(
         self, key: PackedKey, now: float, unix_ms: int, purpose: LookupPurpose = LookupPurpose.READ
-    ) -> KeyAnswer:
+    ) -> KeyResult:
         """Answer a lookup from the records stored on this node, without sending a request."""
         queried = LookupKey(key, view_of(self.owners(key)))
         return self._answer_key(queried, purpose, self.name, now, unix_ms)
@@ -370,7 +370,7 @@ class Directory:
 
     def _answer_key(
         self, queried: LookupKey, purpose: int, requester: str, now: float, unix_ms: int
-    ) -> KeyAnswer:
+    ) -> KeyResult:
         own = None if requester == self.name else self._advertisement.held_record(queried.key)
         return self._key_owner.answer(
             queried, purpose, requester, self.owners(queried.key), own, now, unix_ms

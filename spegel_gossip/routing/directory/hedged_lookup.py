@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import Final
 
-from spegel_gossip.routing.directory.messages import KeyAnswer
+from spegel_gossip.routing.directory.messages import KeyResult
 from spegel_gossip.swim.names import name_hash
 
 HEDGE_AFTER: Final = (0.025, 0.1)
@@ -64,7 +64,7 @@ class HedgedLookup:
         self._failed: dict[str, None] = {}
         self._repeated = False
         self._wants_next = True
-        self.outcome: tuple[KeyAnswer, LookupOutcome] | None = None
+        self.outcome: tuple[KeyResult, LookupOutcome] | None = None
         """The final response and the outcome, or None while the lookup is running."""
 
     @property
@@ -116,7 +116,7 @@ class HedgedLookup:
             if all(name in self._answered or name in self._failed for name in self._order):
                 self._give_up()
 
-    def answered(self, owner: str, answer: KeyAnswer) -> None:
+    def answered(self, owner: str, answer: KeyResult) -> None:
         """Record a ring owner's response, and finish the lookup if the result is conclusive.
 
         A hit is always conclusive. A miss is conclusive if the owner's records are complete, or if all owners
@@ -134,7 +134,7 @@ class HedgedLookup:
 
     def _give_up(self) -> None:
         if self.outcome is None:
-            nothing = KeyAnswer(is_young=True, has_same_view=False)
+            nothing = KeyResult(is_young=True, has_same_view=False)
             self.outcome = (nothing, LookupOutcome.UNREACHABLE)
 
     def _is_after(self, delay: float, now: float) -> bool:

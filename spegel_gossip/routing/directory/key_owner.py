@@ -21,7 +21,7 @@ from spegel_gossip.routing.directory.messages import (
     MAX_TAG_VERSIONS,
     MAX_VERSION_HOLDERS,
     Advertise,
-    KeyAnswer,
+    KeyResult,
     LookupKey,
     LookupPurpose,
     ReceiptStatus,
@@ -95,7 +95,7 @@ class KeyOwner:
         own: Record | None,
         now: float,
         unix_ms: int,
-    ) -> KeyAnswer:
+    ) -> KeyResult:
         """Build the lookup result for one key, listing the nodes that have the content.
 
         `owners` are the key's owners on the local ring, and `own` is the record that this node itself
@@ -115,7 +115,7 @@ class KeyOwner:
             swarm = self.describe_swarm(key, requester, now, unix_ms)
         found = [(holder, record) for holder, record in found if holder.name != requester]
         zone = self._roster.zones.get(requester, "")
-        answer = KeyAnswer(
+        answer = KeyResult(
             is_young=self._awaited.is_young(token_of(key), now),
             has_same_view=self._roster.name in owners and view_of(owners) == queried.view,
             holders=self._sample_holders(found, zone),

@@ -291,7 +291,7 @@ class SwarmState:
 
 
 @dataclass(frozen=True, slots=True)
-class KeyAnswer:
+class KeyResult:
     """The result of looking up one blob or tag: the nodes that have it and, for a tag, its digest."""
 
     is_young: bool
@@ -330,7 +330,7 @@ class LookupResponse:
 
     id: int
     epoch: int
-    answers: tuple[KeyAnswer, ...]
+    answers: tuple[KeyResult, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -386,7 +386,7 @@ class ReceivedResponse:
 
     owner: str
     id: int
-    answers: tuple[KeyAnswer, ...]
+    answers: tuple[KeyResult, ...]
 
 
 @dataclass(frozen=True, slots=True)

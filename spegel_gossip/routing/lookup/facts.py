@@ -15,7 +15,7 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
 from spegel_gossip.routing.directory.keys import PackedKey, pack_key
-from spegel_gossip.routing.directory.messages import MAX_U64, KeyAnswer
+from spegel_gossip.routing.directory.messages import MAX_U64, KeyResult
 from spegel_gossip.routing.lookup.tags import MAX_FILE_BYTES, SAVE_INTERVAL
 from spegel_gossip.routing.lookup.views import digest_of
 from spegel_gossip.util.durable import StateFile
@@ -34,7 +34,7 @@ class FactTable:
         directory: Directory,
         state_dir: Path | None,
         *,
-        query: Callable[[PackedKey], Awaitable[KeyAnswer]],
+        query: Callable[[PackedKey], Awaitable[KeyResult]],
         wake_driver: Callable[[], None],
     ) -> None:
         self._directory = directory

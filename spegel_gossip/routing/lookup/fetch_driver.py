@@ -41,7 +41,13 @@ from spegel_gossip.routing.swarm.node import SwarmNode
 from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
 from spegel_gossip.routing.swarm.speed_tests import SpeedTest
 from spegel_gossip.routing.swarm.uplink import Upload
-from spegel_gossip.stores.content import BlobAdded, ContentEvent, PartialChanged, PartialLeft, PartialRemoved
+from spegel_gossip.stores.content import (
+    BlobAdded,
+    ContentEvent,
+    PartialChanged,
+    PartialInterrupted,
+    PartialRemoved,
+)
 from spegel_gossip.transfer.interface import SlotYieldedError
 
 log = structlog.get_logger(__name__)
@@ -143,7 +149,7 @@ class FetchDriver:
 
     async def find(self, request: SwarmRequest) -> Holders:
         try:
-            self.node.ask(request, trio.current_time(), unix_ms())
+            self.node.request_source(request, trio.current_time(), unix_ms())
             self._flush_swarm()
             # The engine retries one owner at a time: a hedged request could be granted two leases.
             await self._pending.wait(request, lambda _now: None if request.next_action else math.inf)
@@ -164,8 +170,8 @@ class FetchDriver:
             case _:
                 raise NoHolderError(digest)
 
-    def left(self, digest: Digest) -> None:
-        self.node.downloads.left(digest)
+    def request_aborted(self, digest: Digest) -> None:
+        self.node.downloads.request_aborted(digest)
         self.wake()
 
     @contextmanager
@@ -196,7 +202,7 @@ class FetchDriver:
                 self.node.ingest_changed(digest, offset=status.offset, total=status.total, now=now)
             case BlobAdded(digest):
                 self.node.ingest_ended(digest, is_done=True, now=now)
-            case PartialRemoved(digest) | PartialLeft(digest):
+            case PartialRemoved(digest) | PartialInterrupted(digest):
                 self.node.ingest_ended(digest, is_done=False, now=now)
             case _:
                 return
@@ -224,11 +230,11 @@ class FetchDriver:
             DecodeError: the message is malformed.
         """
         if request.method != "POST":
-            await exchange.answer(405, headers={"Allow": "POST"})
+            await exchange.respond(405, headers={"Allow": "POST"})
             return
         reply = self._receive(request.body, request.sender)
         self.wake()
-        await exchange.answer(200, body=reply or b"", sealed=True)
+        await exchange.respond(200, body=reply or b"", sealed=True)
 
     async def _stream(self, message: Outgoing) -> None:
         try:

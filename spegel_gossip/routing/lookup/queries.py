@@ -18,7 +18,7 @@ import trio
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import HedgedLookup, LookupOutcome, query_order
 from spegel_gossip.routing.directory.keys import Key, PackedKey, is_tag, pack_key
-from spegel_gossip.routing.directory.messages import KeyAnswer, LookupPurpose, Outgoing, ReceivedResponse
+from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose, Outgoing, ReceivedResponse
 from spegel_gossip.routing.interface import NoHolderError, OwnersUnreachableError, Purpose
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.pending import PendingRequests
@@ -31,7 +31,7 @@ MAX_PENDING_LOOKUPS: Final = 4_096
 FALLBACK_TIMEOUT: Final = 0.25
 """Timeout in seconds of the fallback lookup, which queries random members if no ring owner responds."""
 
-_Receive = Callable[[str, KeyAnswer | None], None]
+_Receive = Callable[[str, KeyResult | None], None]
 """A callback that takes a member's name and lookup result. The result is None if delivery failed."""
 
 CACHE_INTERVAL: Final = 1.0
@@ -67,7 +67,7 @@ class HolderFinder:
         self._rng = rng
         self._cache = LookupCache()
 
-    async def find(self, key: Key, purpose: Purpose, kind: str) -> KeyAnswer:
+    async def find(self, key: Key, purpose: Purpose, kind: str) -> KeyResult:
         """Look up which nodes have a blob or tag, using the cache if possible.
 
         The lookup is read-only, so any of the key's ring owners may respond. `kind` labels the metrics.
@@ -103,7 +103,7 @@ class HolderFinder:
             case LookupOutcome.UNREACHABLE:
                 raise OwnersUnreachableError(key)
 
-    async def query(self, key: PackedKey) -> KeyAnswer:
+    async def query(self, key: PackedKey) -> KeyResult:
         """Look up a key without using the cache. The response is empty if no member knows the key."""
         order = query_order(self._directory.live_owners(key), self._directory.name)
         answer, outcome = await self._directory_client.query_owners(key, order)
@@ -111,7 +111,7 @@ class HolderFinder:
             return await self._directory_client.query_members(key, self._fallback_members(key)) or answer
         return answer
 
-    def cache(self, key: PackedKey, answer: KeyAnswer) -> None:
+    def cache(self, key: PackedKey, answer: KeyResult) -> None:
         """Cache `answer` as the lookup result for `key`, so that the next lookup needs no request."""
         self._cache.put(key, answer, trio.current_time())
 
@@ -138,14 +138,14 @@ class LookupCache:
     """
 
     def __init__(self) -> None:
-        self._results: BoundedTable[PackedKey, tuple[float, KeyAnswer]] = BoundedTable(MAX_CACHED)
+        self._results: BoundedTable[PackedKey, tuple[float, KeyResult]] = BoundedTable(MAX_CACHED)
 
-    def get(self, key: PackedKey, now: float) -> KeyAnswer | None:
+    def get(self, key: PackedKey, now: float) -> KeyResult | None:
         """Return the cached response for a key, unless it has expired."""
         until, answer = self._results.get(key, (now, None))
         return answer if until > now else None
 
-    def put(self, key: PackedKey, answer: KeyAnswer, now: float) -> None:
+    def put(self, key: PackedKey, answer: KeyResult, now: float) -> None:
         self._results[key] = (now + CACHE_INTERVAL, answer)
         while next(iter(self._results.values()))[0] <= now:
             self._results.popitem(last=False)
@@ -166,14 +166,14 @@ class DirectoryClient:
 
     async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
-    ) -> tuple[KeyAnswer, LookupOutcome]:
+    ) -> tuple[KeyResult, LookupOutcome]:
         """Look up a key on the nodes in `order`, trying the next node when one is slow or inconclusive.
 
         A query to the local node is answered without sending a packet.
         """
         lookup = HedgedLookup(order, trio.current_time())
 
-        def receive(owner: str, answer: KeyAnswer | None) -> None:
+        def receive(owner: str, answer: KeyResult | None) -> None:
             if answer is None:
                 lookup.failed(owner)
             else:
@@ -194,15 +194,15 @@ class DirectoryClient:
         metrics.HEDGES.inc(lookup.hedges)
         return lookup.outcome
 
-    async def query_members(self, key: PackedKey, members: Sequence[str]) -> KeyAnswer | None:
+    async def query_members(self, key: PackedKey, members: Sequence[str]) -> KeyResult | None:
         """Look up a key on all `members` in parallel. Return None if none of them finds the key.
 
         For a digest, return the first hit. For a tag, return the newest result received before the timeout.
         """
-        silent, found = set(members), list[KeyAnswer]()
+        silent, found = set(members), list[KeyResult]()
         deadline = trio.current_time() + FALLBACK_TIMEOUT
 
-        def receive(member: str, answer: KeyAnswer | None) -> None:
+        def receive(member: str, answer: KeyResult | None) -> None:
             silent.discard(member)
             if answer is not None and not answer.is_miss:
                 found.append(answer)
@@ -216,7 +216,7 @@ class DirectoryClient:
             await self._pending.wait(receive, step)
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
-    async def query_owner(self, key: PackedKey, owner: str) -> KeyAnswer | None:
+    async def query_owner(self, key: PackedKey, owner: str) -> KeyResult | None:
         """Look up a key on a single ring owner, with diagnostic details. Return None if unreachable."""
         answer, outcome = await self.query_owners(key, (owner,), LookupPurpose.EXPLAIN)
         return None if outcome is LookupOutcome.UNREACHABLE else answer

@@ -19,7 +19,7 @@ from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.keys import Key, pack_key, unpack_key_untrusted
-from spegel_gossip.routing.directory.messages import EngineCounts, KeyAnswer, PurgeItem
+from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult, PurgeItem
 from spegel_gossip.routing.interface import (
     Holders,
     HoldersSkippedError,
@@ -45,7 +45,7 @@ from spegel_gossip.stores.content import (
     ImageChanged,
     ImageRemoved,
     PartialChanged,
-    PartialLeft,
+    PartialInterrupted,
     PartialRemoved,
     TagChanged,
     TagRemoved,
@@ -248,7 +248,13 @@ class Lookup:
         now = trio.current_time()
         self._driver.on_content(event)
         match event:
-            case PartialChanged() | PartialRemoved() | PartialLeft() | AvailabilityChanged() | ImageRemoved():
+            case (
+                PartialChanged()
+                | PartialRemoved()
+                | PartialInterrupted()
+                | AvailabilityChanged()
+                | ImageRemoved()
+            ):
                 # These change no record. Do not wake the driver up to 50 times a second per ingest.
                 return
             case BlobAdded(digest, size):
@@ -316,7 +322,7 @@ class Lookup:
             raise NoHolderError(digest)
         return Holders(digest, tuple(self._choice.order(found, trio.current_time())), view.size)
 
-    def _peers_of(self, answer: KeyAnswer) -> list[Peer]:
+    def _peers_of(self, answer: KeyResult) -> list[Peer]:
         names = (self._directory.name_of(hashed) for hashed in answer.holders)
         peers = (self._transport.peer(name) for name in names if name is not None)
         return [peer for peer in peers if peer is not None]

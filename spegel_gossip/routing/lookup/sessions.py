@@ -197,12 +197,12 @@ class SwarmSession(HolderSession):
         self._node.steering.attached(request, source, trio.current_time())
         return (
             Assignment(peer)
-            if source.patience is None
+            if source.stall_timeout is None
             else Assignment(peer, source, request.trickle_detector)
         )
 
     def failed(self, source: Assignment, fault: Fault) -> None:
-        self._request.left(source.peer.name, fault)
+        self._request.source_failed(source.peer.name, fault)
         super().failed(source, fault)
 
     def clear_failure(self, peer: Peer) -> None:
@@ -213,7 +213,7 @@ class SwarmSession(HolderSession):
             await fetch_first_byte()
         else:
             self._node.watch_slot(self._request, trio.current_time())
-            if not await begins_first(fetch_first_byte, self._wait_until_slot_is_needed):
+            if not await finishes_first(fetch_first_byte, self._wait_until_slot_is_needed):
                 raise SlotYieldedError(self._request.digest, self._total())
         self._node.first_byte_received(self._request)
 
@@ -234,7 +234,7 @@ class SwarmSession(HolderSession):
     def close(self, *, is_abandoned: bool) -> None:
         self._node.steering.detached(self._request)
         if is_abandoned:
-            self._swarm.driver.left(self._request.digest)
+            self._swarm.driver.request_aborted(self._request.digest)
 
     def _total(self) -> int:
         # containerd writes the size after it creates the ingest, so the first read may have missed it.
@@ -261,7 +261,7 @@ class SwarmSession(HolderSession):
                 return
 
 
-async def begins_first(begin: Callable[[], Awaitable[None]], wait: Callable[[], Awaitable[None]]) -> bool:
+async def finishes_first(begin: Callable[[], Awaitable[None]], wait: Callable[[], Awaitable[None]]) -> bool:
     """Run `begin` and `wait` concurrently until one finishes, and return whether `begin` completed.
 
     If both finish, the result is True, so that the caller can close any resource that `begin` opened.

@@ -12,7 +12,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.keys import Key, PackedKey, pack_key, unpack_key_untrusted
-from spegel_gossip.routing.directory.messages import DownloadProgress, KeyAnswer, SwarmState, TagVersion
+from spegel_gossip.routing.directory.messages import DownloadProgress, KeyResult, SwarmState, TagVersion
 from spegel_gossip.routing.interface import Purpose, Router
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 
@@ -99,7 +99,7 @@ async def survey(
     """Query all ring owners of a key concurrently, and merge the responses that arrive within one second."""
     packed = pack_key(key)
     owners = directory.owners(packed)
-    answers: dict[str, KeyAnswer | None] = {}
+    answers: dict[str, KeyResult | None] = {}
 
     async def query(owner: str) -> None:
         answers[owner] = await directory_client.query_owner(packed, owner)
@@ -157,14 +157,14 @@ async def preview(
     )
 
 
-def _advice(answers: Iterable[KeyAnswer], directory: Directory) -> AdviceView | None:
+def _advice(answers: Iterable[KeyResult], directory: Directory) -> AdviceView | None:
     for answer in sorted(answers, key=lambda answer: answer.is_young):
         if answer.swarm is not None and (advice := answer.swarm.advice) is not None:
             return AdviceView(_names(advice.sources, directory), advice.must_wait, advice.why)
     return None
 
 
-def _view(owner: str, answer: KeyAnswer | None, directory: Directory) -> OwnerView:
+def _view(owner: str, answer: KeyResult | None, directory: Directory) -> OwnerView:
     if answer is None:
         return OwnerView(owner, has_answered=False, is_young=False, has_same_view=False, holders=())
     return OwnerView(
@@ -182,7 +182,7 @@ def _names(hashes: Iterable[int], directory: Directory) -> tuple[str, ...]:
     return tuple(name for name in names if name is not None)
 
 
-def _tag_versions(answers: Iterable[KeyAnswer]) -> tuple[TagVersion, ...]:
+def _tag_versions(answers: Iterable[KeyResult]) -> tuple[TagVersion, ...]:
     """Merge the digests that the ring owners report for a tag, newest first."""
     merged: dict[PackedKey, TagVersion] = {}
     for version in (version for answer in answers for version in answer.versions):

@@ -210,7 +210,7 @@ class Bottlenecks:
         """Record that a peer downloading from this node reported this node's uploads as slow."""
         self._slow_upload = (now, upload_rate)
 
-    def source_stepped_aside(self, source: str, upload_rate: float, now: float) -> None:
+    def mark_source_slow(self, source: str, upload_rate: float, now: float) -> None:
         """Record that a source declared itself slow. The rate is 0 if only its downloads are slow."""
         if upload_rate or self.measured_rate(source, now) == math.inf:
             self._slow_sources[source] = (now, upload_rate or math.inf)

@@ -56,7 +56,7 @@ class Download:
     """The id of this node's lease (permission to fetch the blob from upstream); 0 if it has none."""
     leased_at: float = 0.0
     stamp: int = 0
-    begun_at: int = 0
+    start_offset: int = 0
     """The byte offset at which the download was first requested, or was assigned to the upstream registry."""
     parent: str = ""
     """The name of the peer that the blob is read from; empty for none."""
@@ -83,7 +83,7 @@ class Download:
     @property
     def has_no_bytes(self) -> bool:
         """Whether the download has received no bytes since it was first requested or got its lease."""
-        return self.is_open and self.offset <= self.begun_at
+        return self.is_open and self.offset <= self.start_offset
 
     @property
     def is_whole(self) -> bool:
@@ -91,7 +91,7 @@ class Download:
         return self.offset >= self.total > 0
 
     @property
-    def is_fetched(self) -> bool:
+    def has_active_lease(self) -> bool:
         """Whether this node is fetching the blob from the upstream registry on behalf of the cluster."""
         return bool(self.token) and self.state is ProgressState.ARRIVING
 
@@ -101,7 +101,7 @@ class Download:
         parent = name_hash(self.parent) if self.parent else 0
         return ProgressItem(pack_key(self.digest), self.token, self.offset, self.total, self.state, parent)
 
-    def arrives(self) -> None:
+    def mark_active(self) -> None:
         """Mark the download as active again."""
         self.state, self.final_reports = ProgressState.ARRIVING, FINAL_REPORTS
 
@@ -122,7 +122,7 @@ class RegistryLink:
     Downloads take turns on the link, so each sample spans three writes of the same download.
     """
 
-    def stepped(self, download: Download, now: float) -> None:
+    def record_write(self, download: Download, now: float) -> None:
         """Record that containerd wrote another chunk of a blob that it fetches from the registry."""
         self.count += 1
         self.pause = max(self.pause, now - max(self.latest, default=now))
@@ -133,13 +133,13 @@ class RegistryLink:
             self.fastest = min(self.fastest, 3 * (now - since) / (self.count - count))
 
     @property
-    def patience(self) -> float:
+    def stall_timeout(self) -> float:
         """Seconds that three consecutive writes may take before the link counts as stalled."""
         return max(STALL_TIMEOUT, SLOW_FACTOR * self.fastest, 2 * self.pause)
 
     def has_stalled(self, now: float) -> bool:
         """Return whether the last three writes of registry data took longer than the stall timeout."""
-        return now - min(self.latest, default=now) >= self.patience
+        return now - min(self.latest, default=now) >= self.stall_timeout
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,13 +163,13 @@ class Downloads:
 
     # -- events ---------------------------------------------------------------------------------
 
-    def asked(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
+    def requested(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
         """Start tracking a blob's download when this node requests a source for it."""
         download = self._downloads.get(digest)
         if download is None or not download.is_open:
-            download = Download(digest, offset, total, now, begun_at=offset)
+            download = Download(digest, offset, total, now, start_offset=offset)
         self._downloads[digest] = download
-        download.arrives()
+        download.mark_active()
         download.touched_at, download.parent, download.token = now, "", 0
         download.offset, download.total = max(offset, download.offset), total or download.total
 
@@ -179,8 +179,8 @@ class Downloads:
         if download is not None:
             if not self.leases():
                 self._link = RegistryLink()  # the next registry may be a slower one
-            download.arrives()
-            download.token, download.decider, download.begun_at, download.parent = (
+            download.mark_active()
+            download.token, download.decider, download.start_offset, download.parent = (
                 token,
                 decider,
                 download.offset,
@@ -193,11 +193,11 @@ class Downloads:
         """Record that the ring owner `decider` assigned the peer `parent` as a blob's source."""
         download = self._uncommitted(digest)
         if download is not None:
-            download.arrives()
+            download.mark_active()
             download.token, download.stamp, download.decider, download.parent = 0, stamp, decider, parent
             download.is_urgent |= download.offset > 0  # the backup owner must learn the new parent
 
-    def left(self, digest: Digest) -> None:
+    def request_aborted(self, digest: Digest) -> None:
         """Mark a download as idle because containerd's request to the mirror ended early.
 
         A download with a lease is not changed, because containerd continues it from the registry.
@@ -218,9 +218,9 @@ class Downloads:
             if not (download.has_released_lease and self._link.has_stalled(now)):
                 is_resumed = download.state is not ProgressState.ARRIVING
                 download.is_urgent |= download.offset == 0 or offset >= total > 0 or is_resumed
-                download.arrives()
+                download.mark_active()
             if download.token:
-                self._link.stepped(download, now)
+                self._link.record_write(download, now)
             download.touched_at = now
             self._has_grown, self._grown_at = True, now
         download.offset, download.total = offset, total or download.total
@@ -257,12 +257,12 @@ class Downloads:
         """Return a blob's download, if it is tracked."""
         return self._downloads.get(digest)
 
-    def place_of(self, digest: Digest) -> tuple[int, int]:
+    def position_of(self, digest: Digest) -> tuple[int, int]:
         """Return a download's byte offset and its sequence number among the nodes receiving the blob."""
         download = self._downloads.get(digest)
         return (0, 0) if download is None else (download.offset, download.stamp)
 
-    def is_given_up(self, digest: Digest, offset: int) -> bool:
+    def is_abandoned(self, digest: Digest, offset: int) -> bool:
         """Return whether a download was abandoned, so peers should not wait for bytes beyond `offset`."""
         download = self._downloads.get(digest)
         if download is None:
@@ -277,12 +277,12 @@ class Downloads:
 
     def leases(self) -> list[Download]:
         """Return the downloads that this node is fetching from upstream on behalf of the cluster."""
-        return [download for download in self._downloads.values() if download.is_fetched]
+        return [download for download in self._downloads.values() if download.has_active_lease]
 
     def is_link_busy(self) -> bool:
         """Return whether a blob of 1 MiB or more is arriving, from a peer or from the registry."""
         return any(
-            (download.is_fetched or download.parent)
+            (download.has_active_lease or download.parent)
             and download.total >= STEP_BYTES
             and not download.is_whole
             for download in self._downloads.values()
@@ -309,7 +309,7 @@ class Downloads:
         is_round = now >= self._round_at
         tracked = tuple(self._downloads.values())
         # Blobs that other nodes fetch for us share the registry's link too.
-        sharing = sum(download.has_no_bytes or download.is_fetched for download in tracked)
+        sharing = sum(download.has_no_bytes or download.has_active_lease for download in tracked)
         if is_round:
             self._release_stalled(sharing, now)
         due = tuple(
@@ -342,6 +342,6 @@ class Downloads:
             if download.has_no_bytes or self._link.fastest == math.inf:
                 quiet_since, timeout = max(download.leased_at, self._grown_at), FIRST_STEP_TIMEOUT * sharing
             else:
-                quiet_since, timeout = download.touched_at, self._link.patience * len(growing)
+                quiet_since, timeout = download.touched_at, self._link.stall_timeout * len(growing)
             if not download.is_whole and (has_stalled or now - quiet_since >= timeout):
                 self._finish(download, ProgressState.IDLE)

@@ -58,7 +58,7 @@ class LeaseRequest:
             now: the time
         """
         self.key = key
-        self.answer: FetchResponse | None = None
+        self.response: FetchResponse | None = None
 
         self.owner = ""
         """The name of the ring owner being queried; empty when all of the blob's owners have been tried."""
@@ -66,7 +66,7 @@ class LeaseRequest:
         self.id = 0
         """The message id. It stays the same when the request is resent to the same owner."""
 
-        self.is_held = False
+        self.is_waiting = False
         """Whether a ring owner told this node to wait for a later, final response."""
 
         self.next_timer_at = -math.inf
@@ -89,7 +89,7 @@ class LeaseRequest:
     @property
     def is_over(self) -> bool:
         """Whether the request has its final response, or all ring owners have been tried."""
-        return self.answer is not None or not self.owner
+        return self.response is not None or not self.owner
 
     @property
     def is_unsent(self) -> bool:
@@ -132,12 +132,12 @@ class LeaseRequest:
             return False
         self._unanswered_sends, self._has_responded = 0, True
         if response.verdict == Verdict.WAIT and not self.need.is_lease_only:
-            self.is_held = True
+            self.is_waiting = True
         elif response.verdict == Verdict.YOUNG and not self._is_last_attempt:
             self._young_owners.append(owner)
             self._try_next_owner(must_decide=self._queue_former_owner())
         else:
-            self.answer = response
+            self.response = response
         return True
 
     def gone(self, owner: str) -> None:

@@ -73,7 +73,7 @@ class SwarmNode:
         self._unix_ms = 0
         self._ids = count(first_id + 1)
         self._silent_until: dict[str, float] = {}
-        self._exchanges: dict[SwarmRequest, LeaseRequest] = {}
+        self._lease_requests: dict[SwarmRequest, LeaseRequest] = {}
         self._decided: list[SwarmRequest] = []
         self._outbox: list[tuple[str, FetchMessage]] = []
         self.downloads = Downloads()
@@ -131,7 +131,7 @@ class SwarmNode:
         request.is_lease_only = self.slots.is_lease_only(request.digest, now)
         request.check_at = now + HOLD_TIMEOUT
 
-    def ask(self, request: SwarmRequest, now: float, unix_ms: int) -> None:
+    def request_source(self, request: SwarmRequest, now: float, unix_ms: int) -> None:
         """Request a source for a blob from the blob's ring owners.
 
         `decided` returns the request once its next action is known.
@@ -145,7 +145,7 @@ class SwarmNode:
         if not request.is_lease_only:
             self._track_download(request)
         key, need = request.key, self.steering.prepare(request, now)
-        exchange = self._exchanges[request] = request.lease_request = LeaseRequest(
+        lease_request = self._lease_requests[request] = request.lease_request = LeaseRequest(
             key,
             need,
             self._directory.live_owners(key),
@@ -155,13 +155,13 @@ class SwarmNode:
             now=now,
         )
         request.next_action = None
-        exchange.next_timer_at = max(request.may_ask_at, now)
-        request.may_ask_at = exchange.next_timer_at + RESEND_INTERVAL
-        self._advance(request, exchange)
+        lease_request.next_timer_at = max(request.may_ask_at, now)
+        request.may_ask_at = lease_request.next_timer_at + RESEND_INTERVAL
+        self._advance(request, lease_request)
 
     def cancel(self, request: SwarmRequest) -> None:
         """Stop querying the ring owners for a request's source."""
-        self._exchanges.pop(request, None)
+        self._lease_requests.pop(request, None)
 
     def must_yield(self, request: SwarmRequest, now: float) -> bool:
         """Return whether a request without bytes must give up its containerd download slot.
@@ -195,9 +195,9 @@ class SwarmNode:
         decided, self._decided = self._decided, []
         return decided
 
-    def held(self) -> int:
+    def waiting(self) -> int:
         """Return how many of this node's blob requests were told to wait and still have no source."""
-        return sum(exchange.is_held for exchange in self._exchanges.values())
+        return sum(lease_request.is_waiting for lease_request in self._lease_requests.values())
 
     # -- messages and time --------------------------------------------------------------------
 
@@ -239,9 +239,9 @@ class SwarmNode:
         self._set_time(now, unix_ms)
         self._silent_until.pop(name, None)
         self.owner.member_gone(name, now)
-        for request, exchange in list(self._exchanges.items()):
-            exchange.gone(name)
-            self._advance(request, exchange)
+        for request, lease_request in list(self._lease_requests.items()):
+            lease_request.gone(name)
+            self._advance(request, lease_request)
         self._send_deferred()
 
     def next_timer_at(self) -> float | None:
@@ -252,7 +252,7 @@ class SwarmNode:
             self.steering.uplink.next_sample_at(),
             self.speed_tests.deadline,
         ]
-        timers += [exchange.next_timer_at for exchange in self._exchanges.values()]
+        timers += [lease_request.next_timer_at for lease_request in self._lease_requests.values()]
         return min((at for at in timers if at is not None and at < math.inf), default=None)
 
     def handle_timer(self, now: float, unix_ms: int) -> None:
@@ -261,8 +261,8 @@ class SwarmNode:
         self.owner.handle_timer(now)
         self.speed_tests.handle_timer(now)
         self.steering.handle_timer(now)
-        for request, exchange in list(self._exchanges.items()):
-            self._advance(request, exchange)
+        for request, lease_request in list(self._lease_requests.items()):
+            self._advance(request, lease_request)
         self._report()
         self._send_deferred()
 
@@ -273,33 +273,33 @@ class SwarmNode:
 
     # -- responses ------------------------------------------------------------------------------
 
-    def _advance(self, request: SwarmRequest, exchange: LeaseRequest) -> None:
+    def _advance(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
         """Send a lease request if it is due, or act on its result."""
-        if exchange.must_send(self._now):
-            message = exchange.message(view_of(self._directory.owners(exchange.key)))
-            if exchange.owner == self._directory.name:
-                self._handle_response(exchange.owner, self._handle_request(exchange.owner, message))
+        if lease_request.must_send(self._now):
+            message = lease_request.message(view_of(self._directory.owners(lease_request.key)))
+            if lease_request.owner == self._directory.name:
+                self._handle_response(lease_request.owner, self._handle_request(lease_request.owner, message))
             else:
-                self._outbox.append((exchange.owner, message))
-        elif exchange.is_over and self._exchanges.pop(request, None) is not None:
-            self._decide(request, exchange)
+                self._outbox.append((lease_request.owner, message))
+        elif lease_request.is_over and self._lease_requests.pop(request, None) is not None:
+            self._decide(request, lease_request)
 
     def _handle_response(self, owner: str, response: FetchResponse) -> None:
         # Prefer this owner again. All requesters should use the same owner, because the other owners learn of
         # its leases only from progress reports.
         self._silent_until.pop(owner, None)
-        for request, exchange in list(self._exchanges.items()):
-            was_held = exchange.is_held
-            if exchange.handle_response(owner, response):
-                self.verdicts["wait"] += exchange.is_held and not was_held
-                self._advance(request, exchange)
+        for request, lease_request in list(self._lease_requests.items()):
+            was_waiting = lease_request.is_waiting
+            if lease_request.handle_response(owner, response):
+                self.verdicts["wait"] += lease_request.is_waiting and not was_waiting
+                self._advance(request, lease_request)
 
-    def _decide(self, request: SwarmRequest, exchange: LeaseRequest) -> None:
+    def _decide(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
         """Set a request's next action, or ask again if the response is unusable."""
-        self._count(exchange.answer)
-        request.next_action = self._next_action(request, exchange.answer, exchange.owner)
+        self._count(lease_request.response)
+        request.next_action = self._next_action(request, lease_request.response, lease_request.owner)
         if request.next_action is None:
-            self.ask(request, self._now, self._unix_ms)
+            self.request_source(request, self._now, self._unix_ms)
         else:
             self._decided.append(request)
 
@@ -343,7 +343,7 @@ class SwarmNode:
         digest, now = request.digest, self._now
         pull = self.steering.pulls.of(digest)
         self._checks.check_before_lease(request, pull, now, on_pass=self._resume_deferred)
-        is_busy = self.downloads.is_link_busy() or any(other.may_lease for other in self._exchanges)
+        is_busy = self.downloads.is_link_busy() or any(other.may_lease for other in self._lease_requests)
         # If every node fails, the first keeps all leases. Split leases compete for download slots.
         lease_at = self._checks.first_lease_at if is_first and not is_busy else self._checks.unrestricted_at
         request.may_lease, request.is_deferred = now >= lease_at, now < lease_at
@@ -354,17 +354,17 @@ class SwarmNode:
     def _resume_deferred(self, now: float) -> None:
         """Send the deferred lease requests now, because a speed test passed or a download ended."""
         is_untested = now < self._checks.unrestricted_at
-        for request, exchange in self._exchanges.items():
-            if request.is_deferred and exchange.is_unsent:
-                exchange.need = replace(exchange.need, is_untested=is_untested)
-                exchange.next_timer_at = request.may_ask_at = now
+        for request, lease_request in self._lease_requests.items():
+            if request.is_deferred and lease_request.is_unsent:
+                lease_request.need = replace(lease_request.need, is_untested=is_untested)
+                lease_request.next_timer_at = request.may_ask_at = now
 
     def _count(self, response: FetchResponse | None) -> None:
         names = {int(verdict): verdict.name.lower() for verdict in Verdict}
         self.verdicts["silent" if response is None else names.get(response.verdict, "unknown")] += 1
 
     def _track_download(self, request: SwarmRequest) -> None:
-        self.downloads.asked(request.digest, offset=request.offset, total=request.total, now=self._now)
+        self.downloads.requested(request.digest, offset=request.offset, total=request.total, now=self._now)
 
     # -- reports --------------------------------------------------------------------------------
 
@@ -404,7 +404,7 @@ class SwarmNode:
 
     def _handle_request(self, requester: str, request: FetchRequest) -> FetchResponse:
         failed, stalled = self._names(request.need.failed), self._names(request.need.stalled)
-        return self.owner.ask(requester, request, failed, stalled, self._now, self._unix_ms)
+        return self.owner.handle_request(requester, request, failed, stalled, self._now, self._unix_ms)
 
     def _send_deferred(self) -> None:
         """Send the responses that this node, as a ring owner, has queued for waiting requests.

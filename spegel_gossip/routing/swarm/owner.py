@@ -110,7 +110,7 @@ class Owner:
 
     # -- requests -------------------------------------------------------------------------------
 
-    def ask(
+    def handle_request(
         self,
         requester: str,
         request: FetchRequest,
@@ -130,7 +130,11 @@ class Owner:
         record = self._record_of(rollout, requester)
         if requester not in rollout.receivers and len(rollout.receivers) >= MAX_RECEIVERS:
             self.counts["refused"] += 1
-            return FetchResponse(request.id, Verdict.REFUSED, why="the owner tracks too many nodes")
+            return FetchResponse(
+                request.id,
+                Verdict.REFUSED,
+                why="too many nodes are downloading this blob to coordinate another",
+            )
         receiver = self._receiver(rollout, requester, now, unix_ms)
         receiver.heard_at = now
         if receiver.pending_id == request.id:
@@ -192,7 +196,7 @@ class Owner:
         sources = placements.fast(receiver)
         if sources is None:
             sources = placements.all(receiver)
-            if sources.fed and may_grant and rollout.bypasser in {NOBODY, receiver.name}:
+            if sources.connected and may_grant and rollout.bypasser in {NOBODY, receiver.name}:
                 self.counts["bypassed"] += not rollout.bypasser
                 rollout.bypasser = receiver.name
                 return self._grant(
@@ -204,9 +208,13 @@ class Owner:
         if source is None and not may_grant:
             return FetchResponse(id_, Verdict.YOUNG)
         if now < rollout.paused_until:
-            return FetchResponse(id_, Verdict.WAIT, why="the last fetch failed; retrying in a few seconds")
+            return FetchResponse(
+                id_, Verdict.WAIT, why="the last fetch from the registry failed; retrying in a few seconds"
+            )
         if source is not None or _will_have_source(placements, sources, receiver, had_lease=bool(token)):
-            return FetchResponse(id_, Verdict.WAIT, why="other nodes are downloading it; waiting for one")
+            return FetchResponse(
+                id_, Verdict.WAIT, why="waiting for a peer that is downloading the blob to serve it"
+            )
         if receiver.is_untested:
             if not rollout.first_tester:
                 rollout.first_tester, rollout.others_test_at = receiver.name, now + TEST_HEAD_START
@@ -216,7 +224,11 @@ class Owner:
                 return FetchResponse(id_, Verdict.WAIT)
             return FetchResponse(id_, Verdict.TEST, stamp=receiver.stamp)
         return self._grant(
-            placements, receiver, id_, token, why="no node has it; this node gets the fetch lease"
+            placements,
+            receiver,
+            id_,
+            token,
+            why="no peer has the blob, so this node fetches it for the cluster",
         )
 
     def _grant(
@@ -396,7 +408,7 @@ class Owner:
         scratch.rollouts[rollout.key] = replace(rollout, receivers=receivers, served=rollout.served.copy())
         offset = receivers[requester].offset if requester in receivers else 0
         need = FetchNeed(offset, max((node.total for node in receivers.values()), default=0))
-        return scratch.ask(
+        return scratch.handle_request(
             requester,
             FetchRequest(0, rollout.key, 0, need, must_decide=True),
             (),
@@ -468,7 +480,7 @@ def _will_have_source(
         node is not receiver
         and node.name not in receiver.failed
         and (not had_lease or node.offset > receiver.offset)
-        and (node.name in sources.fed or rollout.is_fed_unheard(node, placements.now))
+        and (node.name in sources.connected or rollout.has_untracked_source(node, placements.now))
         for node in rollout.receivers.values()
     )
 

@@ -61,19 +61,19 @@ class Placement:
         self._now = now
         self._avoided = avoided
         self._holders = {name: None for name in record.holders if name not in avoided}
-        self.fed = rollout.fed(record.holders, now, without=avoided)
+        self.connected = rollout.connected(record.holders, now, without=avoided)
         receivers = rollout.receivers.values()
         self._parents = {node.parent for node in receivers if node.name not in displaced}
-        self._loads = Counter(self._place_of(node) for node in receivers if node.name not in displaced)
+        self._loads = Counter(self._load_key(node) for node in receivers if node.name not in displaced)
         # A displaced reader may keep reading, so at most one per source is left out of the load.
-        staying = Counter(self._place_of(node) for node in receivers if node.name in displaced)
-        self._loads.update({place: count - 1 for place, count in staying.items()})
+        staying = Counter(self._load_key(node) for node in receivers if node.name in displaced)
+        self._loads.update({key: count - 1 for key, count in staying.items()})
         size = max((node.total for node in receivers), default=0) or record.size
         # A chain uses every uplink once. It is fastest while its hops add less delay than the transfer takes.
         self._is_chain = (len(zones) - 1) * HOP_BYTES < max(rollout.missing_bytes, size)
         self._is_striped = not self._is_chain and any(node.role is not Role.ANY for node in receivers)
         self._offers: dict[str, list[Offer]] = {}
-        for name in self.fed:
+        for name in self.connected:
             self._offer(name)
 
     def best_for(self, reader: ReceivingNode) -> Offer | None:
@@ -81,7 +81,7 @@ class Placement:
         is_early = not reader.offset and len(self._holders) < 2 and self._now < reader.asked_at + LEAF_DELAY
         if is_early and self._is_striped and reader.role is Role.LEAF:
             return None
-        if self.feeds_zone_of(reader):
+        if self.has_source_in_zone_of(reader):
             zone = self._zones.get(reader.name, "")
             return self._first_usable(self._offers.get(zone, ()), reader) or self._least_loaded_holder(
                 reader, zone
@@ -95,39 +95,39 @@ class Placement:
 
     def has_room_for(self, reader: ReceivingNode) -> bool:
         """Return whether some source can serve a node, now or once that source has enough bytes."""
-        zone = self._zones.get(reader.name) if self.feeds_zone_of(reader) else None
+        zone = self._zones.get(reader.name) if self.has_source_in_zone_of(reader) else None
         names = chain(self._holders, (offer.name for offers in self._offers.values() for offer in offers))
         return any(
             name != reader.name and name not in reader.failed and zone in {None, self._zones.get(name)}
             for name in names
         )
 
-    def feeds_zone_of(self, reader: ReceivingNode) -> bool:
+    def has_source_in_zone_of(self, reader: ReceivingNode) -> bool:
         """Return whether a usable source in a node's own zone has the blob or is receiving it."""
         zone = self._zones.get(reader.name)
         return any(self._zones.get(name) == zone for name in self.usable_by(reader))
 
     def usable_by(self, reader: ReceivingNode) -> Iterator[str]:
         """Yield the nodes that are, or will become, possible sources for a node."""
-        return (name for name in self.fed if name != reader.name and name not in reader.failed)
+        return (name for name in self.connected if name != reader.name and name not in reader.failed)
 
     def attach(self, reader: ReceivingNode, source: Offer) -> None:
         """Assign `source` to `reader`, and make `reader` available as a source for later nodes."""
         reader.parent, reader.depth = source.name, source.depth + 1
-        place = self._place_of(reader)
-        self._loads[place] += 1
-        self._rollout.served[source.name] += place[1]
+        key = self._load_key(reader)
+        self._loads[key] += 1
+        self._rollout.served[source.name] += key[1]
         self._parents.add(source.name)
         offers = self._offers.get(self._zones.get(source.name, ""), [])
         index = bisect_left(offers, source)
         if offers[index : index + 1] == [source]:
             del offers[index]
             self._offer(source.name)
-        if reader.name not in self._avoided and reader.name not in self.fed:
-            self.fed.add(reader.name)
+        if reader.name not in self._avoided and reader.name not in self.connected:
+            self.connected.add(reader.name)
             self._offer(reader.name)
 
-    def _place_of(self, reader: ReceivingNode) -> tuple[str | None, bool]:
+    def _load_key(self, reader: ReceivingNode) -> tuple[str | None, bool]:
         """Return a reader's source, and whether both are in the same zone.
 
         Only readers in the same zone count towards a source's limit of readers. Otherwise a remote reader
@@ -221,7 +221,9 @@ class Placements:
             placement = self._without(avoided, reader)
             # A slow node gains nothing from a faster source in another zone.
             crosses = (
-                reader.is_slow and useful().feeds_zone_of(reader) and not placement.feeds_zone_of(reader)
+                reader.is_slow
+                and useful().has_source_in_zone_of(reader)
+                and not placement.has_source_in_zone_of(reader)
             )
             if placement.has_room_for(reader) and not crosses:
                 return placement

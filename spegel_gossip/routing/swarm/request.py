@@ -63,7 +63,7 @@ class Source:
     """The blob's size; 0 if unknown."""
     stamp: int
     """The reader's sequence number among the nodes that receive the blob."""
-    patience: float | None
+    stall_timeout: float | None
     """Seconds without data before the peer counts as stalled; None if the peer has the whole blob."""
 
 
@@ -119,7 +119,7 @@ class SwarmRequest:
 
         self._stalled: dict[int, None] = {}
 
-    def left(self, source: str, fault: Fault) -> None:
+    def source_failed(self, source: str, fault: Fault) -> None:
         """Record why a source was abandoned."""
         if fault is Fault.SILENT:
             self._stalled[name_hash(source)] = None

@@ -107,7 +107,7 @@ class Rollout:
         """The nodes with a pending request, in order of arrival."""
         return [node for node in self.receivers.values() if node.pending_id is not None]
 
-    def fed(self, holders: Collection[str], now: float, *, without: Collection[str] = ()) -> set[str]:
+    def connected(self, holders: Collection[str], now: float, *, without: Collection[str] = ()) -> set[str]:
         """Return the nodes whose chain of sources leads to the registry or a complete copy.
 
         Chains through the nodes in `without` do not count. A node that is requesting a source has no parent,
@@ -123,15 +123,15 @@ class Rollout:
                 frontier.append(node.name)
             elif node.parent:
                 readers.setdefault(node.parent, []).append(node.name)
-        fed: set[str] = set()
+        connected: set[str] = set()
         while frontier:
             name = frontier.pop()
-            if name not in fed and name not in without:
-                fed.add(name)
+            if name not in connected and name not in without:
+                connected.add(name)
                 frontier += readers.get(name, ())
-        return fed
+        return connected
 
-    def is_fed_unheard(self, node: ReceivingNode, now: float) -> bool:
+    def has_untracked_source(self, node: ReceivingNode, now: float) -> bool:
         """Return whether a node receives bytes from a parent that does not report to this owner."""
         parent = self.receivers.get(node.parent or NOBODY)
         is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now

@@ -20,16 +20,16 @@ HOLD_TIMEOUT: Final = 0.3
 QUEUED_LEASE_TIMEOUT: Final = 1.0
 """Seconds without a byte after which a registry download is assumed to be waiting for a slot."""
 
-MAX_EMPTY_ANSWERS: Final = 2
+MAX_EMPTY_RESPONSES: Final = 2
 """The maximum number of consecutive empty responses per blob. containerd tolerates three."""
 
-EMPTY_ANSWERS_MEMORY: Final = 60.0
+EMPTY_RESPONSES_TTL: Final = 60.0
 """Seconds after which an empty response is forgotten, because that pull is over."""
 
 MAX_REMEMBERED: Final = 1_024
 
 
-class EmptyAnswers:
+class EmptyResponses:
     """Counts each blob's recent consecutive empty responses."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class EmptyAnswers:
         return count if now < until else 0
 
     def add(self, digest: Digest, now: float) -> None:
-        self._seen[digest] = (self.count(digest, now) + 1, now + EMPTY_ANSWERS_MEMORY)
+        self._seen[digest] = (self.count(digest, now) + 1, now + EMPTY_RESPONSES_TTL)
 
     def forget(self, digest: Digest) -> None:
         """Reset a blob's count of empty responses, after a response that contained data."""
@@ -52,7 +52,7 @@ class EmptyAnswers:
 
         The caller then responds with a 404.
         """
-        is_limit_reached = self.count(digest, now) >= MAX_EMPTY_ANSWERS
+        is_limit_reached = self.count(digest, now) >= MAX_EMPTY_RESPONSES
         if is_limit_reached:
             del self._seen[digest]
         return is_limit_reached
@@ -65,7 +65,7 @@ class Slots:
         """`can_yield` says whether the client retries an empty response."""
         self._downloads = downloads
         self.can_yield = can_yield
-        self._yielded = EmptyAnswers()
+        self._yielded = EmptyResponses()
         self._ended_at = -math.inf
         """The time at which a partly sent response was last cut short to free a download slot."""
         self.yields = 0
@@ -78,7 +78,9 @@ class Slots:
         fewer requests than one that is queued later.
         """
         # A lease granted mid-response queues twice: for the mirror's 404, and then for the registry.
-        turns = max((2 if download.begun_at else 1 for download in self._queued_leases(digest)), default=0)
+        turns = max(
+            (2 if download.start_offset else 1 for download in self._queued_leases(digest)), default=0
+        )
         return self.can_yield and self._yielded.count(digest, now) < turns
 
     def must_yield(self, digest: Digest, now: float) -> bool:
@@ -101,7 +103,7 @@ class Slots:
 
     def has_retries_left(self, digest: Digest, now: float) -> bool:
         """Return whether containerd would request a blob again after another empty response."""
-        return self.can_yield and self._yielded.count(digest, now) < MAX_EMPTY_ANSWERS
+        return self.can_yield and self._yielded.count(digest, now) < MAX_EMPTY_RESPONSES
 
     def may_yield(self, digest: Digest, now: float) -> bool:
         """Return whether containerd would retry if another response ended early, and if so count it."""

@@ -203,7 +203,7 @@ class Steering:
         Only a node that reads from the registry or from a complete copy sends the report.
         """
         self._report_download_at = now + REPORT_INTERVAL
-        reads_complete_copy = any(source.patience is None for source in self._reading.values())
+        reads_complete_copy = any(source.stall_timeout is None for source in self._reading.values())
         rate = max(self._download.rate, self.bottlenecks.recent_download.rate(now))
         is_widely_shared = (
             self.uplink.saturated_readers(now) and self.uplink.total.rate(now) > SLOW_RATIO * rate
@@ -258,7 +258,8 @@ class Steering:
                 upstream = self.pulls.of(request.digest).upstream
                 # A source whose whole link is slow says nothing about the registry.
                 is_evidence = (
-                    self._reading[request].patience and link.registry_rate > SLOW_RATIO * link.upload_rate
+                    self._reading[request].stall_timeout
+                    and link.registry_rate > SLOW_RATIO * link.upload_rate
                 )
                 if is_evidence and not is_remote and not upstream.known_rate(now):
                     upstream.measured(link.registry_rate, now)
@@ -266,7 +267,9 @@ class Steering:
 
     def download_reported(self, source: str, rate: float, now: float) -> None:
         """Handle a source's report of its download rate by testing whether its own link is the limit."""
-        requests = [request for request in self._requests_from(source) if self._reading[request].patience]
+        requests = [
+            request for request in self._requests_from(source) if self._reading[request].stall_timeout
+        ]
         if requests and rate and not (reader := self._reader_state(requests, now)).is_blocked:
             transfer = Transfer(source, rate, reader.remaining_bytes)
             self._checks.check_source(transfer, now, if_slow=partial(self._replace, source, rate))
@@ -277,7 +280,7 @@ class Steering:
             self.bottlenecks.blamed_by_reader(notice.upload_rate, now)
             self._become_leaf(now)
         elif self.bottlenecks.can_do_better(notice.upload_rate, self.uplink.capacity.rate(now), now):
-            self.bottlenecks.source_stepped_aside(sender, notice.upload_rate, now)
+            self.bottlenecks.mark_source_slow(sender, notice.upload_rate, now)
             for request in self._requests_from(sender):
                 self._leave(request, sender, now)
 
@@ -293,7 +296,7 @@ class Steering:
         """
         self._passed_speed_test(REQUIRED_SPEEDUP * rate, now)
         self._send(name, SlowNotice(next(self._ids), name_hash(name), round(rate)))
-        self.bottlenecks.source_stepped_aside(name, rate, now)
+        self.bottlenecks.mark_source_slow(name, rate, now)
         for request in self._requests_from(name):
             self.pulls.of(request.digest).slow_relays[name] = rate
             self._leave(request, name, now)
@@ -304,11 +307,11 @@ class Steering:
     def _reader_state(self, requests: list[SwarmRequest], now: float) -> ReaderState:
         pulls = (self.pulls.of(request.digest) for request in requests)
         in_pull = max(pull.missing_bytes - pull.received_bytes for pull in pulls)
-        on_link = sum(request.total - self._downloads.place_of(request.digest)[0] for request in requests)
+        on_link = sum(request.total - self._downloads.position_of(request.digest)[0] for request in requests)
         return ReaderState(
             share=len(requests) / (len(self._reading) + len(self._downloads.leases())),
             remaining_bytes=max(in_pull, on_link),
-            is_from_holder=any(self._reading[request].patience is None for request in requests),
+            is_from_holder=any(self._reading[request].stall_timeout is None for request in requests),
             is_blocked=all(request.is_blocked for request in requests),
             write_rate=self._download.rate,
             is_relaying=bool(self.uplink.readers()),

@@ -2,7 +2,7 @@
 
 store         the `ContentStore` implementation
 follower      keeps the inventory in sync, reconnecting as needed
-survey        lists and looks up content
+listing       lists and looks up content
 service       the gRPC client
 retention     keeps layers that containerd would discard
 spares        stores the extra image copies made for `--min-copies`

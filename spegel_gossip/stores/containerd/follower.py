@@ -18,6 +18,7 @@ import trio
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
+from spegel_gossip.stores.containerd.listing import ContentReader, Listing, list_content
 from spegel_gossip.stores.containerd.service import (
     ContainerdService,
     ImageEvent,
@@ -27,7 +28,6 @@ from spegel_gossip.stores.containerd.service import (
     T,
     diagnose_socket,
 )
-from spegel_gossip.stores.containerd.survey import ContentReader, Listing, list_content
 from spegel_gossip.stores.containerd.verifier import IngestVerifier
 from spegel_gossip.stores.content import Availability, ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot

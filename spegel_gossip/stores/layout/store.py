@@ -74,7 +74,7 @@ class LayoutStore(InventoriedStore):
         raise ContentNotFoundError(digest)
 
 
-class ImagesStore(LayoutStore):
+class IndexServingStore(LayoutStore):
     """A layout store that also serves `index.json` by its digest.
 
     Some tools write a multi-platform image's index directly to `index.json`, and not to `blobs/`.

@@ -12,7 +12,7 @@ from fakes.blob_sources import ScriptedSource, ScriptedStream, Then
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryReader, MemoryStore
-from spegel_gossip.net.splice.delivery import Ending
+from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.transfer.interface import SlotYieldedError
 
@@ -82,7 +82,7 @@ class TestAClientThatClosesEarly:
     async def test_the_blob_is_closed(self, connect: Connect, store: RememberingStore) -> None:
         # More than all socket buffers hold, so that the server is still sending.
         digest = store.add_blob(bytes(30_000_000))
-        gone_before = counted("blob_deliveries_total", ending=Ending.CLIENT_GONE.value)
+        gone_before = counted("blob_deliveries_total", ending=EndReason.CLIENT_GONE.value)
         client = await connect()
         await client.begin(f"/v2/x/blobs/{digest}")
         await client.aclose()
@@ -90,7 +90,7 @@ class TestAClientThatClosesEarly:
         with trio.fail_after(10):
             while store.opened[0].fileno() is not None:
                 await trio.lowlevel.checkpoint()
-        assert counted("blob_deliveries_total", ending=Ending.CLIENT_GONE.value) == gone_before + 1
+        assert counted("blob_deliveries_total", ending=EndReason.CLIENT_GONE.value) == gone_before + 1
         assert (await (await connect()).ask("/v2/")).status == 200
 
     async def test_a_416_closes_the_blob(self, connect: Connect, store: RememberingStore) -> None:
@@ -202,19 +202,19 @@ async def test_error_bodies_do_not_count_as_sent_bytes(client: HttpClient) -> No
 async def test_a_truncated_transfer_is_not_counted_as_complete(
     client: HttpClient, fetcher: MemoryFetcher
 ) -> None:
-    def endings(ending: Ending) -> float:
+    def endings(ending: EndReason) -> float:
         return counted("blob_deliveries_total", ending=ending.value)
 
-    complete, failed = endings(Ending.COMPLETE), endings(Ending.SOURCE_FAILED)
+    complete, failed = endings(EndReason.COMPLETE), endings(EndReason.SOURCE_FAILED)
     fetcher.add_blob(BLOB, sources=[ScriptedSource(gives=1000, then=Then.CLOSE)])
 
     assert (await client.ask(PATH)).is_cut
 
     # The client sees the end before the handler does.
     with trio.fail_after(10):
-        while endings(Ending.SOURCE_FAILED) == failed:
+        while endings(EndReason.SOURCE_FAILED) == failed:
             await trio.lowlevel.checkpoint()
-    assert endings(Ending.COMPLETE) == complete
+    assert endings(EndReason.COMPLETE) == complete
 
 
 async def test_a_cached_manifest_counts_as_local_once_it_is_stored(

@@ -24,7 +24,7 @@ from spegel_gossip.stores.content import (
     ContentStore,
     ContentStoreUnavailableError,
     PartialChanged,
-    PartialLeft,
+    PartialInterrupted,
     PartialRemoved,
     PartialStatus,
     TagChanged,
@@ -32,7 +32,7 @@ from spegel_gossip.stores.content import (
 )
 
 MIB = 1024 * 1024
-PATIENCE = 15.0
+WAIT_TIMEOUT = 15.0
 """Seconds to wait for an event. It is generous because containerd syncs before it lists a blob."""
 
 
@@ -74,14 +74,14 @@ class Witness:
                 self.partials[digest] = status
             case PartialRemoved(digest):
                 del self.partials[digest]
-            case PartialLeft():
+            case PartialInterrupted():
                 pass
             case AvailabilityChanged(availability):
                 self.availability = availability
         self._heard.set()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT):
             while not condition():
                 self._heard = trio.Event()
                 await self._heard.wait()
@@ -331,11 +331,11 @@ class StoreConformance:
 
     async def test_an_abandoned_ingest_is_kept_and_reported(self, bench: Bench) -> None:
         ingest, digest = await begin_half(bench)
-        assert PartialLeft(digest) not in bench.witness.events
+        assert PartialInterrupted(digest) not in bench.witness.events
 
         await ingest.keep()
 
-        await bench.witness.until(lambda: PartialLeft(digest) in bench.witness.events)
+        await bench.witness.until(lambda: PartialInterrupted(digest) in bench.witness.events)
         assert bench.store.partials()[digest].total == 2 * MIB
 
     async def test_a_commit_is_not_reported_as_abandoned(self, bench: Bench) -> None:
@@ -347,7 +347,7 @@ class StoreConformance:
         await bench.witness.until(
             lambda: digest in bench.witness.blobs and digest not in bench.witness.partials
         )
-        assert PartialLeft(digest) not in bench.witness.events
+        assert PartialInterrupted(digest) not in bench.witness.events
 
     async def test_an_ingest_that_is_aborted_ends(self, bench: Bench) -> None:
         ingest, digest = await begin_half(bench)

@@ -13,7 +13,7 @@ from spegel_gossip.stores.containerd.service import MAX_CALLS, Link
 from spegel_gossip.stores.pulling import PullFailedError, PullProblem
 
 APP = Reference.parse("registry.example.com/team/app:v1")
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ async def test_a_queued_pull_fails_cleanly_when_the_connection_closes(
             await puller.pull(APP)
         assert failed.value.problem is PullProblem.UNAVAILABLE
 
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         async with trio.open_nursery() as nursery:
             for _ in range(MAX_CALLS):
                 nursery.start_soon(link.run, may_answer.wait)
@@ -62,7 +62,7 @@ async def test_a_running_pull_reports_unavailable_when_the_connection_closes(
             await ContainerdPuller(containerd.config(), link).pull(APP)
         assert failed.value.problem is PullProblem.UNAVAILABLE
 
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pull)
             await trio.to_thread.run_sync(containerd.pull_came.wait)
@@ -73,7 +73,7 @@ async def test_a_successful_pull_returns(containerd: FakeContainerd) -> None:
     link = Link(containerd.config())
     await link.connect()
 
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         await ContainerdPuller(containerd.config(), link).pull(APP)
 
     link.close("done")

@@ -16,7 +16,7 @@ from spegel_gossip.stores.content import PartialRemoved
 DATA = bytes(range(256)) * 40
 DIGEST = Digest.of(DATA)
 WRONG = DATA[:-1] + b"!"
-PATIENCE = 10.0
+WAIT_TIMEOUT = 10.0
 REST = 0.2
 
 
@@ -39,7 +39,7 @@ class Table:
         await self.witness.until(lambda: self.witness.events.count(PartialRemoved(digest)) == times)
 
     async def until_told_of(self, digest: Digest) -> None:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT):
             while digest not in self.wrong:  # noqa: ASYNC110 # a list has no event to wait for
                 await trio.sleep(0.02)
 
@@ -94,7 +94,7 @@ async def test_an_incomplete_ingest_is_not_checked(total: int, table: Table) -> 
 async def test_a_failed_abort_is_retried_and_the_blob_is_reported_once(table: Table) -> None:
     table.containerd.refuses_aborts = True
     table.containerd.add_ingest(DIGEST, WRONG)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         while table.containerd.aborts < 3:  # noqa: ASYNC110 # counted in a gRPC thread
             await trio.sleep(0.02)
     table.containerd.refuses_aborts = False

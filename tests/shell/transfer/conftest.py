@@ -24,7 +24,7 @@ from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.holder import PlaceOf
+from spegel_gossip.transfer.holder import PositionOf
 from spegel_gossip.transfer.interface import BlobStream
 from spegel_gossip.transfer.server import TransferServer
 
@@ -83,16 +83,16 @@ async def serve_store(
     async def start(
         name: str,
         store: ContentStore,
-        place_of: PlaceOf | None = None,
+        position_of: PositionOf | None = None,
         *,
         max_partial_uploads: int = 8,
-        is_given_up: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
+        is_abandoned: Callable[[Digest, int], bool] = lambda _digest, _offset: False,
     ) -> Peer:
         sockets = open_peer_sockets("127.0.0.1", 0)
         stack.callback(sockets.close)
         server = PeerServer(sockets.tcp, credentials(name), clock=time.time)
         limits = replace(config, max_partial_uploads=max_partial_uploads)
-        TransferServer(store, server, limits, pump=Pump(), place_of=place_of, is_given_up=is_given_up)
+        TransferServer(store, server, limits, pump=Pump(), position_of=position_of, is_abandoned=is_abandoned)
         await running.start(server.run)
         return Peer(name, "", (Address("127.0.0.1", sockets.port),))
 

@@ -88,17 +88,17 @@ async def pull(store: Store) -> None:
     """The first layer from the registry, the second from nodes."""
     _, second = LAYERS
     arrivals = store.reports.arrivals
-    arrivals.asked(ROOT, trio.current_time(), is_manifest=True)
+    arrivals.requested(ROOT, trio.current_time(), is_manifest=True)
     await store.add(ROOT, len(MANIFEST), MANIFEST)
     for digest, size in LAYERS.items():
-        arrivals.asked(digest, trio.current_time())
+        arrivals.requested(digest, trio.current_time())
         if digest == second:
             arrivals.opened(digest)
             arrivals.received(digest, size // 2, Origin.PARTIAL)
             arrivals.received(digest, size // 2, Origin.COMPLETE)
             arrivals.closed(digest)
         await store.add(digest, size)
-    arrivals.asked(CONFIG, trio.current_time())
+    arrivals.requested(CONFIG, trio.current_time())
     await store.add(CONFIG, 500)
 
 
@@ -122,7 +122,7 @@ async def test_only_the_stored_platform_of_an_index_is_counted(
     store: Store, autojump_clock: trio.testing.MockClock
 ) -> None:
     await pull(store)
-    store.reports.arrivals.asked(Digest.of(INDEX), trio.current_time(), is_manifest=True)
+    store.reports.arrivals.requested(Digest.of(INDEX), trio.current_time(), is_manifest=True)
     await store.add(Digest.of(INDEX), len(INDEX), INDEX)
 
     await store.tag(INDEX)
@@ -146,7 +146,7 @@ async def test_the_log_line_waits_for_an_open_stream(
     nursery.start_soon(store.reports.run)
     first, _ = LAYERS
     arrivals = store.reports.arrivals
-    arrivals.asked(first, trio.current_time())
+    arrivals.requested(first, trio.current_time())
     arrivals.opened(first)
     await store.add(ROOT, len(MANIFEST), MANIFEST)
     await store.add(first, LAYERS[first])
@@ -181,7 +181,7 @@ async def test_images_that_are_never_whole_are_forgotten(
     store: Store, autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     nursery.start_soon(store.reports.run)
-    store.reports.arrivals.asked(CONFIG, trio.current_time())
+    store.reports.arrivals.requested(CONFIG, trio.current_time())
     for number in range(MAX_IMAGES + 5):
         content = encode(
             {

@@ -10,7 +10,7 @@ import trio
 from fakes.holders import TableRouter
 from fakes.memory_store import MemoryPartial, MemoryStore
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding, is_paced
-from spegel_gossip.net.splice.delivery import Delivery, Ending
+from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
@@ -74,8 +74,8 @@ async def test_a_response_yields_once_and_resumes_at_the_same_offset(
     fetcher = fetcher_of(owner, client, digest)
     with trio.fail_after(LONG / 3):
         ended, first = await consume(await fetcher.open(digest))
-    assert ended.ending is Ending.SOURCE_FAILED
-    assert "slot yielded" in ended.detail
+    assert ended.ending is EndReason.SOURCE_FAILED
+    assert "free a download slot" in ended.detail
     assert 0 < len(first) < SIZE
     assert owner.gone == [digest]
 
@@ -107,7 +107,7 @@ async def test_a_response_yields_when_the_client_is_the_bottleneck(
             await trio.sleep(0.02)
     [delivery] = deliveries
     assert received == delivery.moved
-    assert delivery.ending is Ending.SOURCE_FAILED
+    assert delivery.ending is EndReason.SOURCE_FAILED
     assert 0 < delivery.moved < LARGE
 
 

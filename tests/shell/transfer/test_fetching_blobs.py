@@ -6,7 +6,7 @@ from fakes.blob_sources import Then
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding
-from spegel_gossip.net.splice.delivery import Delivery, Ending
+from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.routing.interface import (
@@ -276,7 +276,7 @@ async def test_a_source_that_dies_in_the_middle_is_replaced_within_the_same_body
 
     delivery, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))
 
-    assert delivery == Delivery(SIZE, Ending.COMPLETE)
+    assert delivery == Delivery(SIZE, EndReason.COMPLETE)
     assert received == blob(SIZE)
     assert router.unreachable == (["dying"] if then is Then.STALL else [])
     if then is not Then.RESET:
@@ -312,8 +312,8 @@ async def test_when_every_source_died_the_body_ends_short(
 
     delivery, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))
 
-    assert (delivery.moved, delivery.ending) == (5000, Ending.SOURCE_FAILED)
-    assert "dying: connection closed mid-transfer" in delivery.detail
+    assert (delivery.moved, delivery.ending) == (5000, EndReason.SOURCE_FAILED)
+    assert "dying: the peer closed the connection mid-transfer" in delivery.detail
     assert received == blob(SIZE)[:5000]
 
 
@@ -326,7 +326,7 @@ async def test_no_more_holders_are_tried_than_the_limit(
     with pytest.raises(AllHoldersFailedError) as caught:
         await fetcher.open(Digest.of(blob(1)))
 
-    assert caught.value.attempts == tuple(f"h{i}: blob not found" for i in range(5))
+    assert caught.value.attempts == tuple(f"h{i}: the peer does not have the blob" for i in range(5))
     assert [len(holder.requests) for holder in holders] == [1, 1, 1, 1, 1, 0, 0]
 
 

@@ -78,7 +78,9 @@ async def test_nothing_unverified_is_ever_returned(
     router.name_holders([liar.peer])
 
     for _ in range(2):
-        with pytest.raises(AllHoldersFailedError, match="liar: digest mismatch"):
+        with pytest.raises(
+            AllHoldersFailedError, match="liar: the peer's manifest does not match the requested digest"
+        ):
             await fetcher.fetch_manifest(DIGEST)
 
     assert len(liar.requests) == 2  # nor kept

@@ -23,7 +23,7 @@ Consume = Callable[[BlobStream], Awaitable[tuple[Delivery, bytes]]]
 SIZE = 3_000_000
 LONG = 60.0
 PART = 1_000_000
-PATIENCE = 5.0
+WAIT_TIMEOUT = 5.0
 FAR = 32
 """From the registry: who reads there waits for 10.5 s without a byte."""
 LIMIT = 30.0
@@ -32,9 +32,9 @@ LIMIT = 30.0
 class Owner(ScriptedOwner):
     """Names the same growing source until that failed."""
 
-    def __init__(self, *peers: Peer, depth: int = 10, patience: float | None = None) -> None:
+    def __init__(self, *peers: Peer, depth: int = 10, stall_timeout: float | None = None) -> None:
         super().__init__(SIZE, depth=depth)
-        self.patience = patience
+        self.stall_timeout = stall_timeout
         self.members = {peer.name: peer for peer in peers}
         self.named = list(peers[:1])
         self.asked = trio.Event()
@@ -57,7 +57,7 @@ class OneAfterTheOther(Owner):
 def fetcher_of(owner: Owner, client: PeerClient, digest: Digest) -> PeerBlobFetcher:
     store: ContentStore = (memory := MemoryStore())
     memory.begin_ingest(digest, total=SIZE)
-    config = TransferConfig(stall_timeout=PATIENCE)
+    config = TransferConfig(stall_timeout=WAIT_TIMEOUT)
     return PeerBlobFetcher(SwarmSessions(TableRouter(), owner, store), client, config)
 
 
@@ -121,7 +121,7 @@ async def test_a_copy_that_lost_its_source_is_abandoned_before_the_first_byte(
     whole.begin_ingest(digest, total=SIZE).write(data)
     idle: list[Digest] = []
     parent = await serve_store(
-        "parent", waiting, lambda _digest: (0, 1), is_given_up=lambda digest, _offset: digest in idle
+        "parent", waiting, lambda _digest: (0, 1), is_abandoned=lambda digest, _offset: digest in idle
     )
     other = await serve_store("other", whole, lambda _digest: (0, 1))
     owner = Owner(parent, other, depth=FAR)
@@ -163,7 +163,7 @@ async def test_a_copy_whose_pull_has_ended_is_read_to_where_it_stands_and_left(
     whole.begin_ingest(digest, total=SIZE).write(data)
     pulls: list[Digest] = [] if ends_first else [digest]
     parent = await serve_store(
-        "parent", ended, lambda _digest: (0, 1), is_given_up=lambda digest, _offset: digest not in pulls
+        "parent", ended, lambda _digest: (0, 1), is_abandoned=lambda digest, _offset: digest not in pulls
     )
     other = await serve_store("other", whole, lambda _digest: (0, 1))
     owner = OneAfterTheOther(parent, other, depth=FAR)
@@ -198,7 +198,7 @@ async def test_a_copy_that_goes_on_from_its_own_bytes_is_sent_whoever_sends_it(
     ingest = store.begin_ingest(Digest.of(data), total=SIZE)
     ingest.write(data[:PART])
     parent = await serve_store(
-        "parent", store, lambda _digest: (0, 1), is_given_up=lambda _digest, offset: not offset
+        "parent", store, lambda _digest: (0, 1), is_abandoned=lambda _digest, offset: not offset
     )
     fetcher = fetcher_of(Owner(parent), client, ingest.digest)
     with trio.fail_after(LIMIT):
@@ -274,7 +274,7 @@ async def test_a_trickling_partial_source_is_replaced_at_the_current_offset(
     other.begin_ingest(digest, total=SIZE).write(data)
     peers = [await serve_store("fast", fast, lambda _digest: (0, 1))]
     peers.append(await serve_store("other", other, lambda _digest: (0, 1)))
-    owner = Owner(*peers, patience=1.0)
+    owner = Owner(*peers, stall_timeout=1.0)
 
     async def write() -> None:
         for offset in range(0, 2 * PART, PART // 10):
@@ -311,7 +311,7 @@ async def test_a_source_that_drips_is_left_though_the_fast_one_before_it_was_nev
     other.begin_ingest(digest, total=SIZE).write(data)
     stores = {"silent": silent, "dripping": dripping, "other": other}
     peers = [await serve_store(name, store, lambda _digest: (0, 1)) for name, store in stores.items()]
-    owner = OneAfterTheOther(*peers, patience=1.0)
+    owner = OneAfterTheOther(*peers, stall_timeout=1.0)
 
     async def drip() -> None:
         for offset in range(2 * PART, SIZE):

@@ -7,7 +7,7 @@ import trio.testing
 
 from fakes.holders import TableRouter
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, answer, holding, is_paced
-from spegel_gossip.net.splice.delivery import Ending
+from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import AllHoldersFailedError, Holders, Purpose
@@ -122,7 +122,7 @@ async def test_a_trickling_source_is_abandoned_even_without_an_alternative(
 
     delivery, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))
 
-    assert delivery.ending is Ending.SOURCE_FAILED
+    assert delivery.ending is EndReason.SOURCE_FAILED
     assert blob(SIZE).startswith(received)
     assert router.transfers[0][0] == "dripping"
 
@@ -157,7 +157,7 @@ async def test_a_holder_that_sends_only_headers_is_never_relayed(
     with pytest.raises(AllHoldersFailedError) as caught:
         await fetcher.open(Digest.of(blob(SIZE)))
 
-    assert caught.value.attempts == ("empty: connection closed before the first byte",)
+    assert caught.value.attempts == ("empty: the peer closed the connection before sending any data",)
 
 
 async def test_after_two_empty_answers_the_client_is_sent_upstream(
@@ -206,11 +206,11 @@ async def test_the_search_for_a_source_times_out(
 ) -> None:
     silent = [script_holder(f"silent-{number}", lambda head: None) for number in range(5)]
     router.name_holders([holder.peer for holder in silent])
-    hurried = TransferConfig(first_byte_timeout=2.0, answer_timeout=0.5)
+    hurried = TransferConfig(first_byte_timeout=2.0, search_timeout=0.5)
     fetcher = PeerBlobFetcher(HolderSessions(router), client, hurried)
     digest = Digest.of(blob(1))
 
     for attempt in (fetcher.open, fetcher.size, fetcher.fetch_manifest):
         with trio.fail_after(10), pytest.raises(AllHoldersFailedError) as caught:
             await attempt(digest)
-        assert caught.value.attempts[-1] == "no source within 0.5 s"
+        assert caught.value.attempts[-1] == "no peer started sending within 0.5 s"

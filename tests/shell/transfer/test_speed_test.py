@@ -48,7 +48,7 @@ async def test_a_peer_that_never_responds_fails(pair):
 
 async def test_a_peer_that_sends_too_few_bytes_fails(pair):
     a, b = pair
-    b.server.route("/", lambda _request, exchange: exchange.answer(200))
+    b.server.route("/", lambda _request, exchange: exchange.respond(200))
     assert not await make_tester(a, b).passes(SpeedTest("b", RATE))
 
 

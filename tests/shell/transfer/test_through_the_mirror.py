@@ -14,7 +14,7 @@ from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, ScriptHolder, ServeStore
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.server import HttpServer
-from spegel_gossip.net.splice.delivery import Delivery, Ending
+from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import Peer
@@ -105,7 +105,7 @@ async def test_when_every_source_died_the_client_reads_an_end_short_of_the_lengt
 
     assert is_cut
     assert blob(SIZE).startswith(body)
-    assert mirror.deliveries[0].ending is Ending.SOURCE_FAILED
+    assert mirror.deliveries[0].ending is EndReason.SOURCE_FAILED
     if then is not Then.RESET:
         assert len(body) == 500_000
 
@@ -156,7 +156,7 @@ async def test_nothing_is_counted_as_in_flight_once_everything_has_ended(
 class TestUnderLoad:
     @pytest.fixture
     def config(self) -> TransferConfig:
-        # The patience of a real node, and threefold: all of this runs in one process.
+        # Three times the timeout of a real node, because all of this runs in one process.
         return TransferConfig(first_byte_timeout=6, stall_timeout=6)
 
     async def test_sixty_four_pulls_at_once_all_arrive(

@@ -10,7 +10,7 @@ from fakes.holders import RawAnswer, ScriptedHolder, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Consume, ScriptHolder, ServeStore, holding
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.net.splice.delivery import Delivery, Ending
+from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import (
@@ -18,9 +18,9 @@ from spegel_gossip.routing.interface import (
     FetchLeasedError,
     Peer,
 )
-from spegel_gossip.routing.lookup.sessions import SwarmSessions, begins_first
+from spegel_gossip.routing.lookup.sessions import SwarmSessions, finishes_first
 from spegel_gossip.routing.swarm.messages import FetchNeed
-from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, MAX_EMPTY_ANSWERS
+from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, MAX_EMPTY_RESPONSES
 from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.transfer.arrivals import Arrivals, Reports
@@ -64,33 +64,36 @@ def fetcher_of(
     client: PeerClient,
     digest: Digest,
     *,
-    answer_timeout: float = LONG,
+    search_timeout: float = LONG,
     reports: Reports | None = None,
 ) -> PeerBlobFetcher:
     """A fetcher whose containerd has an ingest open for a blob."""
     store: ContentStore = (memory := MemoryStore())
     memory.begin_ingest(digest, total=SIZE)
-    config = TransferConfig(answer_timeout=answer_timeout, stall_timeout=LONG)
+    config = TransferConfig(search_timeout=search_timeout, stall_timeout=LONG)
     return PeerBlobFetcher(SwarmSessions(TableRouter(), owners, store), client, config, reports=reports)
 
 
 async def test_a_slot_is_yielded_when_a_local_lease_awaits_its_first_byte(client: PeerClient) -> None:
     digest = Digest.of(b"waiting")
-    fetcher = fetcher_of(in_line(), client, digest, answer_timeout=HOLD_TIMEOUT * 5)
-    for _ in range(MAX_EMPTY_ANSWERS):
+    fetcher = fetcher_of(in_line(), client, digest, search_timeout=HOLD_TIMEOUT * 5)
+    for _ in range(MAX_EMPTY_RESPONSES):
         with trio.fail_after(LONG / 3), pytest.raises(SlotYieldedError) as yielded:
             await fetcher.open(digest)
         assert (yielded.value.digest, yielded.value.size) == (digest, SIZE)
 
     # One more, and containerd would give the blob up.
-    with trio.fail_after(LONG / 3), pytest.raises(AllHoldersFailedError, match="no source within"):
+    with (
+        trio.fail_after(LONG / 3),
+        pytest.raises(AllHoldersFailedError, match="no peer started sending within"),
+    ):
         await fetcher.open(digest)
 
 
 async def test_a_waiting_lease_causes_one_immediate_yield(client: PeerClient) -> None:
     digest = Digest.of(b"waiting")
     owners = in_line()
-    fetcher = fetcher_of(owners, client, digest, answer_timeout=HOLD_TIMEOUT * 5)
+    fetcher = fetcher_of(owners, client, digest, search_timeout=HOLD_TIMEOUT * 5)
     with trio.fail_after(LONG / 3), pytest.raises(SlotYieldedError):
         await fetcher.open(digest)
     assert [need.is_lease_only for need in owners.needs] == [True]
@@ -115,7 +118,7 @@ async def test_a_client_that_does_not_retry_gets_no_empty_response(client: PeerC
     owners = in_line()
     memory = MemoryStore()
     memory.begin_ingest(digest, total=SIZE)
-    config = TransferConfig(answer_timeout=HOLD_TIMEOUT * 3, stall_timeout=LONG)
+    config = TransferConfig(search_timeout=HOLD_TIMEOUT * 3, stall_timeout=LONG)
     owners.node.slots.can_yield = False
     fetcher = PeerBlobFetcher(SwarmSessions(TableRouter(), owners, memory), client, config)
     with trio.fail_after(LONG / 3), pytest.raises(AllHoldersFailedError):
@@ -147,7 +150,7 @@ async def test_owners_hear_of_a_request_that_ends_before_its_blob(
 
 async def test_of_three_requests_that_wait_together_two_give_their_slots_back(client: PeerClient) -> None:
     digest = Digest.of(b"waiting")
-    fetcher = fetcher_of(in_line(), client, digest, answer_timeout=HOLD_TIMEOUT * 5)
+    fetcher = fetcher_of(in_line(), client, digest, search_timeout=HOLD_TIMEOUT * 5)
     outcomes = []
 
     async def ask(start: int) -> None:
@@ -170,8 +173,8 @@ async def test_a_started_response_wins_a_tie_with_a_slot_yield() -> None:
     async def wait() -> None:
         first_byte.set()
 
-    assert await begins_first(first_byte.wait, wait)
-    assert not await begins_first(trio.sleep_forever, trio.lowlevel.checkpoint)
+    assert await finishes_first(first_byte.wait, wait)
+    assert not await finishes_first(trio.sleep_forever, trio.lowlevel.checkpoint)
 
 
 class LeavingWhen(Arrivals):
@@ -225,7 +228,7 @@ async def test_a_request_whose_client_left_at_once_keeps_no_later_one_from_endin
         delivery, received = await consume(stream)
 
     assert len(received) == 500
-    assert delivery.ending is Ending.SOURCE_FAILED
+    assert delivery.ending is EndReason.SOURCE_FAILED
 
 
 async def test_a_request_is_held_where_no_lease_here_waits(client: PeerClient) -> None:
@@ -242,12 +245,12 @@ async def test_unresponsive_owners_cause_two_empty_responses_and_then_a_failure(
     client: PeerClient,
 ) -> None:
     digest = Digest.of(b"waiting")
-    fetcher = fetcher_of(Owners(), client, digest, answer_timeout=0.1)
-    for _ in range(MAX_EMPTY_ANSWERS):
+    fetcher = fetcher_of(Owners(), client, digest, search_timeout=0.1)
+    for _ in range(MAX_EMPTY_RESPONSES):
         with pytest.raises(SlotYieldedError):
             await fetcher.open(digest)
 
-    with pytest.raises(AllHoldersFailedError, match="no source within"):
+    with pytest.raises(AllHoldersFailedError, match="no peer started sending within"):
         await fetcher.open(digest)
 
 

@@ -9,7 +9,7 @@ import trio
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.keys import PackedKey
-from spegel_gossip.routing.directory.messages import KeyAnswer
+from spegel_gossip.routing.directory.messages import KeyResult
 from spegel_gossip.routing.interface import FetchLeasedError, Holders, NoHolderError, Peer
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
 from spegel_gossip.routing.swarm.node import SwarmNode
@@ -49,8 +49,8 @@ class OneOwner:
     def has_advertised(self, key: PackedKey, *, to: str = "") -> bool:
         return False
 
-    def lookup_locally(self, key: PackedKey, now: float, unix_ms: int) -> KeyAnswer:
-        return KeyAnswer(is_young=False, has_same_view=True)
+    def lookup_locally(self, key: PackedKey, now: float, unix_ms: int) -> KeyResult:
+        return KeyResult(is_young=False, has_same_view=True)
 
 
 class ScriptedOwner:
@@ -60,7 +60,7 @@ class ScriptedOwner:
         """Know how long blobs are, and how far from the registry sources are; None: they have it all."""
         self.size = size
         self.depth = depth
-        self.patience: float | None = None
+        self.stall_timeout: float | None = None
         """Seconds of silence that a growing source may have, where its depth shall not say it."""
 
         self.needs: list[FetchNeed] = []
@@ -78,12 +78,12 @@ class ScriptedOwner:
     def want_slot(self, *, since: float = 0.0) -> None:
         """Have a lease of this node wait for a slot, for so many seconds already."""
         now = trio.current_time() - since
-        self.node.downloads.asked(IN_LINE, offset=0, total=self.size, now=now)
+        self.node.downloads.requested(IN_LINE, offset=0, total=self.size, now=now)
         self.node.downloads.leased(IN_LINE, 1, now=now)
 
     async def find(self, request: SwarmRequest) -> Holders:
         """Return whom to read a blob from."""
-        self.node.ask(request, trio.current_time(), 0)
+        self.node.request_source(request, trio.current_time(), 0)
         try:
             while request.next_action is None:
                 await self._go_on(request)
@@ -91,8 +91,8 @@ class ScriptedOwner:
             self.node.cancel(request)
         match request.next_action:
             case NextAction.READ:
-                if self.patience is not None:
-                    request.source = replace(request.source, patience=self.patience)
+                if self.stall_timeout is not None:
+                    request.source = replace(request.source, stall_timeout=self.stall_timeout)
                 peer = self._cluster.peers[name_hash(request.source.name)]
                 return Holders(request.digest, (peer,), request.source.size)
             case NextAction.YIELD_SLOT:
@@ -102,7 +102,7 @@ class ScriptedOwner:
             case _:
                 raise NoHolderError(request.digest)
 
-    def left(self, digest: Digest) -> None:
+    def request_aborted(self, digest: Digest) -> None:
         """Take in that a request ended before its blob did."""
         self.gone.append(digest)
 

@@ -10,7 +10,7 @@ def origins(*, upstream: int = 0, complete: int = 0, partial: int = 0) -> dict[O
 
 def test_bytes_not_sent_by_peers_are_attributed_to_the_registry() -> None:
     arrivals = Arrivals()
-    arrivals.asked(LAYER, 1.0)
+    arrivals.requested(LAYER, 1.0)
     arrivals.opened(LAYER)
     arrivals.received(LAYER, 30, Origin.PARTIAL)
     arrivals.received(LAYER, 20, Origin.COMPLETE)
@@ -22,12 +22,12 @@ def test_bytes_not_sent_by_peers_are_attributed_to_the_registry() -> None:
     arrived = arrivals.take([LAYER])
     assert arrived is not None
     assert (arrived.digests, arrived.bytes, arrived.from_peers) == ((LAYER,), 100, 50)
-    assert (arrived.begun_at, arrived.ended_at) == (1.0, 4.0)
+    assert (arrived.started_at, arrived.ended_at) == (1.0, 4.0)
 
 
 def test_bytes_that_are_counted_after_the_blob_is_here_are_not_the_registrys() -> None:
     arrivals = Arrivals()
-    arrivals.asked(LAYER, 1.0)
+    arrivals.requested(LAYER, 1.0)
     arrivals.opened(LAYER)
 
     # containerd commits the moment it has the last byte; the stream's end is noticed later.
@@ -52,7 +52,7 @@ def test_an_unrequested_blob_is_not_counted() -> None:
 
 def test_bytes_sent_twice_are_counted_once() -> None:
     arrivals = Arrivals()
-    arrivals.asked(LAYER, 1.0)
+    arrivals.requested(LAYER, 1.0)
     arrivals.received(LAYER, 90, Origin.PARTIAL)
     arrivals.received(LAYER, 90, Origin.COMPLETE)
     arrivals.added(LAYER, 100, 2.0)
@@ -62,9 +62,9 @@ def test_bytes_sent_twice_are_counted_once() -> None:
 
 def test_content_served_from_memory_is_not_attributed_to_the_registry() -> None:
     arrivals = Arrivals()
-    arrivals.asked(LAYER, 1.0)
-    arrivals.given(LAYER, 100)
-    arrivals.given(LAYER, 100)
+    arrivals.requested(LAYER, 1.0)
+    arrivals.attribute_to_peers(LAYER, 100)
+    arrivals.attribute_to_peers(LAYER, 100)
     arrivals.added(LAYER, 100, 2.0)
 
     assert arrivals.totals == origins(complete=100)
@@ -73,7 +73,7 @@ def test_content_served_from_memory_is_not_attributed_to_the_registry() -> None:
 def test_an_image_is_reported_once_and_only_when_complete() -> None:
     arrivals = Arrivals()
     for digest in (LAYER, CONFIG):
-        arrivals.asked(digest, 1.0)
+        arrivals.requested(digest, 1.0)
     arrivals.added(LAYER, 100, 2.0)
     assert arrivals.take([LAYER, CONFIG, OTHER]) is None
 
@@ -88,9 +88,9 @@ def test_an_image_is_reported_once_and_only_when_complete() -> None:
 
 def test_a_blob_that_was_collected_and_is_pulled_again_counts_again() -> None:
     arrivals = Arrivals()
-    for begun_at in (1.0, 5.0):
-        arrivals.asked(LAYER, begun_at)
-        arrivals.added(LAYER, 100, begun_at + 1)
+    for started_at in (1.0, 5.0):
+        arrivals.requested(LAYER, started_at)
+        arrivals.added(LAYER, 100, started_at + 1)
         assert arrivals.take([LAYER]) is not None
         arrivals.removed(LAYER)
 
@@ -99,8 +99,8 @@ def test_a_blob_that_was_collected_and_is_pulled_again_counts_again() -> None:
 
 def test_progress_is_available_during_a_download() -> None:
     arrivals = Arrivals()
-    arrivals.asked(LAYER, 1.0)
-    arrivals.asked(CONFIG, 1.0)
+    arrivals.requested(LAYER, 1.0)
+    arrivals.requested(CONFIG, 1.0)
     arrivals.received(LAYER, 40, Origin.PARTIAL)
     arrivals.added(CONFIG, 7, 2.0)
 
@@ -111,15 +111,15 @@ def test_progress_is_available_during_a_download() -> None:
 
 def test_a_layer_that_came_with_another_image_is_no_part_of_the_last_pull() -> None:
     arrivals = Arrivals()
-    for digest, begun_at in ((OTHER, 1.0), (CONFIG, 500.0), (LAYER, 501.0)):
-        arrivals.asked(digest, begun_at)
-        arrivals.added(digest, 100, begun_at + 3)
+    for digest, started_at in ((OTHER, 1.0), (CONFIG, 500.0), (LAYER, 501.0)):
+        arrivals.requested(digest, started_at)
+        arrivals.added(digest, 100, started_at + 3)
 
     pull = arrivals.last_pull([OTHER, CONFIG, LAYER], 900.0)
 
     assert pull is not None
     assert set(pull.digests) == {CONFIG, LAYER}
-    assert (pull.begun_at, pull.ended_at) == (500.0, 504.0)
+    assert (pull.started_at, pull.ended_at) == (500.0, 504.0)
     assert arrivals.last_pull([Digest.of(b"unasked")], 900.0) is None
 
 
@@ -127,7 +127,7 @@ def test_the_table_is_bounded_and_evicted_blobs_are_ignored() -> None:
     arrivals = Arrivals()
     digests = [Digest.of(b"%d" % number) for number in range(MAX_ARRIVALS + 10)]
     for digest in digests:
-        arrivals.asked(digest, 1.0)
+        arrivals.requested(digest, 1.0)
         arrivals.added(digest, 1, 2.0)
 
     arrived = arrivals.take(digests)

@@ -123,12 +123,12 @@ async def test_unreachable_owners_on_a_later_lookup_report_the_failed_holders() 
 
     async def fail(holder: Candidate) -> None:
         router.is_reachable = False
-        raise HolderFailedError(Reason.BUSY, "upload limit reached")
+        raise HolderFailedError(Reason.BUSY, "the peer is at its limit of concurrent uploads")
 
     with pytest.raises(AllHoldersFailedError) as caught:
         await make(router).first(fail)
 
-    assert caught.value.attempts == ("a: upload limit reached",)
+    assert caught.value.attempts == ("a: the peer is at its limit of concurrent uploads",)
 
 
 @pytest.mark.parametrize("reason", list(Reason))
@@ -148,17 +148,17 @@ async def test_holders_that_are_silent_leave_less_time_to_those_after_them(
     router = TableRouter()
     router.name_holders([A, B, C], [D])
     sources = make(router, first_byte_timeout=1.6)
-    patience = []
+    timeouts = []
 
     async def be_silent(holder: Candidate) -> None:
-        patience.append(holder.first_byte_timeout)
-        if len(patience) < 3:
-            await trio.sleep(patience[-1])
+        timeouts.append(holder.first_byte_timeout)
+        if len(timeouts) < 3:
+            await trio.sleep(timeouts[-1])
             raise HolderFailedError(Reason.UNREACHABLE, "no answer")
 
     await sources.first(be_silent)
     await sources.first(be_silent)
-    assert patience == pytest.approx([1.6, 0.8, 0.4, 1.6])
+    assert timeouts == pytest.approx([1.6, 0.8, 0.4, 1.6])
 
 
 async def test_a_banned_holder_is_not_asked_and_the_answer_says_why() -> None:

@@ -32,7 +32,7 @@ FAST = SwimConfig(
     suspicion_alpha=4.0,
     suspicion_beta=1.0,
 )
-PATIENCE = 10.0
+WAIT_TIMEOUT = 10.0
 KEYRING = Keyring((bytes(range(32)),))
 
 
@@ -57,7 +57,7 @@ class Node:
         self._happened = trio.Event()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT):
             while not condition():
                 await self._happened.wait()
 

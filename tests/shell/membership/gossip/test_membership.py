@@ -291,7 +291,7 @@ async def test_a_deeply_nested_push_pull_response_fails_only_that_exchange(
     hostile = PeerServer(sockets.tcp, Credentials("h", 5, "test", KEYRING), clock=time.time)
 
     async def answer_nested(_request: PeerRequest, exchange: PeerExchange) -> None:
-        await exchange.answer(200, body=answer, sealed=True)
+        await exchange.respond(200, body=answer, sealed=True)
 
     hostile.route(PUSH_PULL_PATH, answer_nested)
     await nursery.start(hostile.run)

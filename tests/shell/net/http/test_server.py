@@ -36,7 +36,7 @@ class Served:
             self.asked.release()
             await self.may_answer.wait()
         if request.path == "/endless":
-            await exchange.answer(200, {}, LARGE)
+            await exchange.respond(200, {}, LARGE)
             return
         if request.path.startswith("/short"):
             first = b"ab" if request.path == "/short-at-once" else b""
@@ -49,7 +49,7 @@ class Served:
             exchange.finish(sent=2)
             return
         body = b"" if request.path == "/unread" else await exchange.read_body(100)
-        await exchange.answer(200, {}, f"{request.method} {request.path} ".encode() + body)
+        await exchange.respond(200, {}, f"{request.method} {request.path} ".encode() + body)
 
     async def connect(self) -> trio.SocketStream:
         return await trio.open_tcp_stream("127.0.0.1", self.port)

@@ -17,7 +17,7 @@ from fakes.blob_sources import (
     ScriptedStream,
     Then,
 )
-from spegel_gossip.net.splice.delivery import Delivery, Ending
+from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.file_copy import THREADS
 from spegel_gossip.net.splice.pipes import Pipe
 from spegel_gossip.net.splice.pump import Pump, PumpConfig
@@ -64,7 +64,7 @@ async def test_a_file_is_sent_completely(size: int, tcp_pair: Connect, blob: Blo
 
     delivery, received = await deliver(lambda sock: pump.send(sock, reader, 0, size), tcp_pair)
 
-    assert delivery == Delivery(size, Ending.COMPLETE)
+    assert delivery == Delivery(size, EndReason.COMPLETE)
     assert received == blob(size)
     assert reader.is_closed
 
@@ -102,7 +102,7 @@ async def test_a_truncated_file_is_a_source_failure(tcp_pair: Connect, blob: Blo
 
     delivery, received = await deliver(lambda sock: Pump().send(sock, reader, 0, MIB), tcp_pair)
 
-    assert (delivery.moved, delivery.ending) == (1000, Ending.SOURCE_FAILED)
+    assert (delivery.moved, delivery.ending) == (1000, EndReason.SOURCE_FAILED)
     assert received == blob(MIB)[:1000]
 
 
@@ -165,7 +165,7 @@ async def test_worker_threads_do_not_wait_for_a_slow_client(
 
     delivery = await Pump(PumpConfig(progress_timeout=0.1)).send(near, FileReader(tmp_path / "blob"), 0, MIB)
 
-    assert delivery.ending is Ending.CLIENT_STALLED
+    assert delivery.ending is EndReason.CLIENT_STALLED
     assert polls == []
 
 
@@ -220,7 +220,7 @@ async def test_a_store_error_during_a_transfer_is_a_source_failure(
 
     delivery, received = await deliver(lambda sock: Pump().send(sock, reader, 0, MIB), tcp_pair)
 
-    assert delivery.ending is Ending.SOURCE_FAILED
+    assert delivery.ending is EndReason.SOURCE_FAILED
     assert blob(MIB).startswith(received)
     assert len(received) == delivery.moved < MIB
 
@@ -234,7 +234,7 @@ async def test_a_peer_stream_is_relayed_completely(
 
     delivery, received = await deliver(lambda sock: Pump().send(sock, stream, 0, size), tcp_pair)
 
-    assert delivery == Delivery(size, Ending.COMPLETE)
+    assert delivery == Delivery(size, EndReason.COMPLETE)
     assert received == blob(size)
     assert stream.delivered == size
 
@@ -276,7 +276,7 @@ async def test_the_body_is_truncated_if_all_sources_fail(
 
     delivery, received = await deliver(lambda sock: Pump().send(sock, stream, 0, MIB), tcp_pair)
 
-    assert (delivery.moved, delivery.ending) == (1500, Ending.SOURCE_FAILED)
+    assert (delivery.moved, delivery.ending) == (1500, EndReason.SOURCE_FAILED)
     assert "2 peers failed" in delivery.detail
     assert received == blob(MIB)[:1500]
     assert stream.delivered == 1500
@@ -365,7 +365,7 @@ async def test_a_client_disconnect_is_not_a_source_failure(
         await far.recv(4096)
         far.close()
 
-    assert results[0].ending is Ending.CLIENT_GONE
+    assert results[0].ending is EndReason.CLIENT_GONE
     assert results[0].moved < size
     if kind == "stream":
         assert stream.asked == [0]  # no other source was tried
@@ -388,7 +388,7 @@ async def test_a_client_that_stops_reading_times_out(
 
     delivery = await pump.send(near, sources[kind], 0, size)
 
-    assert delivery.ending is Ending.CLIENT_STALLED
+    assert delivery.ending is EndReason.CLIENT_STALLED
     assert pump.active == 0
 
 
@@ -417,7 +417,7 @@ async def test_leftover_pipe_data_does_not_leak_into_another_response(
     pump = Pump(PumpConfig(progress_timeout=1.0))
     near, _ = await tcp_pair()
     stuck = ScriptedStream(blob(24 * MIB), [ScriptedSource()], nursery)
-    assert (await pump.send(near, stuck, 0, 24 * MIB)).ending is Ending.CLIENT_STALLED
+    assert (await pump.send(near, stuck, 0, 24 * MIB)).ending is EndReason.CLIENT_STALLED
     stream = ScriptedStream(blob(MIB), [ScriptedSource()], nursery)
 
     _, received = await deliver(lambda sock: pump.send(sock, stream, 0, MIB), tcp_pair)

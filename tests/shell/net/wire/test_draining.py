@@ -20,7 +20,7 @@ async def test_draining_finishes_active_requests_and_accepts_no_more(
     async def slow(request: PeerRequest, exchange: PeerExchange) -> None:
         asked.set()
         await may_answer.wait()
-        await exchange.answer(200, body=b"at last")
+        await exchange.respond(200, body=b"at last")
 
     async def ask() -> None:
         answers.append((await a.client.call(b.peer, "GET", "/slow")).body)

@@ -24,7 +24,7 @@ TWO = Limits(max_connections=2)
 
 
 async def echo(request: PeerRequest, exchange: PeerExchange) -> None:
-    await exchange.answer(200, body=request.body)
+    await exchange.respond(200, body=request.body)
 
 
 async def converse_raw(to: Endpoint, data: bytes) -> bytes:
@@ -201,7 +201,7 @@ async def test_connections_that_are_served_are_bounded(endpoints: Endpoints) -> 
     async def slow(request: PeerRequest, exchange: PeerExchange) -> None:
         asked.release()
         await may_answer.wait()
-        await exchange.answer(200, body=request.body)
+        await exchange.respond(200, body=request.body)
 
     b.server.route("/", echo)
     b.server.route("/slow", slow)
@@ -258,7 +258,7 @@ async def test_an_unused_connection_is_evicted_before_a_members_connection(endpo
 
 async def tell_port(request: PeerRequest, exchange: PeerExchange) -> None:
     """Respond with the client's source port, which identifies the connection."""
-    await exchange.answer(200, body=str(request.address.port).encode())
+    await exchange.respond(200, body=str(request.address.port).encode())
 
 
 @asynccontextmanager

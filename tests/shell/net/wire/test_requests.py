@@ -18,7 +18,7 @@ TWO_DAYS = 2 * 86_400.0
 
 
 async def echo(request: PeerRequest, exchange: PeerExchange) -> None:
-    await exchange.answer(200, headers={"X-Sender": request.sender}, body=request.body)
+    await exchange.respond(200, headers={"X-Sender": request.sender}, body=request.body)
 
 
 async def test_a_call_is_answered(endpoints: Endpoints, keyring: Keyring | None) -> None:
@@ -50,7 +50,7 @@ async def test_a_handler_sees_method_path_query_and_address(
 
     async def look(request: PeerRequest, exchange: PeerExchange) -> None:
         seen.append(request)
-        await exchange.answer(204)
+        await exchange.respond(204)
 
     b.server.route("/x/", look)
     answer = await a.client.call(b.peer, "GET", "/x/a%20b?q=1%2B1&r=", headers={"Range": "bytes=0-"})
@@ -67,7 +67,7 @@ async def test_the_longest_prefix_wins_and_unknown_paths_are_404(
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
 
     async def no(request: PeerRequest, exchange: PeerExchange) -> None:
-        await exchange.answer(410)
+        await exchange.respond(410)
 
     b.server.route("/", no)
     b.server.route("/echo", echo)
@@ -84,7 +84,7 @@ async def test_connections_are_reused(endpoints: Endpoints, keyring: Keyring | N
 
     async def port(request: PeerRequest, exchange: PeerExchange) -> None:
         ports.append(request.address.port)
-        await exchange.answer(404 if request.method == "GET" else 200, body=b"x")
+        await exchange.respond(404 if request.method == "GET" else 200, body=b"x")
 
     b.server.route("/port", port)
     for method in ("GET", "HEAD", "POST", "GET"):

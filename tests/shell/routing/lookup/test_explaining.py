@@ -58,7 +58,10 @@ async def test_local_content_is_served_locally(nodes: Nodes) -> None:
 async def test_the_owner_previews_the_source_of_a_pull(nodes: Nodes, name: str) -> None:
     made = {node.name: node for node in await cluster(nodes, "a", "b", "c", "d")}
     before = await explained(made[name])
-    assert (before["source"], before["why"]) == ("upstream", "no node has it; this node gets the fetch lease")
+    assert (before["source"], before["why"]) == (
+        "upstream",
+        "no peer has the blob, so this node fetches it for the cluster",
+    )
 
     assert await find(made["a"]) is None
     growing = await explained(made[name])
@@ -106,14 +109,14 @@ async def test_a_pull_arrives_however_slowly_and_is_unpacked_before_it_is_done(n
         return (await explain(alone, root, store=store, reports=reports))["pull"]
 
     root = Digest.of(image)
-    reports.arrivals.asked(root, trio.current_time(), is_manifest=True)
+    reports.arrivals.requested(root, trio.current_time(), is_manifest=True)
     store.add_blob(image)
     await reports.on_content(BlobAdded(root, len(image)))
-    reports.arrivals.asked(digest, trio.current_time())
+    reports.arrivals.requested(digest, trio.current_time())
     ingest = store.begin_ingest(digest, total=len(layer))
     # containerd writes a MiB at a time, which takes so long on a slow line.
     grown_at = trio.current_time() - 20.0
-    alone.lookup.fetches.node.downloads.asked(digest, offset=0, total=5, now=grown_at)
+    alone.lookup.fetches.node.downloads.requested(digest, offset=0, total=5, now=grown_at)
     assert (await pull())["state"] == "arriving"
 
     # How much another node has sent is counted when its answer ends.

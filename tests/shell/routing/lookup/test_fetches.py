@@ -18,7 +18,13 @@ from spegel_gossip.routing.swarm import owner as rules
 from spegel_gossip.routing.swarm.codec import encode_fetch
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest
 from spegel_gossip.routing.swarm.request import SwarmRequest
-from spegel_gossip.stores.content import BlobAdded, PartialChanged, PartialLeft, PartialRemoved, PartialStatus
+from spegel_gossip.stores.content import (
+    BlobAdded,
+    PartialChanged,
+    PartialInterrupted,
+    PartialRemoved,
+    PartialStatus,
+)
 from spegel_gossip.transfer.interface import SlotYieldedError
 
 BLOB = Digest.of(b"a blob that everybody wants")
@@ -97,7 +103,7 @@ async def test_ingest_progress_does_not_wake_the_driver_before_a_report_is_due(n
     trio.lowlevel.remove_instrument(turns)
     # The first byte is news; after it there are two reports a second, and a look at the leases every 0.25 s.
     assert 0 < turns.taken < 100
-    assert alone.lookup.fetches.node.downloads.place_of(BLOB) == (200, 0)
+    assert alone.lookup.fetches.node.downloads.position_of(BLOB) == (200, 0)
 
 
 async def test_a_waiting_node_is_assigned_the_first_complete_copy(nodes: Nodes) -> None:
@@ -137,7 +143,7 @@ async def test_the_owner_is_notified_when_a_request_stops_waiting(
         nursery.cancel_scope.cancel()
     assert waiting() == 1
 
-    port(made[1]).left(BLOB)
+    port(made[1]).request_aborted(BLOB)
     await until_true(lambda: waiting() == 0)
 
 
@@ -236,14 +242,14 @@ async def test_an_owner_manages_leases_without_pulling_itself(nodes: Nodes) -> N
     assert await find(asker) is None
 
 
-@pytest.mark.parametrize("news", [PartialRemoved(BLOB), PartialLeft(BLOB)])
+@pytest.mark.parametrize("news", [PartialRemoved(BLOB), PartialInterrupted(BLOB)])
 async def test_an_abandoned_copy_is_not_assigned_as_a_source(
-    nodes: Nodes, news: PartialRemoved | PartialLeft
+    nodes: Nodes, news: PartialRemoved | PartialInterrupted
 ) -> None:
     first, second = await cluster(nodes, "a", "b")
     assert await find(first) is None
     await first.lookup.on_content(news)
-    assert first.lookup.fetches.node.downloads.is_given_up(BLOB, 1)
+    assert first.lookup.fetches.node.downloads.is_abandoned(BLOB, 1)
     parts = [node.lookup.fetches.node for node in (first, second)]
     await until_true(lambda: not any(part.owner.views(trio.current_time()) for part in parts))
     assert await find(second) is None

@@ -31,7 +31,7 @@ BLOB = BLOBS[0]
 TAG = TagName("docker.io", "library/nginx", "1.27")
 PURPOSES = (Purpose.READ, Purpose.FETCH)
 
-PATIENCE = 10.0
+WAIT_TIMEOUT = 10.0
 """Seconds for what takes up to two, on a machine that does other things too."""
 
 
@@ -46,7 +46,7 @@ def answers_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def until(ask: Callable[[], Awaitable[T]]) -> T:
     """Ask until somebody has it: advertisements are on their way."""
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         while True:
             try:
                 return await ask()
@@ -56,7 +56,7 @@ async def until(ask: Callable[[], Awaitable[T]]) -> T:
 
 
 async def until_nobody(ask: Callable[[], Awaitable[object]]) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         while True:
             try:
                 await ask()
@@ -67,7 +67,7 @@ async def until_nobody(ask: Callable[[], Awaitable[object]]) -> None:
 
 async def until_told(*nodes: Node) -> None:
     """Wait until everybody has told everybody everything: then pings carry notes."""
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         while True:
             if all(node.notes.get(other.name) for node in nodes for other in nodes if other is not node):
                 return
@@ -76,7 +76,7 @@ async def until_told(*nodes: Node) -> None:
 
 async def until_advertised(node: Node, owners: tuple[Node, ...], key: Digest | TagName) -> None:
     """Wait until all owners name a node as a holder."""
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         while True:
             views = (await owners[0].lookup.survey(key)).owners
             if all(node.name in view.holders for view in views):
@@ -262,7 +262,7 @@ async def test_a_hedge_finds_it_when_the_first_owner_is_silent(nodes: Nodes) -> 
     await until(finding(asker, digest))
     next(node for node in everybody if node.name == first).scope.cancel()
     await trio.sleep(1.1)  # the cache's second
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         assert names(await asker.lookup.lookup(digest, Purpose.FETCH)) == [holder.name]
 
 
@@ -441,7 +441,7 @@ async def test_a_search_finds_what_any_owner_knows(nodes: Nodes) -> None:
 async def test_a_holder_is_found_just_after_all_owners_died(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spegel_gossip.routing.lookup.queries.FALLBACK_TIMEOUT", PATIENCE / 2)
+    monkeypatch.setattr("spegel_gossip.routing.lookup.queries.FALLBACK_TIMEOUT", WAIT_TIMEOUT / 2)
     everybody = [await nodes.make(f"node-{number}") for number in range(6)]
     for at, node in enumerate(everybody):
         node.meets(*everybody[at + 1 :])

@@ -21,7 +21,7 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 TAG = TagName("docker.io", "library/nginx", "1.27")
 ALIAS = TagName("docker.io", "library/nginx", "stable")
 OLD, NEW = Digest.of(b"old"), Digest.of(b"new")
-PATIENCE = 10.0
+WAIT_TIMEOUT = 10.0
 
 
 async def pulled(node: Node, digest: Digest, tag: TagName = TAG) -> None:
@@ -33,7 +33,7 @@ async def pulled(node: Node, digest: Digest, tag: TagName = TAG) -> None:
 
 
 async def until_named(node: Node, digest: Digest | None, tag: TagName = TAG) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         while True:
             try:
                 found = (await node.lookup.lookup_tag(tag)).digest

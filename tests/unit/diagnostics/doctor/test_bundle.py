@@ -6,7 +6,7 @@ import pytest
 from spegel_gossip.diagnostics.doctor.bundle import (
     MAX_FILES,
     BundleError,
-    files_of_machine,
+    collect_host_files,
     redact,
     write_bundle,
 )
@@ -64,7 +64,7 @@ def test_containerds_configuration_is_found_where_a_pod_sees_it(tmp_path: Path) 
     hosts.write_text("# ours")
 
     found = dict(
-        files_of_machine(
+        collect_host_files(
             [tmp_path / "certs.d", Path("/snap/args/certs.d")], roots=(tmp_path, tmp_path / "host")
         )
     )
@@ -86,6 +86,6 @@ def test_old_logs_leave_room_for_the_hosts_files(tmp_path: Path) -> None:
     hosts.parent.mkdir(parents=True)
     hosts.touch()
 
-    found = dict(files_of_machine([tmp_path / "certs.d"], roots=[tmp_path]))
+    found = dict(collect_host_files([tmp_path / "certs.d"], roots=[tmp_path]))
 
     assert f"files{hosts}" in found

@@ -8,14 +8,14 @@ from spegel_gossip.routing.directory.hedged_lookup import (
     LookupOutcome,
     query_order,
 )
-from spegel_gossip.routing.directory.messages import KeyAnswer
+from spegel_gossip.routing.directory.messages import KeyResult
 
 OWNERS = ("a", "b", "c")
 
-NOT_FOUND = KeyAnswer(is_young=False, has_same_view=True)
-YOUNG = KeyAnswer(is_young=True, has_same_view=True)
-OTHER_VIEW = KeyAnswer(is_young=False, has_same_view=False)
-FOUND = KeyAnswer(is_young=True, has_same_view=False, holders=(7,))
+NOT_FOUND = KeyResult(is_young=False, has_same_view=True)
+YOUNG = KeyResult(is_young=True, has_same_view=True)
+OTHER_VIEW = KeyResult(is_young=False, has_same_view=False)
+FOUND = KeyResult(is_young=True, has_same_view=False, holders=(7,))
 
 
 def verdict(lookup: HedgedLookup) -> LookupOutcome | None:
@@ -43,7 +43,7 @@ def test_an_authoritative_miss_ends_the_lookup() -> None:
 
 
 @pytest.mark.parametrize("doubtful", [YOUNG, OTHER_VIEW])
-def test_a_non_authoritative_miss_queries_the_next_owner_at_once(doubtful: KeyAnswer) -> None:
+def test_a_non_authoritative_miss_queries_the_next_owner_at_once(doubtful: KeyResult) -> None:
     lookup = begun()
     lookup.answered("a", doubtful)
     assert verdict(lookup) is None

@@ -12,7 +12,7 @@ from spegel_gossip.routing.directory.membership import RingChange, RingHistory, 
 from spegel_gossip.routing.directory.messages import (
     MAX_HOLDERS_ANSWERED,
     Advertise,
-    KeyAnswer,
+    KeyResult,
     LookupKey,
     LookupPurpose,
     Record,
@@ -39,7 +39,7 @@ def owner_with(*records: tuple[str, str, Record]) -> KeyOwner:
     return owner
 
 
-def ask(owner: KeyOwner, key: PackedKey, *, requester: str = "owner", now: float = 0.0) -> KeyAnswer:
+def ask(owner: KeyOwner, key: PackedKey, *, requester: str = "owner", now: float = 0.0) -> KeyResult:
     queried = LookupKey(key, view_of(("owner",)))
     return owner.answer(queried, LookupPurpose.READ, requester, ("owner",), None, now, UNIX_MS)
 

@@ -13,7 +13,7 @@ from spegel_gossip.routing.directory.messages import (
     Advice,
     DownloadProgress,
     EndOfSync,
-    KeyAnswer,
+    KeyResult,
     LookupKey,
     LookupPurpose,
     LookupRequest,
@@ -75,8 +75,8 @@ GOLDEN: list[tuple[Message, str]] = [
             7,
             3,
             (
-                KeyAnswer(is_young=True, has_same_view=True, holders=(1, 2), size=77),
-                KeyAnswer(is_young=False, has_same_view=True, digest=BLOB, observed_at_ms=1_700_000_000_123),
+                KeyResult(is_young=True, has_same_view=True, holders=(1, 2), size=77),
+                KeyResult(is_young=False, has_same_view=True, digest=BLOB, observed_at_ms=1_700_000_000_123),
             ),
         ),
         (
@@ -97,7 +97,7 @@ GOLDEN: list[tuple[Message, str]] = [
             7,
             3,
             (
-                KeyAnswer(
+                KeyResult(
                     is_young=False,
                     has_same_view=True,
                     digest=BLOB,
@@ -119,7 +119,7 @@ GOLDEN: list[tuple[Message, str]] = [
             7,
             3,
             (
-                KeyAnswer(
+                KeyResult(
                     is_young=False,
                     has_same_view=True,
                     swarm=SwarmState(
@@ -135,7 +135,7 @@ GOLDEN: list[tuple[Message, str]] = [
             7,
             3,
             (
-                KeyAnswer(
+                KeyResult(
                     is_young=False,
                     has_same_view=True,
                     swarm=SwarmState(advice=Advice((1,), False, "why")),

@@ -2,11 +2,11 @@ from __future__ import annotations
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.keys import pack_key
-from spegel_gossip.routing.directory.messages import KeyAnswer
+from spegel_gossip.routing.directory.messages import KeyResult
 from spegel_gossip.routing.lookup.queries import CACHE_INTERVAL, MAX_CACHED, LookupCache
 
 KEYS = [pack_key(Digest.of(str(number).encode())) for number in range(MAX_CACHED + 1)]
-ANSWER = KeyAnswer(is_young=False, has_same_view=True, holders=(1,))
+ANSWER = KeyResult(is_young=False, has_same_view=True, holders=(1,))
 
 
 def test_an_answer_is_good_for_a_second() -> None:

@@ -58,7 +58,7 @@ class ScriptedOwner:
             is_untested=is_untested,
         )
         ask = FetchRequest(self._ids, KEY, 0, need, must_decide)
-        return self.owner.ask(name, ask, failed, stalled, self.now, 1_000)
+        return self.owner.handle_request(name, ask, failed, stalled, self.now, 1_000)
 
     def report(
         self,

@@ -18,7 +18,7 @@ MIB = 1 << 20
 def arriving(*digests: Digest) -> Downloads:
     downloads = Downloads()
     for digest in digests:
-        downloads.asked(digest, offset=0, total=10 * MIB, now=0.0)
+        downloads.requested(digest, offset=0, total=10 * MIB, now=0.0)
     return downloads
 
 
@@ -81,7 +81,7 @@ def test_an_ended_request_is_reported_at_once_and_repeated_once() -> None:
     downloads = arriving(A)
     downloads.attached(A, 5, parent="n1")
     downloads.report(0.0)
-    downloads.left(A)
+    downloads.request_aborted(A)
     for now in (0.1, REPORT_INTERVAL):
         report = downloads.report(now)
         assert report is not None
@@ -90,11 +90,11 @@ def test_an_ended_request_is_reported_at_once_and_repeated_once() -> None:
     assert downloads.report(1.0) is None
     assert downloads.next_report_at() is None
 
-    assert downloads.is_given_up(A, 0)
-    assert not downloads.is_given_up(A, 1), "it comes again, and goes on from there"
+    assert downloads.is_abandoned(A, 0)
+    assert not downloads.is_abandoned(A, 1), "it comes again, and goes on from there"
 
-    downloads.asked(A, offset=0, total=10 * MIB, now=1.0)
-    assert not downloads.is_given_up(A, 0)
+    downloads.requested(A, offset=0, total=10 * MIB, now=1.0)
+    assert not downloads.is_abandoned(A, 0)
     report = downloads.report(1.0)
     assert report is not None
     assert report.downloads[0].state is ProgressState.ARRIVING
@@ -102,7 +102,7 @@ def test_an_ended_request_is_reported_at_once_and_repeated_once() -> None:
 
 def test_the_end_of_a_download_is_reported_after_its_reports_had_stopped() -> None:
     downloads = arriving(A)
-    downloads.left(A)
+    downloads.request_aborted(A)
     for now in (0.0, 1.0):
         assert downloads.report(now) is not None
     downloads.ended(A, is_done=True)
@@ -116,7 +116,7 @@ def test_the_end_of_a_download_is_reported_after_its_reports_had_stopped() -> No
 def test_a_lease_outlives_the_request_that_got_it() -> None:
     downloads = arriving(A)
     downloads.leased(A, 7, now=0.0)
-    downloads.left(A)
+    downloads.request_aborted(A)
     report = downloads.report(0.0)
     assert report is not None
     assert (report.downloads[0].state, report.sharing) == (ProgressState.ARRIVING, 1)
@@ -127,9 +127,9 @@ def test_a_new_request_clears_the_lease_until_it_is_granted_again() -> None:
     downloads = arriving(A)
     downloads.leased(A, 7, now=0.0)
     downloads.changed(A, offset=MIB, total=10 * MIB, now=0.0)
-    downloads.asked(A, offset=MIB, total=10 * MIB, now=0.0)
+    downloads.requested(A, offset=MIB, total=10 * MIB, now=0.0)
     assert not downloads.leases()
-    downloads.left(A)
+    downloads.request_aborted(A)
     report = downloads.report(0.0)
     assert report is not None
     [one] = report.downloads
@@ -139,11 +139,11 @@ def test_a_new_request_clears_the_lease_until_it_is_granted_again() -> None:
 def test_a_lease_or_source_reactivates_an_idle_download() -> None:
     downloads = arriving(A, B)
     for digest in (A, B):
-        downloads.left(digest)
+        downloads.request_aborted(digest)
     downloads.leased(A, 7, now=0.0)
     downloads.attached(B, 3, "o", "n1")
     assert [one.digest for one in downloads.leases()] == [A]
-    assert not any(downloads.is_given_up(digest, 0) for digest in (A, B))
+    assert not any(downloads.is_abandoned(digest, 0) for digest in (A, B))
 
 
 def test_an_end_is_reported_twice_and_lasts_until_the_next_pull() -> None:
@@ -154,9 +154,9 @@ def test_an_end_is_reported_twice_and_lasts_until_the_next_pull() -> None:
     assert downloads.report(3.0) is None
     assert downloads.next_report_at() is None
     # Readers of the partial copy may check after the last report.
-    assert downloads.is_given_up(A, 5 * MIB)
-    downloads.asked(A, offset=5 * MIB, total=10 * MIB, now=4.0)
-    assert not downloads.is_given_up(A, 5 * MIB)
+    assert downloads.is_abandoned(A, 5 * MIB)
+    downloads.requested(A, offset=5 * MIB, total=10 * MIB, now=4.0)
+    assert not downloads.is_abandoned(A, 5 * MIB)
 
 
 def test_a_late_end_event_does_not_end_a_resumed_pull() -> None:
@@ -166,7 +166,7 @@ def test_a_late_end_event_does_not_end_a_resumed_pull() -> None:
     downloads.leased(A, 7, now=0.1)
     downloads.changed(B, offset=MIB, total=10 * MIB, now=0.1)
     assert [one.digest for one in downloads.leases()] == [A]
-    assert not any(downloads.is_given_up(digest, MIB) for digest in (A, B))
+    assert not any(downloads.is_abandoned(digest, MIB) for digest in (A, B))
     report = downloads.report(0.1)
     assert report is not None
     assert {one.state for one in report.downloads} == {ProgressState.ARRIVING}
@@ -223,7 +223,7 @@ def test_a_lease_is_byteless_until_its_first_step() -> None:
 def test_the_number_of_tracked_downloads_is_bounded() -> None:
     downloads = Downloads()
     for number in range(MAX_DOWNLOADS + 10):
-        downloads.asked(Digest("sha256", f"{number:064x}"), offset=0, total=1, now=0.0)
+        downloads.requested(Digest("sha256", f"{number:064x}"), offset=0, total=1, now=0.0)
     report = downloads.report(0.0)
     assert report is not None
     assert len(report.downloads) == MAX_DOWNLOADS
@@ -252,7 +252,7 @@ def given_back(downloads: Downloads, *, until: float) -> float | None:
 def test_a_stalled_lease_is_released_and_readers_stop_waiting() -> None:
     downloads = fetching(0.1, 0.2, 0.3)
     assert given_back(downloads, until=60.0) == 2.5
-    assert downloads.is_given_up(A, 3 * MIB)
+    assert downloads.is_abandoned(A, 3 * MIB)
     downloads.report(3.0)
     downloads.changed(A, offset=4 * MIB, total=100 * MIB, now=3.1)
     report = downloads.report(3.5)
@@ -264,7 +264,7 @@ def test_a_late_first_byte_revives_a_released_lease() -> None:
     downloads = arriving(A)
     downloads.leased(A, 7, now=0.0)
     assert given_back(downloads, until=60.0) == 10.0
-    assert downloads.is_given_up(A, 0)
+    assert downloads.is_abandoned(A, 0)
     downloads.changed(A, offset=MIB, total=100 * MIB, now=12.0)
     assert [one.digest for one in downloads.leases()] == [A]
     report = downloads.report(12.0)

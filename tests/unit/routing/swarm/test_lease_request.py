@@ -61,7 +61,7 @@ def test_a_waiting_request_is_resent_less_often_and_keeps_its_owner() -> None:
     send(asking)
     for turn in range(3 * MAX_UNANSWERED):
         answer(asking, Verdict.WAIT)
-        assert asking.is_held
+        assert asking.is_waiting
         assert send(asking, RESEND_INTERVAL + turn * REPORT_INTERVAL) == ("first", False)
     answer(asking, Verdict.LEASE)
     assert asking.is_over
@@ -72,7 +72,7 @@ def test_wait_is_final_for_a_lease_only_request() -> None:
     send(asking)
     answer(asking, Verdict.WAIT)
     assert asking.is_over
-    assert not asking.is_held
+    assert not asking.is_waiting
 
 
 def test_the_first_owner_decides_if_all_are_young() -> None:
@@ -110,7 +110,7 @@ def test_without_an_owner_left_there_is_no_answer() -> None:
     for owner in OWNERS:
         asking.gone(owner)
     assert asking.is_over
-    assert asking.answer is None
+    assert asking.response is None
 
 
 def test_only_the_owner_that_is_asked_now_can_answer() -> None:

@@ -69,7 +69,7 @@ class Cluster:
     def arriving(self, name: str, blob: Digest, *, token: int = 0, decider: str = "") -> None:
         """Report to the ring owners that a member is downloading a blob."""
         downloads = self.nodes[name].downloads
-        downloads.asked(blob, offset=0, total=TOTAL, now=self.now)
+        downloads.requested(blob, offset=0, total=TOTAL, now=self.now)
         if token:
             downloads.leased(blob, token, decider, now=self.now)
         else:
@@ -158,7 +158,7 @@ def test_an_owner_that_misses_advertisements_gets_a_report(cluster: Cluster, blo
 
 def asked(cluster: Cluster, name: str, blob: Digest) -> FetchRequest:
     """Return the request that a member sends to a ring owner."""
-    cluster.nodes[name].ask(SwarmRequest(blob, total=TOTAL), cluster.now, UNIX_MS)
+    cluster.nodes[name].request_source(SwarmRequest(blob, total=TOTAL), cluster.now, UNIX_MS)
     [(_, ask)] = cluster.nodes[name].messages_to_send()
     assert isinstance(ask, FetchRequest)
     return ask
@@ -182,7 +182,7 @@ def test_a_source_that_this_node_cannot_reach_is_not_named_again(cluster: Cluste
     cluster.arriving(owner, blob, token=7)
     node = SwarmNode(cluster.directories["d"], first_id=1, can_reach=lambda name: name != owner)
     request = SwarmRequest(blob, total=TOTAL)
-    node.ask(request, cluster.now, UNIX_MS)
+    node.request_source(request, cluster.now, UNIX_MS)
     for _ in range(2):
         [(to, ask)] = [one for one in node.messages_to_send() if isinstance(one[1], FetchRequest)]
         told = cluster.nodes[to].receive(ask, "d", cluster.now, UNIX_MS)
@@ -196,7 +196,7 @@ def test_a_source_that_this_node_cannot_reach_is_not_named_again(cluster: Cluste
 
 def test_a_response_read_after_the_resend_time_is_accepted(cluster: Cluster, blob: Digest) -> None:
     node, request = cluster.nodes["d"], SwarmRequest(blob, total=TOTAL)
-    node.ask(request, cluster.now, UNIX_MS)
+    node.request_source(request, cluster.now, UNIX_MS)
     [(owner, ask)] = node.messages_to_send()
     told = cluster.nodes[owner].receive(ask, "d", cluster.now, UNIX_MS)
     assert told is not None
@@ -213,8 +213,8 @@ def test_an_owner_that_repeats_a_failed_source_is_assumed_to_have_no_other(
 ) -> None:
     node = SwarmNode(cluster.directories["d"], first_id=1, can_reach=lambda _name: is_reachable)
     request = SwarmRequest(blob, total=TOTAL)
-    request.left("a", Fault.USELESS)
-    node.ask(request, cluster.now, UNIX_MS)
+    request.source_failed("a", Fault.USELESS)
+    node.request_source(request, cluster.now, UNIX_MS)
     [(owner, ask)] = node.messages_to_send()
     node.receive(FetchResponse(ask.id, Verdict.READ, (name_hash("a"),)), owner, cluster.now, UNIX_MS)
     assert node.decided() == [request]
@@ -224,8 +224,8 @@ def test_an_owner_that_repeats_a_failed_source_is_assumed_to_have_no_other(
 def test_the_first_offered_source_that_has_not_failed_is_used(cluster: Cluster, blob: Digest) -> None:
     node = SwarmNode(cluster.directories["d"], first_id=1, can_reach=lambda name: name != "b")
     request = SwarmRequest(blob, total=TOTAL)
-    request.left("a", Fault.USELESS)
-    node.ask(request, cluster.now, UNIX_MS)
+    request.source_failed("a", Fault.USELESS)
+    node.request_source(request, cluster.now, UNIX_MS)
     [(owner, ask)] = node.messages_to_send()
     sources = tuple(name_hash(name) for name in ("a", "b", "c"))
     node.receive(FetchResponse(ask.id, Verdict.READ, sources), owner, cluster.now, UNIX_MS)

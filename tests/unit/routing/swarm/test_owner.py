@@ -60,10 +60,16 @@ def test_explain_gives_the_reason_for_waiting() -> None:
     owner = ScriptedOwner()
     token = owner.ask("n0", can_serve_partial=False).token
     advice = owner.owner.describe(KEY, "n1", owner.now, 1_000).advice
-    assert (advice.must_wait, advice.why) == (True, "other nodes are downloading it; waiting for one")
+    assert (advice.must_wait, advice.why) == (
+        True,
+        "waiting for a peer that is downloading the blob to serve it",
+    )
     owner.report("n0", 0, token=token, state=ProgressState.ENDED)
     advice = owner.owner.describe(KEY, "n1", owner.now, 1_000).advice
-    assert (advice.must_wait, advice.why) == (True, "the last fetch failed; retrying in a few seconds")
+    assert (advice.must_wait, advice.why) == (
+        True,
+        "the last fetch from the registry failed; retrying in a few seconds",
+    )
 
 
 def test_the_same_zone_goes_first() -> None:
@@ -290,7 +296,10 @@ def test_a_slow_node_does_not_wait_for_a_place_that_only_its_suspects_have():
     for name in NODES[:3]:
         owner.ask(name)
     need = FetchNeed(0, TOTAL, slow=(name_hash("n1"),), is_slow=True)
-    assert source(owner.owner.ask("n3", FetchRequest(99, KEY, 0, need), (), (), owner.now, 1_000)) == "n2"
+    assert (
+        source(owner.owner.handle_request("n3", FetchRequest(99, KEY, 0, need), (), (), owner.now, 1_000))
+        == "n2"
+    )
 
 
 def test_an_untested_node_gets_no_lease_but_may_read():

@@ -41,15 +41,15 @@ def test_pauses_between_chunks_are_not_a_stall() -> None:
 
 def test_stalled_sources_are_reported_once_and_failed_sources_always() -> None:
     request = SwarmRequest(Digest.of(b"a blob"))
-    request.left("a", Fault.USELESS)
-    request.left("b", Fault.SILENT)
-    request.left("c", Fault.NONE)
+    request.source_failed("a", Fault.USELESS)
+    request.source_failed("b", Fault.SILENT)
+    request.source_failed("c", Fault.NONE)
     first, second = request.need(), request.need()
     assert (first.failed, first.stalled) == ((name_hash("a"),), (name_hash("b"),))
     assert (second.failed, second.stalled) == ((name_hash("a"),), ())
 
 
 def test_the_stall_timeout_grows_with_the_depth() -> None:
-    patience = [partial_stall_timeout(depth) for depth in range(1, 40)]
-    assert patience == sorted(patience)
-    assert patience[-1] < 20.0
+    timeouts = [partial_stall_timeout(depth) for depth in range(1, 40)]
+    assert timeouts == sorted(timeouts)
+    assert timeouts[-1] < 20.0

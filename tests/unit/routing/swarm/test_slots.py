@@ -1,20 +1,20 @@
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.downloads import Downloads
 from spegel_gossip.routing.swarm.slots import (
-    EMPTY_ANSWERS_MEMORY,
-    MAX_EMPTY_ANSWERS,
+    EMPTY_RESPONSES_TTL,
+    MAX_EMPTY_RESPONSES,
     MAX_REMEMBERED,
     QUEUED_LEASE_TIMEOUT,
-    EmptyAnswers,
+    EmptyResponses,
     Slots,
 )
 
 BLOB, OTHER = Digest.of(b"one"), Digest.of(b"other")
-TWICE = range(MAX_EMPTY_ANSWERS)
+TWICE = range(MAX_EMPTY_RESPONSES)
 
 
 def test_the_third_empty_response_is_refused_and_resets_the_count() -> None:
-    answers = EmptyAnswers()
+    answers = EmptyResponses()
     for _ in TWICE:
         assert not answers.is_limit_reached(BLOB, 0.0)
         answers.add(BLOB, 0.0)
@@ -25,15 +25,15 @@ def test_the_third_empty_response_is_refused_and_resets_the_count() -> None:
 
 
 def test_old_empty_responses_do_not_count_against_a_new_pull() -> None:
-    answers = EmptyAnswers()
+    answers = EmptyResponses()
     for _ in TWICE:
         answers.add(BLOB, 0.0)
 
-    assert not answers.is_limit_reached(BLOB, EMPTY_ANSWERS_MEMORY)
+    assert not answers.is_limit_reached(BLOB, EMPTY_RESPONSES_TTL)
 
 
 def test_empty_answers_are_remembered_within_bounds() -> None:
-    answers = EmptyAnswers()
+    answers = EmptyResponses()
     for _ in TWICE:
         answers.add(BLOB, 0.0)
     for number in range(MAX_REMEMBERED):
@@ -47,15 +47,15 @@ def test_a_blob_yields_its_slot_at_most_twice() -> None:
     assert all(slots.may_yield(BLOB, 0.0) for _ in TWICE)
     assert not slots.may_yield(BLOB, 0.0)
     assert slots.may_yield(OTHER, 1.0)
-    assert slots.may_yield(BLOB, EMPTY_ANSWERS_MEMORY + 1.0)
+    assert slots.may_yield(BLOB, EMPTY_RESPONSES_TTL + 1.0)
     slots.began(BLOB)
-    assert all(slots.may_yield(BLOB, EMPTY_ANSWERS_MEMORY + 2.0) for _ in TWICE)
+    assert all(slots.may_yield(BLOB, EMPTY_RESPONSES_TTL + 2.0) for _ in TWICE)
 
 
 def waiting(*, begun: bool = False) -> Slots:
     """Return the slots of a node with one leased download, which has bytes if `begun` is set."""
     downloads = Downloads()
-    downloads.asked(OTHER, offset=0, total=100, now=0.0)
+    downloads.requested(OTHER, offset=0, total=100, now=0.0)
     downloads.leased(OTHER, 7, now=0.0)
     downloads.changed(OTHER, offset=int(begun), total=100, now=0.0)
     return Slots(downloads)

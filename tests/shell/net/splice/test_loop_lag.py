@@ -3,7 +3,7 @@ import trio.testing
 from prometheus_client import REGISTRY
 
 from shell.held_loop import hold_the_loop
-from spegel_gossip.net.splice.lateness import IDLE_INTERVAL, SAMPLE_INTERVAL, run_lateness_probe
+from spegel_gossip.net.splice.loop_lag import IDLE_INTERVAL, SAMPLE_INTERVAL, monitor_loop_lag
 
 STOPPED = 0.06
 LIMIT = 10.0
@@ -20,7 +20,7 @@ def late() -> float:
 
 async def test_lag_is_recorded_when_the_event_loop_is_blocked() -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(run_lateness_probe)
+        nursery.start_soon(monitor_loop_lag)
         await trio.sleep(SAMPLE_INTERVAL / 2)
         late_before = late()
         # Block the event loop for longer than the longest sampling interval.
@@ -35,7 +35,7 @@ async def test_an_idle_event_loop_has_no_lag(autojump_clock: trio.testing.MockCl
     sum_before, count_before = samples("sum"), samples("count")
 
     with trio.move_on_after(8 * IDLE_INTERVAL):
-        await run_lateness_probe()
+        await monitor_loop_lag()
 
     # The sampling interval grows while there is no lag.
     assert 7 <= samples("count") - count_before <= 10
@@ -44,7 +44,7 @@ async def test_an_idle_event_loop_has_no_lag(autojump_clock: trio.testing.MockCl
 
 async def test_lag_resets_the_sampling_interval(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(run_lateness_probe)
+        nursery.start_soon(monitor_loop_lag)
         await trio.sleep(8 * IDLE_INTERVAL)
         count_before = samples("count")
         autojump_clock.jump(2 * IDLE_INTERVAL)

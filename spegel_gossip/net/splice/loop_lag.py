@@ -33,7 +33,7 @@ FREEZE_THRESHOLD = 3.0
 """Seconds of lag that indicate a paused machine or container. Peers declare the node dead soon after."""
 
 
-async def run_lateness_probe(on_freeze: Callable[[float], None] = lambda _seconds: None) -> None:
+async def monitor_loop_lag(on_freeze: Callable[[float], None] = lambda _seconds: None) -> None:
     """Measure event loop lag until cancelled.
 
     If the lag shows that the process was paused, `on_freeze` is called with the lag in seconds.
