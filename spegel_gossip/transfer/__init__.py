@@ -7,6 +7,7 @@ In the order of a pull:
     sources     tries the sources that routing yields
     holder      one request to one source
     stream      one response from successive sources
+    watchdog    detects a source that has almost stopped sending
     manifests   verified and coalesced manifest fetches
     server      serves this node's content to peers
     priority    delays background uploads while pulls are served

@@ -29,13 +29,13 @@ MAX_ARRIVALS: Final = 4_096
 """Maximum number of blob downloads that are tracked. An image has at most 128 blobs."""
 
 MAX_IMAGES: Final = 256
-"""Maximum number of incomplete images that are tracked. An evicted image is not logged."""
+"""The maximum number of unfinished image pulls that are tracked. An evicted pull is never logged."""
 
 TAG_TIMEOUT: Final = 5.0
-"""Seconds to wait for a complete image's tag. An image pulled by digest never gets one."""
+"""Seconds to wait for a pulled image's tag before the pull is logged under its digest instead."""
 
 COMPLETION_TIMEOUT: Final = 3_600.0
-"""Seconds from the manifest's arrival until an incomplete image is dropped."""
+"""Seconds after which an image pull that has not finished is no longer tracked."""
 
 POLL_INTERVAL: Final = 1.0
 
@@ -70,10 +70,13 @@ def _never(_digest: Digest) -> bool:
 
 
 class Reports:
-    """Logs each pulled image, with the byte counts from `arrivals`."""
+    """Logs a summary of each image pull: how many bytes came from peers and from the registry."""
 
     def __init__(self, read: ReadManifest = _nothing, is_stored: Callable[[Digest], bool] = _never) -> None:
-        """`read` returns a local manifest, and `is_stored` whether a blob is in the store."""
+        """Set the callbacks that read a manifest from the local store and check whether a blob is stored.
+
+        The defaults behave like an empty store.
+        """
         self.arrivals = Arrivals()
         self._read_manifest = read
         self._is_stored = is_stored
@@ -112,7 +115,10 @@ class Reports:
             self._log_completed()
 
     async def _track(self, name: str, root: Digest, *, has_tag: bool) -> None:
-        """Track an image until it is complete. For an index, track the platforms that are stored."""
+        """Start tracking an image, so that its pull is logged once all of its blobs are stored.
+
+        For a multi-platform image, only the platforms whose manifests are stored locally count.
+        """
         top = await self._read_manifest(root)
         if top is None or (top.kind is ManifestKind.INDEX and not has_tag):
             return  # its manifests are tracked when they arrive
@@ -221,7 +227,10 @@ class Arrivals:
             arrival.latest_peer = peer
 
     def sender_at(self, digest: Digest, offset: int) -> str | None:
-        """Return the peer that sent a blob's latest bytes, which end at `offset`; None for the registry."""
+        """Return the peer that most recently sent part of a blob, or None if the registry did.
+
+        `offset` is the number of bytes of the blob that are stored so far.
+        """
         arrival = self._arrivals.get(digest)
         # The store may report the last bytes after their stream has ended.
         if arrival is not None and (arrival.streams > 0 or arrival.received.total() >= offset):
@@ -259,7 +268,7 @@ class Arrivals:
         return arrival is not None and arrival.streams > 0
 
     def unpacked(self, root: Digest, now: float) -> None:
-        """Record that the store lists the image, which containerd does after unpacking it."""
+        """Record the time at which containerd finished unpacking the image with the digest `root`."""
         if (arrival := self._arrivals.get(root)) is not None and arrival.unpacked_at is None:
             arrival.unpacked_at = now
 
@@ -296,7 +305,10 @@ class Arrivals:
         return Pull(tuple(found), started_at, ends[found[0]])
 
     def so_far(self, digests: Iterable[Digest]) -> dict[Origin, int]:
-        """Return the bytes received so far. For an incomplete blob, only the peers' share is known."""
+        """Return the bytes received for these blobs, by origin.
+
+        Bytes from the registry are counted only once a blob is complete.
+        """
         sums = dict.fromkeys(Origin, 0)
         for digest in dict.fromkeys(digests):
             arrival = self._arrivals.get(digest)
@@ -395,13 +407,13 @@ class _Arrival:
 
     ended_at: float = 0.0
     unpacked_at: float | None = None
-    """When the image was unpacked. Only set for an image's root manifest or index."""
+    """The time at which the image was unpacked. Only set for an image's root manifest or index."""
 
     is_settled: bool = False
     is_reported: bool = False
 
     def by_origin(self) -> dict[Origin, int]:
-        """Split the blob's size by origin. Bytes that were sent twice count once."""
+        """Return how many of the blob's bytes came from each origin. Bytes sent twice count once."""
         left, shares = self.size or 0, dict.fromkeys(Origin, 0)
         for origin in PEERS:
             shares[origin] = min(left, self.received[origin])

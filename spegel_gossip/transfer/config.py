@@ -13,40 +13,41 @@ class TransferConfig:
     """Settings of the transfers between nodes."""
 
     first_byte_timeout: float = 1.5
-    """Seconds to connect and receive the first byte. It halves with each holder that times out.
+    """Seconds to connect to a peer and receive the first byte.
 
-    A request therefore loses about twice this time, however many holders are behind one firewall.
+    The timeout is halved after each peer that times out, so several unreachable peers delay a request by only
+    about twice this value.
     """
 
     stall_timeout: float = 2.0
     """Seconds without data from a peer that has the whole blob, after which the next peer is tried."""
 
     search_timeout: float = 20.0
-    """Seconds to find any source before containerd is sent to the registry.
+    """Seconds to search for a peer that sends a blob, before containerd must retry or use the registry.
 
     This is well below containerd's own timeout (1 to 5 minutes; none in 1.6).
     """
 
     slow_timeout: float = 10.0
-    """Seconds that a peer may lag behind `min_rate` before it is abandoned, even as the only source.
+    """How many seconds a transfer may fall behind `min_rate` before even the last peer is abandoned.
 
     This is also the timeout for a peer that is busy with other requests.
     """
 
     slow_fraction: float = 0.125
-    """Another source is tried if the current one is slower than this fraction of the recent median rate.
+    """A peer counts as slow if its rate is below this fraction of the median rate of recent transfers.
 
-    The switch happens after a lag of half the `slow_timeout`.
+    Another peer is tried once the transfer is `slow_timeout / 2` seconds behind that threshold.
     """
 
     min_rate: int = 16 << 10
-    """Bytes per second below which a source counts as stalled.
+    """The minimum acceptable download rate from a peer, in bytes per second.
 
-    Another source is tried after a lag of `stall_timeout`.
+    Another peer is tried once the transfer is `stall_timeout` seconds behind this rate.
     """
 
     max_sources: int = 5
-    """Maximum holders tried per request. containerd then retries, and finally falls back to the registry."""
+    """The maximum number of peers tried per request before containerd must retry or use the registry."""
 
     max_uploads: int = 256
     """Maximum number of concurrent uploads. Further requests get a 503."""
@@ -61,10 +62,13 @@ class TransferConfig:
     """Total upload limit in bytes per second; None for no limit."""
 
     min_upload_rate: int = 64 << 10
-    """Bytes per second reserved for each upload under `upload_rate`: four times `min_rate`."""
+    """The minimum bandwidth per upload, in bytes/s. With `upload_rate`, it limits concurrent uploads.
+
+    The default is four times `min_rate`, so that peers do not mistake a throttled upload for a stall.
+    """
 
     is_background: bool = False
-    """Whether holders should delay this fetcher's blob requests while they serve pulls."""
+    """Whether downloads have low priority, so that peers may delay them while serving image pulls."""
 
     @property
     def uploads_at_once(self) -> int:
@@ -98,5 +102,5 @@ BACKGROUND_CONFIG = TransferConfig(
 )
 """Settings for low-priority transfers, which a peer may delay while it serves image pulls.
 
-The first-byte timeout exceeds that delay, even after it has been halved for a second peer.
+The timeouts are long enough to outlast that delay at two peers in a row.
 """

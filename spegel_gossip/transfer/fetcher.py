@@ -44,7 +44,7 @@ class PeerBlobFetcher:
         self._manifests = SingleFlight(self._fetch_manifest)
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> PeerBlobStream:
-        """Return a stream once its first byte has arrived.
+        """Start downloading a blob from a peer, and return the stream once its first byte has arrived.
 
         Raises:
             RoutingError: there is no holder, no owner could be reached, or every holder failed.
@@ -93,7 +93,7 @@ class PeerBlobFetcher:
             raise AllHoldersFailedError(sources.digest, attempts) from None
 
     def reject(self, digest: Digest) -> None:
-        """Ban the senders of a blob that failed verification. Without other holders, the registry is used."""
+        """Temporarily stop requesting a blob from the peers that sent a copy with the wrong digest."""
         for holder in self._history.bans.ban_senders(digest):
             metrics.BANS.inc()
             log.warning(

@@ -21,7 +21,7 @@ BAN_TIMEOUT: Final = 600.0
 """Seconds for which a peer is not asked for a blob after it sent part of a copy that failed verification."""
 
 MAX_REMEMBERED: Final = 4_096
-"""Maximum number of digests with recorded sources, and of digests with bans. The oldest are evicted."""
+"""The maximum number of entries in each table of senders, bans or peers. The oldest are evicted."""
 
 MAX_ZONES: Final = 64
 """Maximum number of zones with their own metric label. Peers can report any zone, so a limit is needed."""
@@ -30,7 +30,7 @@ OTHER_ZONES: Final = "other"
 
 REMEMBERED_RATES: Final = 64
 MIN_SAMPLES: Final = 3
-"""Transfers needed before a typical rate is known."""
+"""The number of transfers that must be measured before their median rate is used."""
 
 MIN_SAMPLE_BYTES: Final = 1 << 20
 """Minimum size of a transfer whose rate is recorded. Shorter transfers mostly measure latency."""
@@ -51,7 +51,7 @@ class TransferHistory:
         self._zones = ZoneCounter(zone)
 
     def received(self, digest: Digest, holder: Candidate, count: int) -> None:
-        """Count bytes that a holder sent."""
+        """Add `count` bytes received from a peer to the metrics and to the blob's download statistics."""
         metrics.BYTES.labels("received", "peer").inc(count)
         self._zones.received(count, zone=holder.peer.zone)
         self.arrivals.received(digest, count, Origin.PARTIAL if holder.partial else Origin.COMPLETE)
@@ -69,7 +69,7 @@ class SenderBans:
         self._bans: BoundedTable[Digest, dict[str, float]] = BoundedTable(MAX_REMEMBERED)
 
     def record_sender(self, digest: Digest, holder: str) -> None:
-        """Record a holder as one of a blob's sources."""
+        """Record that the peer `holder` sent part of a blob."""
         self._sources[digest] = {**self._sources.get(digest, {}), holder: None}
 
     def senders(self, digest: Digest) -> Iterable[str]:
@@ -85,7 +85,7 @@ class SenderBans:
         return holders
 
     def banned(self) -> dict[str, int]:
-        """Return the number of active bans per holder."""
+        """Return, for each banned peer, the number of blobs that it is banned from sending."""
         now = self._clock()
         return Counter(name for bans in self._bans.values() for name, until in bans.items() if until > now)
 
@@ -118,7 +118,7 @@ class ZoneCounter:
         self._seen: set[str] = set()
 
     def received(self, count: int, *, zone: str) -> None:
-        """Count bytes from a member of a zone."""
+        """Add `count` bytes, received from a peer in `zone`, to the per-zone traffic metric."""
         if zone not in self._seen:
             if len(self._seen) >= MAX_ZONES:
                 zone = OTHER_ZONES

@@ -20,13 +20,13 @@ from spegel_gossip.routing.swarm.request import Fault
 from spegel_gossip.stores.content import PartialStatus
 
 TAIL_HEADER = "Spegel-Gossip-Tail"
-"""Request header that accepts a blob which the source is still downloading. See `TailRequest`."""
+"""The request header that asks a peer to stream a blob that it is still downloading. See `TailRequest`."""
 
 BEHIND_HEADER = "Spegel-Gossip-Behind"
-"""Header of a 503 response: the source's own download of the blob is not ahead of the requester's."""
+"""Marks a 503 response from a peer that has downloaded no more of the blob than the requester."""
 
 PositionOf = Callable[[Digest], tuple[int, int]]
-"""Returns this node's download position for a blob: the offset, and a stamp that orders equal offsets."""
+"""A callback that returns this node's progress on a blob: (bytes downloaded, tie-breaking number)."""
 
 BUSY_HEADER = "Spegel-Gossip-Busy"
 """Header of a 503 response: the source has reached its upload limit."""
@@ -71,7 +71,7 @@ class Reason(Enum):
     """The source's rate is far below the median rate of recent transfers."""
 
     REROUTED = "rerouted"
-    """The swarm engine interrupted the transfer, because it found the sender or the receiver slow."""
+    """The transfer was interrupted to switch sources, because the sender or the receiver is slow."""
 
     BANNED = "banned"
     """The source previously sent part of a copy of this blob that failed verification."""
@@ -121,7 +121,7 @@ class Wanted:
     start: int = 0
     stop: int | None = None
     size: int | None = None
-    """The size that the first source reported; later sources must agree."""
+    """The blob's size in bytes as reported by the first peer. Later peers must report the same size."""
 
     is_background: bool = False
 
@@ -149,8 +149,8 @@ async def open_blob(
 ) -> Opened:
     """Request a blob or a byte range from a holder.
 
-    `time_limit` is the first-byte timeout in seconds. `tail` is sent to a holder that is still downloading the
-    blob.
+    `time_limit` is the first-byte timeout in seconds. `tail` is sent to a holder that is still downloading
+    the blob.
 
     Raises:
         HolderFailedError: `send_request` failed, or the response does not match the request.
@@ -205,9 +205,10 @@ async def send_request(
 
 
 async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> None:
-    """Wait for the first body byte before the mirror commits to a 200.
+    """Wait until the peer has sent the first byte of the body, without consuming it.
 
-    After that, a silent source could cause an empty response, and containerd tolerates only three.
+    The mirror sends its own 200 only afterwards. Otherwise a silent peer would cause an empty response, and
+    containerd fails the pull after three retries.
     """
     with trio.move_on_at(give_up_at):
         try:

@@ -51,7 +51,7 @@ class Segment(Protocol):
         """Set how many bytes must arrive before the socket becomes readable (SO_RCVLOWAT)."""
 
     def check_progress(self, *, waited: float, moved: int) -> bool:
-        """Report progress periodically. False means that the caller should switch to the next segment.
+        """Record the transfer's progress, and return False if the caller should stop using this source.
 
         Since the last call, `moved` bytes were read and `waited` seconds were spent waiting for the source.
         """

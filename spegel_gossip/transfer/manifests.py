@@ -26,17 +26,14 @@ class _Flight:
 
 
 class SingleFlight:
-    """Coalesces concurrent fetches of one manifest.
+    """Lets concurrent requests for the same manifest share one fetch.
 
-    Requests that may take a lease are coalesced separately. Otherwise a HEAD's "not found" would send a GET
-    to the registry without a lease.
+    Only requests with the same `may_lease` value share a fetch. Otherwise a GET could inherit a HEAD's "not
+    found", and go to the registry without coordinating with other nodes.
     """
 
     def __init__(self, fetch: Callable[[Digest, bool], Awaitable[bytes]]) -> None:
-        """Wrap `fetch`, which returns verified bytes or raises RoutingError.
-
-        Its second argument says whether the manifest may be leased to this node.
-        """
+        """Wrap `fetch(digest, may_lease)`, which returns a verified manifest or raises `RoutingError`."""
         self._fetch = fetch
         self._flights: dict[tuple[Digest, bool], _Flight] = {}
 

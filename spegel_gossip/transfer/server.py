@@ -186,10 +186,10 @@ class TransferServer:
         return growing
 
     def _has_no_more(self, digest: Digest, status: PartialStatus, child: TailRequest) -> bool:
-        """Return whether the peer already has every byte of a local download that has ended or is paused.
+        """Return whether the local download has stopped and has no bytes that the requesting peer lacks.
 
-        A download that was paused to free a containerd download slot resumes seconds later. The peer has
-        better sources by then, and waiting would occupy one of its own slots.
+        This includes a paused download. It takes seconds to resume, and the peer can find a better source in
+        that time.
         """
         is_waiting = status.offset <= child.offset and status.offset < status.total
         return is_waiting and self._is_abandoned(digest, status.offset)
@@ -269,9 +269,9 @@ class Readers:
         self._readers: dict[str, Counter[str]] = {}
 
     def is_full(self, digest: str) -> bool:
-        """Return whether another upload of this incomplete blob must be refused because of the limit.
+        """Return whether the limit on concurrent uploads of incomplete blobs rules out another upload.
 
-        A blob's first reader is exempt, because this may be the only copy.
+        The first upload of each blob is always allowed, because this node may have the only copy.
         """
         return self._partial >= self._max_partial and digest in self
 
@@ -280,7 +280,7 @@ class Readers:
         return digest in self._readers
 
     def by_blob(self) -> dict[str, list[str]]:
-        """Return the names of each blob's current readers."""
+        """Return the names of the peers that are downloading from this node, by blob digest."""
         return {digest: list(readers) for digest, readers in self._readers.items()}
 
     @contextmanager

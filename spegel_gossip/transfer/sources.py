@@ -25,7 +25,10 @@ from spegel_gossip.transfer.holder import (
 log = structlog.get_logger(__name__)
 
 MIN_TIMEOUT_FRACTION: Final = 0.125
-"""The minimum fraction of the first-byte timeout that a source gets after earlier sources timed out."""
+"""The lower bound of the first-byte timeout, as a fraction of its configured value.
+
+The timeout shrinks each time that a peer fails to respond.
+"""
 
 BUSY_RETRY_INTERVAL: Final = 0.25
 
@@ -57,7 +60,10 @@ class Sources:
         config: TransferConfig,
         active_at: MutableMapping[str, float],
     ) -> None:
-        """Wrap a session. `active_at` says when each peer last sent bytes to any request of this node."""
+        """Try the peers that `session` selects. `active_at` maps each peer to the time it last sent data.
+
+        All requests of this node share `active_at`.
+        """
         self.session = session
         self.digest = query.digest
         self.attempts: list[str] = []
@@ -70,12 +76,14 @@ class Sources:
         self._was_busy: set[str] = set()
         self._to_retry: dict[str, Peer] = {}
         self._lost = 0.0
-        """Seconds spent waiting for peers that sent nothing, since a peer last sent data."""
+        """Seconds spent on failed attempts since the last successful one. This shortens later timeouts."""
 
     async def first(
         self, request: Callable[[Candidate], Awaitable[T]], *, offset: int = 0
     ) -> tuple[Candidate, T]:
-        """Return the first source for which `request` does not raise `HolderFailedError`, and the result.
+        """Call `request` with one peer after another, and return the first successful peer and result.
+
+        `request` signals a failure by raising `HolderFailedError`.
 
         Raises:
             RoutingError: no node has the blob, no owner responded, or every source failed.

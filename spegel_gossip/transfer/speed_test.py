@@ -1,4 +1,4 @@
-"""Performs the transfers of the swarm's speed tests, as the testing node and as its peer.
+"""The HTTP client and server for bandwidth tests between two nodes.
 
 `GET /speed-test/send?rate=N` returns filler bytes. `GET /speed-test/receive?rate=N` makes the peer download
 such bytes from the requester. Each direction thus takes the same path as a blob, including its firewalls.
@@ -31,7 +31,7 @@ _FILLER: Final = memoryview(os.urandom(256 << 10))
 
 
 class PeerSpeedTester:
-    """Implements `SpeedTester`, and serves the tests that peers run."""
+    """Runs bandwidth tests against peers, and responds to their tests. Implements `SpeedTester`."""
 
     def __init__(
         self,

@@ -1,6 +1,7 @@
-"""Streams a blob from successive sources within one response.
+"""Streams a blob from a peer, and continues from another peer if the first one fails.
 
-Only time spent waiting for the source counts against it: a slow client makes every source look slow.
+A peer's rate is measured only over the time spent waiting for that peer. Otherwise a slow client would make
+every peer look slow.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from spegel_gossip.transfer.watchdog import Action, Watchdog
 
 
 class PeerBlobStream:
-    """A `BlobStream` that fails over between holders.
+    """A `BlobStream` that downloads from one peer at a time, and resumes from another after a failure.
 
     The task that serves the request owns it. That task calls `fetch_first_byte` first, and must close it.
     """
@@ -171,7 +172,7 @@ class PeerBlobStream:
             raise HolderFailedError(Reason.WRONG_ANSWER, str(exc)) from exc
 
     async def _replace_slow(self, slow: PeerSegment, offset: int) -> PeerSegment:
-        """Return a segment from another holder, or from the slow holder if there is no other."""
+        """Continue the download from another peer, or from the slow peer if no other is available."""
         self._sources.session.failed(slow.holder, Fault.USELESS)
         with suppress(AllHoldersFailedError), trio.move_on_after(self._config.stall_timeout):
             return await self._open(offset)
@@ -241,7 +242,7 @@ class PeerSegment:
         self.opened.response.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
     def check_progress(self, *, waited: float, moved: int) -> bool:
-        """Check the holder's throughput. Return False to stop reading from it."""
+        """Record the transfer's progress, and return False if the caller should stop using this peer."""
         if self.is_interrupted:
             return False
         since, self.checked_at = self.checked_at, trio.current_time()
@@ -261,13 +262,13 @@ class PeerSegment:
         return self.action is Action.CONTINUE
 
     def interrupt(self) -> None:
-        """Make the reader see the end of the stream, so that it asks for the next segment."""
+        """Shut down the socket, so that the task reading from it sees EOF and switches to another peer."""
         self.is_interrupted = True
         with suppress(OSError):  # already closed by the peer
             self.opened.response.socket.shutdown(socket.SHUT_RDWR)
 
     def keep(self, offset: int) -> None:
-        """Resume a slow source because there is no other."""
+        """Continue reading from this slow peer at `offset`, because no other peer is available."""
         self.start, self.action = offset, Action.CONTINUE
         self.watchdog.may_switch = False
 

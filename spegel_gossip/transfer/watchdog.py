@@ -1,7 +1,7 @@
-"""Decides when a download leaves a peer that has almost stopped sending.
+"""Decides when to stop downloading from a peer that has almost stopped sending.
 
-The swarm routes around slow links by the rates that sources report. This watchdog needs no reports, so it
-also covers sources that are faulty or run 0.2.0.
+It uses only local measurements, so it also works for peers that send no rate reports because they are faulty
+or run 0.2.0.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Watchdog:
         `totals` counts the bytes from each peer over all requests, so that a busy peer does not look slow.
         """
         self.may_switch = True
-        """Whether to recommend other peers. If False, the peer is left only for missing the minimum rate."""
+        """Whether `update` may return TRY_OTHER. If False, it returns only CONTINUE or ABANDON."""
         self._config = config
         self._source = source
         self._rates = rates

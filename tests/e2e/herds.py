@@ -1,6 +1,6 @@
-"""Many containerds pull one image: all at once, a moment apart, or after one that has it.
+"""Helpers for pulling one image on many nodes: simultaneously, staggered, or after one node has it.
 
-The tests assert what was sent and that all is right; `benchmarks/herd.py` measures the times.
+The tests assert byte counts and digests; `benchmarks/herd.py` measures the times.
 """
 
 import signal
@@ -19,12 +19,12 @@ from lab.node import Node
 from lab.process import WAIT_TIMEOUT, Process, wait_until
 
 SAMPLE_INTERVAL = 0.04
-"""Seconds between two looks at what has arrived; eight nodes are looked at, on two cores."""
+"""Seconds between samples of download progress, chosen so that two cores can sample eight nodes."""
 
 
 @dataclass(frozen=True)
 class Links:
-    """Megabits a second of the registry's link and of each node's."""
+    """The bandwidth limits of the registry and of each node, in Mbit/s."""
 
     registry: float
     node: float | None = None
@@ -32,55 +32,55 @@ class Links:
 
 @dataclass(frozen=True)
 class PullResult:
-    """How one node's pull went."""
+    """The result of one node's pull."""
 
     succeeded: bool
     seconds: float
     longest_pause: float
-    """Seconds without a byte, from the pull's first byte (or from `Herd.mark`) to its last."""
+    """The longest gap in progress, in seconds, since the pull's first byte or the last `Herd.mark`."""
 
 
 @dataclass(frozen=True)
 class HerdResult:
-    """How the pulls of one image went."""
+    """The results of all nodes' pulls of one image."""
 
     size: int
     pulls: Mapping[str, PullResult]
     blob_bytes: int
-    """Of blobs, by the registry's own log, which has a request only when it has ended."""
+    """The blob bytes that the registry sent according to its log, which lists only finished requests."""
 
     sent_bytes: int
-    """All that left the registry, headers and repetitions with it."""
+    """All bytes that the registry sent, including headers and retransmissions."""
 
     @property
     def seconds(self) -> float:
-        """Until the last node had it."""
+        """The duration of the slowest pull."""
         return max(pull.seconds for pull in self.pulls.values())
 
     @property
     def longest_pause(self) -> float:
-        """Of any node."""
+        """The longest gap in progress on any node, in seconds."""
         return max(pull.longest_pause for pull in self.pulls.values())
 
     @property
     def failed(self) -> list[str]:
-        """The nodes that do not have it, or not rightly."""
+        """The names of the nodes whose pull failed, did not finish, or stored corrupt blobs."""
         return [name for name, pull in self.pulls.items() if not pull.succeeded]
 
     @property
     def egress(self) -> float:
-        """Blob bytes from the registry, in sizes of the image."""
+        """The blob bytes that the registry sent, as a multiple of the image size."""
         return self.blob_bytes / self.size
 
     @property
     def sent(self) -> float:
-        """All bytes from the registry, in sizes of the image."""
+        """All bytes that the registry sent, as a multiple of the image size."""
         return self.sent_bytes / self.size
 
 
 @dataclass
 class _Arrival:
-    """What a node has of the image, as time goes by."""
+    """One node's download progress."""
 
     most: int = 0
     grown_at: float = 0.0
@@ -97,7 +97,7 @@ class _Pull:
 
 
 class Herd:
-    """The pulls of one image by some nodes; a context manager that watches them meanwhile."""
+    """A context manager that runs pulls of one image on several nodes and samples their progress."""
 
     def __init__(self, lab: Lab, image: Artifact, reference: str) -> None:
         self.lab = lab
@@ -123,7 +123,7 @@ class Herd:
                 pull.process.kill()
 
     def begin(self, *nodes: Node, apart: float = 0.0, arguments: Sequence[str] = ()) -> None:
-        """Start pulls, each `apart` seconds after the one before it; again where one has ended."""
+        """Start or restart a pull on each node, `apart` seconds after the previous node."""
         for number, node in enumerate(nodes):
             if number and apart:
                 self.let_pass(apart)
@@ -136,19 +136,19 @@ class Herd:
                 self._pulls[node] = replace(before, process=process, ended_at=None)
 
     def let_pass(self, seconds: float) -> None:
-        """Let the pulls go on for a while."""
+        """Sleep while the pulls continue."""
         self._ended.wait(seconds)
 
     def pull_of(self, node: Node) -> Process:
-        """A node's pull."""
+        """Return the process that runs a node's pull."""
         return self._pulls[node].process
 
     def arrived(self, node: Node) -> int:
-        """Bytes of the image at a node, as far as they were seen."""
+        """Return the highest number of the image's bytes observed on a node."""
         return self._pulls[node].arrival.most
 
     def wait_for(self, size: int, nodes: Collection[Node] | None = None) -> None:
-        """Wait until so many bytes have arrived at each of these nodes, by default at all that pull."""
+        """Wait until each of `nodes` (default: all pulling nodes) has received `size` bytes."""
         asked = self._pulls if nodes is None else nodes
         wait_until(
             lambda: all(self.arrived(node) >= size for node in asked),
@@ -163,7 +163,7 @@ class Herd:
         return [node for node in self._pulls if node.address in sending]
 
     def wait_fetching(self, node: Node) -> None:
-        """Wait until the registry sends to a node; at a given moment it may have nothing that waits."""
+        """Wait until the registry is seen sending to a node. A single sample can miss the transfer."""
         wait_until(
             lambda: node in self.fetching(),
             what=f"the registry to send to node {node.name}",
@@ -172,12 +172,12 @@ class Herd:
         )
 
     def mark(self) -> None:
-        """Count pauses from here on."""
+        """Reset the longest pause of every pull."""
         for pull in self._pulls.values():
             pull.arrival.longest_pause = 0.0
 
     def wait_ended(self, nodes: Collection[Node] | None = None, *, timeout: float = WAIT_TIMEOUT) -> None:
-        """Wait until these pulls have ended, well or not; by default all."""
+        """Wait until the pulls on `nodes` (default: all) have succeeded or failed."""
         asked = self._pulls if nodes is None else nodes
         wait_until(
             lambda: all(self._pulls[node].ended_at is not None for node in asked),
@@ -187,7 +187,7 @@ class Herd:
         )
 
     def end(self, nodes: Collection[Node], *, timeout: float = WAIT_TIMEOUT) -> None:
-        """Wait until these pulls have ended, and give up by Ctrl-C those that hang."""
+        """Wait for the pulls on `nodes`, and send SIGINT to those still running after `timeout` seconds."""
         try:
             self.wait_ended(nodes, timeout=timeout)
         except TimeoutError:
@@ -197,7 +197,7 @@ class Herd:
             self.wait_ended(nodes)
 
     def result(self, nodes: Collection[Node] | None = None) -> HerdResult:
-        """How the pulls of these nodes went; by default of all."""
+        """Return the results of the pulls on `nodes` (default: all)."""
         registry = self.lab.registry
         asked = self._pulls if nodes is None else nodes
         return HerdResult(
@@ -237,13 +237,13 @@ class Herd:
 
 
 def start(lab: Lab) -> None:
-    """Start our processes on all nodes, and wait until no owner is young any more."""
+    """Start the mirror on all nodes, and wait until the content directory has settled."""
     lab.start_nodes()
     lab.nodes[0].wait_settled()
 
 
 def limit(lab: Lab, links: Links) -> None:
-    """Give the registry and the nodes their links, and count what it sends from here on."""
+    """Apply the bandwidth limits, and reset the registry's request log."""
     lab.registry.namespace.limit_bandwidth(links.registry)
     if links.node is not None:
         for node in lab.nodes:
@@ -252,6 +252,6 @@ def limit(lab: Lab, links: Links) -> None:
 
 
 def lift(lab: Lab) -> None:
-    """Give everybody the links back that they had at first."""
+    """Remove the bandwidth limits from the registry and all nodes."""
     for namespace in (lab.registry.namespace, *(node.namespace for node in lab.nodes)):
         namespace.lift_bandwidth_limit()

@@ -78,7 +78,7 @@ advice = st.builds(Advice, hashes, st.booleans(), st.text(max_size=MAX_WHY))
 swarm_states = st.builds(
     SwarmState, st.lists(arrivals, max_size=MAX_DOWNLOADS_LISTED).map(tuple), u64, u64, st.none() | advice
 )
-key_answers = st.one_of(
+key_results = st.one_of(
     st.builds(KeyResult, st.booleans(), st.booleans(), hashes, u64),
     st.builds(KeyResult, st.booleans(), st.booleans(), hashes, u64, digest_keys, u64),
     st.builds(
@@ -93,7 +93,7 @@ key_answers = st.one_of(
         swarm=st.none() | swarm_states,
     ),
 )
-answers = st.builds(LookupResponse, u64, u64, st.lists(key_answers, max_size=MAX_LOOKUP_KEYS).map(tuple))
+answers = st.builds(LookupResponse, u64, u64, st.lists(key_results, max_size=MAX_LOOKUP_KEYS).map(tuple))
 messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(
         Advertise,

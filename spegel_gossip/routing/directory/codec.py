@@ -217,7 +217,7 @@ def _decode_lookup_request(id_: int, fields: Sequence[object]) -> Message:
 
 def _decode_lookup_response(id_: int, fields: Sequence[object]) -> Message:
     epoch, answers, *_ = array(fields, at_least=2)
-    decoded = tuple(_key_answer(item) for item in array(answers, at_most=MAX_LOOKUP_KEYS))
+    decoded = tuple(_key_result(item) for item in array(answers, at_most=MAX_LOOKUP_KEYS))
     return LookupResponse(id_, integer(epoch, U64), decoded)
 
 
@@ -298,7 +298,7 @@ def _answer_fields(answer: KeyResult) -> list[object]:
     return fields
 
 
-def _key_answer(value: object) -> KeyResult:
+def _key_result(value: object) -> KeyResult:
     fields = array(value, at_least=4)
     flags = integer(fields[0], U64)
     digest = packed_key(fields[4]) if len(fields) > 5 and fields[4] is not None else None

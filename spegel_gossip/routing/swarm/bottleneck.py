@@ -1,4 +1,7 @@
-"""Decides whether a saturated link to a peer is too slow, and which of its ends is the bottleneck."""
+"""Decides whether a download from a peer is too slow, and whether the sender or the receiver is the cause.
+
+The sending peer is called the source, and the receiving node the reader.
+"""
 
 from __future__ import annotations
 
@@ -12,33 +15,37 @@ from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW, RECENT, Meter
 from spegel_gossip.util.bounded import BoundedTable
 
 SLOW_RATIO: Final = 3.0
-"""A rate counts as slow if the expected rate is this many times higher.
+"""A transfer counts as slow if its rate is below the expected rate divided by this ratio.
 
-The ratio is above 2 because two readers of one source each get half of its rate.
+The ratio is above 2 because two nodes that download from the same peer each get half of its bandwidth.
 """
 
 SIMILAR_RATIO: Final = 1.5
-"""Upload and download rates within this ratio suggest that the node's own link limits both."""
+"""Two transfer rates that differ by less than this factor are treated as roughly equal."""
 
 MIN_GAIN: Final = 3.0
-"""Seconds that a change of source must be expected to save. Rates of short pulls are too noisy to use."""
+"""The minimum expected time saving, in seconds, that justifies switching a download to another peer.
+
+Shorter downloads are left alone, because their measured rates are too noisy.
+"""
 
 MIN_SHORTFALL: Final = 10e6
-"""Bytes by which a link must fall short of its expected rate before it counts as slow.
+"""How many bytes a transfer must fall behind its expected progress before it counts as slow.
 
-A narrow link is thus watched for longer, because packet loss can throttle a connection on it for seconds.
+A low-bandwidth link takes longer to reach this threshold. That is intended, because packet loss can throttle
+a connection on such a link for seconds.
 """
 
 ASSUMED_RATE: Final = 25e6
-"""Bytes per second assumed for an upstream registry, or a peer with the whole blob, until it is measured."""
+"""The default download rate, in bytes/s, expected from a registry or peer that has not been measured."""
 
 RECHECK_INTERVAL: Final = 30.0
-"""Seconds for which this node, once proven slow, blames its own link for every slow transfer."""
+"""Seconds for which a finding that this node's own link is slow is trusted without checking again."""
 
 MAX_SUSPECTS: Final = 2
-"""How many other sources must have been slow before this node blames its own link.
+"""After slow downloads from this many other peers, this node concludes that its own link is slow.
 
-One more is required if this node's link used to be fast.
+One more peer is required if this node's link used to be fast.
 """
 
 
@@ -48,12 +55,15 @@ class Bottleneck(Enum):
     READER = auto()
     SOURCE = auto()
     UNKNOWN = auto()
-    """Either end may be slow. The reader tries another source and notifies no other node."""
+    """The cause is unclear. The downloading node tries another peer, without telling this one it is slow.
+
+    The result of that attempt shows which end was slow.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReaderState:
-    """The downloading node's side of a link, used to decide which end is the bottleneck."""
+    """Measurements from a downloading node, used to decide whether it or the sending peer is slow."""
 
     share: float
     """The fraction of this node's active downloads that come from the peer being evaluated."""
@@ -65,13 +75,13 @@ class ReaderState:
     """Whether this node spends more time waiting for its own containerd than for the sending peer."""
     is_relaying: bool
     upload_capacity: float
-    """The reader's own best upload rate; 0 if unknown."""
+    """The downloading node's highest measured upload rate, in bytes/s; 0 if unknown."""
     write_rate: float = 0.0
-    """The rate at which the reader's containerd writes; 0 if not measured yet."""
+    """The rate, in bytes/s, at which the local containerd writes blobs to disk; 0 if not measured yet."""
     is_remote: bool = False
     """Whether the source is in another zone."""
     can_test_speed: bool = False
-    """Whether the reader has a peer, other than the source, to run a speed test with."""
+    """Whether the downloading node can run a speed test with a peer other than the sender."""
 
 
 class Bottlenecks:
@@ -85,16 +95,19 @@ class Bottlenecks:
         self._slow_sources: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
         """For each slow peer: the time of detection, and its upload rate in bytes/s (infinity if unknown)."""
         self._slow_spells: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
-        """The times of the first and the latest of each source's consecutive reports of a low rate."""
+        """For each peer: the times of the first and the latest report in its current period of slowness.
+
+        A gap between reports starts a new period.
+        """
         self._slow_download = self._slow_upload = (-math.inf, 0.0)
         """The time at which this node's downloads (or uploads) were found slow, and their bytes/s."""
         self._proven_slow_until = -math.inf
 
     def received(self, count: int, now: float, *, buffered_bytes: int = 0) -> None:
-        """Count bytes that containerd wrote, from any source.
+        """Update this node's download rates after containerd wrote `count` more bytes to disk.
 
-        Up to `buffered_bytes` of those written in a window arrived before it. They do not count towards the
-        peak rate, which they would multiply on a slow link.
+        containerd buffers data, so up to `buffered_bytes` may have arrived before the measurement window.
+        They are subtracted to avoid overestimating the peak rate.
         """
         for meter in (self.download, self._sustained_download):
             meter.add(count, now)
@@ -211,12 +224,12 @@ class Bottlenecks:
         self._slow_upload = (now, upload_rate)
 
     def mark_source_slow(self, source: str, upload_rate: float, now: float) -> None:
-        """Record that a source declared itself slow. The rate is 0 if only its downloads are slow."""
+        """Record that a peer is slow. `upload_rate` is in bytes/s, or 0 if only its downloads are slow."""
         if upload_rate or self.measured_rate(source, now) == math.inf:
             self._slow_sources[source] = (now, upload_rate or math.inf)
 
     def slow_upload_rate(self, now: float) -> float:
-        """Return this node's upload rate if a reader found it slow recently, else 0."""
+        """Return the upload rate, in bytes/s, at which a peer recently reported this node as slow, or 0."""
         at, rate = self._slow_upload
         return rate if now < at + RECENT else 0.0
 
@@ -225,10 +238,10 @@ class Bottlenecks:
         return now < max(self._slow_download[0], self._slow_upload[0]) + MEMORY
 
     def slow_sources(self, now: float) -> list[str]:
-        """Return the names of the sources that were recently found slow.
+        """Return the names of the peers that were recently found slow, and should be avoided as sources.
 
-        A source that declared itself slow without giving a rate is listed only briefly, because it also
-        reports its slowness to the blobs' ring owners.
+        Entries without a measured rate expire sooner. Those peers declared themselves slow, and tell the
+        blobs' ring owners directly.
         """
         return [
             name

@@ -43,7 +43,7 @@ _LONG_ARRAY = 0xDC
 
 
 def is_fetch_message(data: bytes) -> bool:
-    """Return whether a message belongs to the swarm rather than the directory, judging by its kind."""
+    """Return whether the type field of an encoded message is one that this module decodes."""
     if not data:
         return False
     head = 3 if data[0] == _LONG_ARRAY else 1

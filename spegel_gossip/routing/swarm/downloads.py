@@ -20,33 +20,40 @@ STEP_BYTES: Final = 1 << 20
 """containerd writes a blob to disk in chunks of this size. One such write is called a step."""
 
 REPORT_INTERVAL: Final = 0.5
-"""Seconds between progress reports. A new lease and a download's start and end are reported at once."""
+"""Seconds between a node's periodic reports of its download progress.
+
+Important changes, such as the start or end of a download, are reported immediately.
+"""
 
 FINAL_REPORTS: Final = 2
 """How many times the end of a download is reported, since a datagram may be lost."""
 
 FIRST_STEP_TIMEOUT: Final = 10.0
-"""Seconds that a new registry download may take to start while no other download makes progress.
+"""Seconds to wait for the first bytes from the registry before another node may take over the fetch.
 
-The timeout is multiplied by the number of blobs that share the link to the registry.
+Progress of any download on this node restarts the timeout. It is multiplied by the number of blobs that share
+the link to the registry.
 """
 
 STALL_TIMEOUT: Final = 2.0
-"""The minimum time, in seconds, allowed for three 1 MiB writes before registry downloads count as stalled."""
+"""The shortest stall timeout, in seconds. Slow links and long chains of peers get a longer one."""
 
 SLOW_FACTOR: Final = 8.0
 """A download from the registry or a peer counts as stalled if it slows down by this factor."""
 
 IDLE_TIMEOUT: Final = 600.0
-"""Seconds of inactivity after which a download is forgotten. Committing 8 GB takes minutes."""
+"""Seconds of inactivity after which a download is no longer tracked.
+
+The timeout is long because containerd can take minutes to commit a large blob.
+"""
 
 MAX_DOWNLOADS: Final = 512
-"""Downloads tracked at once. containerd keeps abandoned ingests indefinitely."""
+"""The maximum number of tracked downloads. It is needed because containerd keeps abandoned ones."""
 
 
 @dataclass(slots=True)
 class Download:
-    """One blob that containerd is ingesting."""
+    """The progress and source of one blob that the local containerd is downloading."""
 
     digest: Digest
     offset: int
@@ -57,18 +64,18 @@ class Download:
     leased_at: float = 0.0
     stamp: int = 0
     start_offset: int = 0
-    """The byte offset at which the download was first requested, or was assigned to the upstream registry."""
+    """The number of bytes already on disk when the download started, or last switched to the registry."""
     parent: str = ""
     """The name of the peer that the blob is read from; empty for none."""
     decider: str = ""
-    """The ring owner that assigned the source. After a ring change, it may no longer own the blob."""
+    """The name of the node that chose this download's source, and so must get its progress reports."""
     state: ProgressState = ProgressState.ARRIVING
     final_reports: int = FINAL_REPORTS
-    """How many more progress reports include the download once it has ended or become idle."""
+    """How many more times to report that the download stopped. Repeating it covers lost datagrams."""
     is_urgent: bool = False
     """Whether to report the download at once instead of in the next periodic report."""
     steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=3))
-    """This blob's latest writes of upstream data, as (time, count of such writes for all blobs)."""
+    """The last three disk writes of this blob's registry download, as (time, `RegistryLink.count`)."""
 
     @property
     def is_open(self) -> bool:
@@ -77,12 +84,12 @@ class Download:
 
     @property
     def has_released_lease(self) -> bool:
-        """Whether the download released its fetch lease after a stall, and has not recovered since."""
+        """Whether this download from the registry has stalled, so that another node may take it over."""
         return bool(self.token) and self.state is ProgressState.IDLE
 
     @property
     def has_no_bytes(self) -> bool:
-        """Whether the download has received no bytes since it was first requested or got its lease."""
+        """Whether the download is still open and has not advanced beyond `start_offset`."""
         return self.is_open and self.offset <= self.start_offset
 
     @property
@@ -113,13 +120,14 @@ class RegistryLink:
     latest: deque[float] = field(default_factory=lambda: deque(maxlen=3))
     """The times of the last three writes of any download from the registry."""
     pause: float = 0.0
-    """The longest pause between two writes so far, in seconds. A similar pause is not a stall."""
+    """The longest gap so far between two disk writes, in seconds. The stall timeout is at least double."""
     count: int = 0
-    """The number of writes of all downloads from the registry."""
+    """The total number of chunks that containerd has written for downloads from the registry."""
     fastest: float = math.inf
-    """The shortest time that three writes have taken, in seconds.
+    """The shortest time, in seconds, in which three chunks have arrived from the registry.
 
-    Downloads take turns on the link, so each sample spans three writes of the same download.
+    Concurrent downloads take turns on the link, so each sample is averaged over a period in which one
+    download wrote three chunks.
     """
 
     def record_write(self, download: Download, now: float) -> None:
@@ -258,7 +266,10 @@ class Downloads:
         return self._downloads.get(digest)
 
     def position_of(self, digest: Digest) -> tuple[int, int]:
-        """Return a download's byte offset and its sequence number among the nodes receiving the blob."""
+        """Return how many bytes of a blob this node has, and its sequence number among the downloaders.
+
+        Comparing these pairs shows which of two nodes is ahead, and so may serve the other.
+        """
         download = self._downloads.get(digest)
         return (0, 0) if download is None else (download.offset, download.stamp)
 
@@ -331,10 +342,13 @@ class Downloads:
         return report
 
     def _release_stalled(self, sharing: int, now: float) -> None:
-        """Release all leases if the registry link has stalled, otherwise only those without progress.
+        """Give up the fetch leases of stalled registry downloads, so that other nodes can take over.
 
-        A leased download without bytes may be waiting for one of containerd's download slots, so its lease is
-        kept while any download makes progress. The same applies to all leases until the link's rate is known.
+        If the link to the registry has stalled, all leases are released. Otherwise each download has its own
+        timeout.
+
+        A download without bytes may just be queued in containerd, so progress of any other download restarts
+        its timeout. Until the link's rate is known, that applies to every download.
         """
         growing = self._growing()
         has_stalled = bool(growing) and self._link.has_stalled(now)

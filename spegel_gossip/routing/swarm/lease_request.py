@@ -15,14 +15,19 @@ from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
 
 RESEND_INTERVAL: Final = 0.15
-"""Seconds before an unanswered request is resent, and between two requests for one download."""
+"""Seconds before an unanswered request for a blob's source is resent.
+
+This is also the minimum interval between two such requests for the same download.
+"""
 
 MAX_UNANSWERED: Final = 4
-"""How many sends may go unanswered before the next ring owner is tried: 0.6 s, or 2 s after a WAIT.
+"""How many times a request is sent without a response before the blob's next ring owner is tried.
 
-This exceeds an owner's worst event loop delay, because a second lease costs a second download from the
-registry. The delay occurs only once, since later requests try an unresponsive owner last. Sends are counted
-rather than timed, because after a pause of this process the response may be waiting unread.
+This takes 0.6 s, or 2 s if the owner has responded WAIT. That is longer than a busy owner's event loop lag,
+because failing over too early can cause a duplicate download from the registry.
+
+Attempts are counted rather than timed, because after a pause of this process the response may be waiting
+unread.
 """
 
 SILENT_PAUSE: Final = 10.0
@@ -127,7 +132,7 @@ class LeaseRequest:
         return FetchRequest(self.id, self.key, view, self.need, self._must_decide)
 
     def handle_response(self, owner: str, response: FetchResponse) -> bool:
-        """Handle a response, and return whether it belongs to this request."""
+        """Update the request's state from a response. Return False if it belongs to another request."""
         if self.is_over or (owner, response.id) != (self.owner, self.id):
             return False
         self._unanswered_sends, self._has_responded = 0, True
@@ -146,10 +151,10 @@ class LeaseRequest:
             self._try_next_owner(must_decide=not self._young_owners)
 
     def _queue_former_owner(self) -> bool:
-        """Put the blob's owner from before the ring change next in line, and return True.
+        """Make the node that owned the blob before the last membership change the next one to query.
 
-        Returns False if there is no such owner, or it was already queried. All requesters agree on the former
-        owner, even if they disagree on the new owners.
+        All nodes agree on that former owner, even while they disagree on the new one. Returns False if there
+        is no former owner, or it was already queried.
         """
         former, self._former = self._former, None
         if former is None or former in self._young_owners:

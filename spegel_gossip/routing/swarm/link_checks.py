@@ -34,23 +34,27 @@ MIN_TESTED_BYTES: Final = 32_000_000
 """The minimum size of an image pull, in bytes, for which a node tests its link speed first."""
 
 DELAY_FRACTION: Final = 0.125
-"""The fraction of a pull's estimated duration for which a node waits after failing its speed test.
+"""How long a node that fails its speed test delays a pull, as a fraction of the estimated pull time.
 
-The wait lets a faster node take the fetch lease.
+The delay lets a faster node fetch the image from the registry instead.
 """
 
 MAX_DELAY: Final = 0.5
 """The longest that a failed speed test delays a pull, in seconds."""
 
 RESTRICTED_DELAYS: Final = 4
-"""How long a node that failed its speed test takes one fetch lease at a time, as a multiple of its wait.
+"""How long a node that failed its speed test fetches only one blob at a time from the registry.
 
-One blob fills a slow link, and the other leases stay free for faster nodes that start later. The time is
-limited because a test can fail on a fast node, whose pull may need several connections.
+The value is a multiple of the initial delay (see `DELAY_FRACTION`). The restriction leaves the other blobs to
+faster nodes that start later. It expires because a fast node can also fail a test, and may need parallel
+downloads.
 """
 
 FIRST_REPEAT: Final = 2.0
-"""The initial backoff, in seconds, between speed tests. They repeat because a burst of load can fail one."""
+"""The initial backoff, in seconds, before a speed test is repeated.
+
+Tests are repeated because a brief load spike can make a fast link fail.
+"""
 
 MAX_REMEMBERED: Final = 256
 
@@ -78,11 +82,11 @@ class LinkChecks:
         self._zones = zones
         self._can_test_with = can_test_with
         self.first_lease_at = -math.inf
-        """The time from which this node may take one fetch lease, even if its speed test failed."""
+        """The time after which this node may fetch one blob from the registry despite a failed test."""
         self.unrestricted_at = -math.inf
-        """The time from which this node may take any number of fetch leases."""
+        """The time after which a failed speed test no longer limits this node's registry downloads."""
         self._checked: BoundedTable[tuple[str, str], _LastCheck] = BoundedTable(MAX_REMEMBERED)
-        """For each (sending peer, tested node): when to repeat the speed test, and the transfer's rate."""
+        """The most recent speed test, keyed by (name of the sending peer, name of the tested node)."""
 
     def must_test_first(self, request: SwarmRequest, pull: Pull, now: float) -> bool:
         """Return whether this node must run a speed test before it fetches the blob from upstream."""
@@ -108,11 +112,11 @@ class LinkChecks:
             self.tests.start(is_own_link_fast(peers), now, if_true=passed)
 
     def lift_restrictions(self, now: float) -> None:
-        """Allow this node to take any number of fetch leases from now on."""
+        """Remove the limit on registry downloads that applies until this node passes a speed test."""
         self.first_lease_at = self.unrestricted_at = now
 
     def check_source(self, transfer: Transfer, now: float, *, if_slow: Callable[[float], None]) -> None:
-        """Test whether a source's own link limits a transfer, if a test is due. If so, call `if_slow`."""
+        """Start a speed test of the sending peer if one is due, and call `if_slow` if the peer is slow."""
         if self._is_neighbour(transfer.source) and self._claim(transfer, transfer.source, now):
             check = is_source_slow(transfer.source, transfer.rate, self._peers(but=transfer.source))
             self.tests.start(check, now, if_true=if_slow)

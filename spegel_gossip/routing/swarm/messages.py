@@ -12,7 +12,7 @@ from typing import Final
 from spegel_gossip.routing.directory.keys import PackedKey
 
 MAX_FAILED_SOURCES: Final = 8
-"""The maximum length of each list of sources to avoid in a request. The newest entries are kept."""
+"""The maximum number of peers that a request lists as failed, stalled or slow. The newest are kept."""
 
 MAX_SOURCES: Final = 8
 """The maximum number of sources in one response."""
@@ -48,7 +48,7 @@ class Verdict(IntEnum):
     """Fetch the blob from the upstream registry on behalf of the cluster."""
 
     WAIT = 4
-    """Wait for a second response with the same id."""
+    """No source is available yet. The final response follows later, with the same message id."""
 
     REFUSED = 5
     """Fetch the blob from the upstream registry independently, without coordinating with other nodes."""
@@ -57,14 +57,17 @@ class Verdict(IntEnum):
     """Query another ring owner, because this owner may not know all of the blob's holders yet."""
 
     TEST = 7
-    """Run a speed test, then ask again: some node must fetch the blob from the upstream registry.
+    """Run a speed test and ask again, so that a slow node is not chosen to fetch from the registry.
 
     This verdict is sent only for a request with `is_untested`.
     """
 
 
 class Role(Enum):
-    """Whether a node forwards a blob to peers or only receives it, in a pull of several large layers."""
+    """A node's role in distributing one layer: a RELAY forwards it to peers, and a LEAF only receives it.
+
+    Roles are assigned only for images with several large layers. Otherwise the role is ANY.
+    """
 
     ANY = auto()
     RELAY = auto()
@@ -85,10 +88,10 @@ class FetchNeed:
     """The blob's size; 0 if unknown."""
 
     failed: tuple[int, ...] = ()
-    """Sources that the requester cannot use."""
+    """The name hashes of the peers from which the requesting node failed to download the blob."""
 
     stalled: tuple[int, ...] = ()
-    """Sources that stopped sending, possibly because they had nothing to send."""
+    """The name hashes of the peers that stopped sending the blob. They may be waiting for data too."""
 
     can_serve_partial: bool = True
     """Whether the requesting node can serve the blob to peers while it is still downloading.
@@ -100,14 +103,14 @@ class FetchNeed:
     """Bytes of the whole image that were missing when the pull started; 0 if unknown."""
 
     is_lease_only: bool = False
-    """Whether the requester accepts only a fetch lease, and will not wait or read from a peer.
+    """Whether the requester only offers to fetch the blob from the registry, and wants no peer assigned.
 
-    It is set when the request's containerd download slot is needed for another blob. An owner that runs 0.1.0
-    may still respond with a source.
+    containerd limits concurrent downloads, and this is set when reading from a peer would block a more urgent
+    one. An owner that runs 0.1.0 may still assign a peer.
     """
 
     slow: tuple[int, ...] = ()
-    """Sources to use only as a last resort."""
+    """The name hashes of the peers that the requester found slow. They are assigned as a last resort."""
 
     slower_than_registry: tuple[int, ...] = ()
     """Sources so slow that the requester would rather fetch the blob from the registry."""
@@ -134,9 +137,9 @@ class FetchRequest:
     """A hash of the ordered list of the blob's ring owners, as the requesting node sees it."""
     need: FetchNeed
     must_decide: bool = False
-    """Whether the recipient must decide even if its records may be incomplete.
+    """Whether the recipient must choose a source even if it may not know all nodes that have the blob.
 
-    It is set when the preceding ring owners timed out or responded YOUNG.
+    It is set when the ring owners that were queried earlier timed out or declined to choose.
     """
 
 
@@ -146,16 +149,19 @@ class FetchResponse:
 
     id: int
     verdict: int
-    """A `Verdict`, or a number from a later release."""
+    """A `Verdict` value. The type is int because a newer release may send an unknown value."""
     sources: tuple[int, ...] = ()
     """The name hashes of the peers to read from, best first."""
     size: int = 0
     token: int = 0
     """The id of the granted lease (permission to fetch from upstream), repeated in progress reports."""
     stamp: int = 0
-    """The requester's sequence number among the nodes that receive the blob; in a TEST, 0 for the first."""
+    """A sequence number that orders the nodes downloading the blob. Earlier nodes have lower numbers.
+
+    With `Verdict.TEST`, it is 0 for the first node that was told to run a speed test.
+    """
     depth: int = 0
-    """Hops from the registry to the requester; 0 if the source has a complete copy."""
+    """The number of hops from the registry to the requester; 0 if the assigned peer has the whole blob."""
     why: str = ""
     """The reason for the verdict, shown by the `explain` command. It is not encoded in this message."""
 
@@ -200,36 +206,42 @@ class Progress:
 
     id: int
     sharing: int
-    """The number of the sender's downloads that have a fetch lease or no bytes yet."""
+    """How many of the sender's downloads come from the registry or have not received any bytes yet."""
     is_growing: bool
-    """Whether any download grew since the last report."""
+    """Whether any of the sender's downloads has received bytes since the last periodic report."""
     items: tuple[ProgressItem, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class LinkReport:
-    """A source's report to a reader that the link between them is saturated. Rates are in bytes/s."""
+    """Transfer rates, in bytes/s, that an uploading node sends to a peer when data for that peer backs up.
+
+    The peer uses them to decide which of the two nodes is the bottleneck.
+    """
 
     id: int
     rate: int
-    """The source's upload rate to this reader, summed over all blobs."""
+    """The rate, in bytes/s, at which the sender uploads to the recipient, summed over all blobs."""
     upload_rate: int = 0
-    """The source's total upload rate to all readers."""
+    """The sender's total upload rate to all peers, in bytes/s."""
     peak_upload_rate: int = 0
-    """The best recent `upload_rate`."""
+    """The sender's highest total upload rate in the last few seconds, in bytes/s."""
     fair_rate: int = 0
-    """This reader's part of `peak_upload_rate`, if all uploads got equal shares."""
+    """The bytes/s that the recipient would get if `peak_upload_rate` were split evenly among uploads."""
     saturated_readers: int = 1
-    """The number of readers whose links were saturated recently, at a similar rate."""
+    """How many peers the sender recently had a send backlog for, not counting much faster transfers."""
     download_rate: int = 0
-    """The source's best recent download rate."""
+    """The sender's highest download rate in the last few seconds, in bytes/s."""
     registry_rate: int = 0
-    """The source's download rate from the registry; 1 if not measured yet, 0 if it is not fetching."""
+    """The sender's download rate from the registry in bytes/s; 1 if unmeasured, 0 if it is not fetching."""
 
 
 @dataclass(frozen=True, slots=True)
 class SlowNotice:
-    """A notice that a node is slow. A reader sends it to its slow source, and a slow node to its readers."""
+    """A message saying that a node is too slow to forward blobs to peers.
+
+    A downloading peer sends it to the slow node. The slow node sends it to all peers that download from it.
+    """
 
     id: int
     node: int

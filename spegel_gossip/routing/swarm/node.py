@@ -47,7 +47,11 @@ PROGRESS_OWNERS: Final = 2
 
 
 class SwarmNode:
-    """Finds sources for this node's downloads, and assigns sources for the blobs that it owns on the ring."""
+    """Coordinates one node's blob downloads with the rest of the cluster.
+
+    It requests a source for each local download. For the blobs that the hash ring assigns to this node, it
+    also responds to such requests from other nodes.
+    """
 
     def __init__(
         self,
@@ -127,7 +131,10 @@ class SwarmNode:
         self.downloads.ended(digest, is_done=is_done)
 
     def watch_slot(self, request: SwarmRequest, now: float) -> None:
-        """Start checking whether a request without bytes must give up its containerd download slot."""
+        """Schedule the first check of whether a waiting request blocks a more urgent download.
+
+        containerd runs only a few downloads at once. See `must_yield`.
+        """
         request.is_lease_only = self.slots.is_lease_only(request.digest, now)
         request.check_at = now + HOLD_TIMEOUT
 
@@ -164,7 +171,7 @@ class SwarmNode:
         self._lease_requests.pop(request, None)
 
     def must_yield(self, request: SwarmRequest, now: float) -> bool:
-        """Return whether a request without bytes must give up its containerd download slot.
+        """Return whether a request that has no data yet must end so that a queued download can start.
 
         If not, call this method again at `request.check_at`.
         """
@@ -182,10 +189,10 @@ class SwarmNode:
         self.slots.began(request.digest)
 
     def must_end_midway(self, request: SwarmRequest, now: float, *, is_read: bool) -> bool:
-        """Return whether a response from a complete copy must end early to free its download slot.
+        """Return whether to cut a response short so that containerd can start a queued registry download.
 
-        The slot is needed when a download from the registry is queued in containerd. The response continues
-        if it was resumed, or if a peer is reading this node's copy (`is_read`).
+        A resumed download is never cut short, nor is a blob that a peer is downloading from this node
+        (`is_read`).
         """
         may_end = request.can_serve_partial and not (is_read or request.offset)
         return may_end and self.slots.must_end_midway(request.digest, now)
@@ -202,7 +209,7 @@ class SwarmNode:
     # -- messages and time --------------------------------------------------------------------
 
     def receive(self, message: FetchMessage, sender: str, now: float, unix_ms: int) -> FetchResponse | None:
-        """Handle a message, and return the response if there is one."""
+        """Dispatch a peer's message by its type, and return the response to send, if any."""
         self._set_time(now, unix_ms)
         reply = None
         match message:
@@ -224,7 +231,7 @@ class SwarmNode:
         return reply
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
-        """Handle the announcement that the member `name` has the whole blob `key`."""
+        """Record that the member `name` has the whole blob `key`, and offer it to waiting nodes."""
         self._now = now
         self.owner.holder_added(key, name, now)
         self._send_deferred()
@@ -235,7 +242,7 @@ class SwarmNode:
         return self.owner.describe(key, requester, now, unix_ms)
 
     def member_gone(self, name: str, now: float, unix_ms: int) -> None:
-        """Handle a member's failure or departure."""
+        """Forget a member that failed or left, and redirect the requests that were sent to it."""
         self._set_time(now, unix_ms)
         self._silent_until.pop(name, None)
         self.owner.member_gone(name, now)
@@ -245,7 +252,7 @@ class SwarmNode:
         self._send_deferred()
 
     def next_timer_at(self) -> float | None:
-        """Return when `handle_timer` is due, possibly in the past."""
+        """Return the time at which to call `handle_timer` (possibly in the past), or None if idle."""
         timers = [
             self.owner.next_timer_at(),
             self.downloads.next_report_at(),
@@ -274,7 +281,7 @@ class SwarmNode:
     # -- responses ------------------------------------------------------------------------------
 
     def _advance(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
-        """Send a lease request if it is due, or act on its result."""
+        """Send the request for a blob's source if it is due, or apply the response if it has arrived."""
         if lease_request.must_send(self._now):
             message = lease_request.message(view_of(self._directory.owners(lease_request.key)))
             if lease_request.owner == self._directory.name:
@@ -336,9 +343,10 @@ class SwarmNode:
         return NextAction.READ
 
     def _defer_lease(self, request: SwarmRequest, *, is_first: bool) -> NextAction | None:
-        """Start a speed test if one is due, and schedule the next request for a blob's free fetch lease.
+        """Postpone fetching a blob from the registry until a speed test passes or a delay expires.
 
-        Returns YIELD_SLOT if waiting would keep another lease from getting a download slot.
+        Returns YIELD_SLOT if waiting would block another registry download in containerd's queue. Otherwise
+        returns None, and the caller repeats the request.
         """
         digest, now = request.digest, self._now
         pull = self.steering.pulls.of(digest)
@@ -352,7 +360,7 @@ class SwarmNode:
         return NextAction.YIELD_SLOT if blocks_lease and self.slots.must_yield(digest, now) else None
 
     def _resume_deferred(self, now: float) -> None:
-        """Send the deferred lease requests now, because a speed test passed or a download ended."""
+        """Retry the requests that `_defer_lease` postponed, after a passed test or a finished download."""
         is_untested = now < self._checks.unrestricted_at
         for request, lease_request in self._lease_requests.items():
             if request.is_deferred and lease_request.is_unsent:
@@ -392,10 +400,10 @@ class SwarmNode:
                     self._outbox.append((owner, progress))
 
     def _is_implied_by_advertisement(self, item: ProgressItem, owner: str) -> bool:
-        """Return whether a DONE report can be skipped because the blob was advertised to `owner`.
+        """Return whether `owner` needs no completion report, because this node advertised the blob to it.
 
-        A lost advertisement is repeated within a second, and only delays giving the source a new reader. The
-        end of a lease is always reported, because version 0.1.0 would count the lease as lost.
+        A lost advertisement is harmless, because it is repeated within a second. Downloads from the registry
+        are always reported, because version 0.1.0 would otherwise count their leases as lost.
         """
         is_read = item.state == ProgressState.DONE and not item.token
         return is_read and self._directory.has_advertised(item.key, to=owner)

@@ -1,4 +1,6 @@
-"""Decides, on a blob's ring owner, which node fetches it from the registry and where the others read it.
+"""Decides which node fetches a blob from the registry, and which peer each other node downloads it from.
+
+This code runs on the node that owns the blob's key on the hash ring.
 
 The right to fetch from the registry is a lease, which progress reports renew. A lease ends when the reports
 stop or its holder releases it (see `downloads`).
@@ -36,17 +38,20 @@ from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
 FAILED_PAUSE: Final = 1.0
-"""Seconds before the next lease is granted after a registry fetch failed without receiving a byte.
+"""Seconds to wait before another node is sent to the registry after a fetch failed without any data.
 
-The delay doubles with each failure, up to four times this value. A registry that is down refuses at once, and
-the pull fails on each node that is sent there.
+The delay doubles with each failure, up to four times this value. Without it, a brief registry outage would
+fail the pull on every node in quick succession.
 """
 
 TEST_HEAD_START: Final = 0.05
-"""Seconds for which only the first requester runs a speed test. If it passes, no other node needs one."""
+"""Seconds that other nodes wait while the first node to request a blob runs its speed test.
+
+If that node passes, it fetches the blob from the registry, and the others need no test.
+"""
 
 TURN_COST: Final = 0.000_1
-"""Seconds between passes over a blob's waiting requests, multiplied by the number of downloading nodes.
+"""The minimum interval between two rounds of source assignment, in seconds per downloading node.
 
 The delay bounds this node's CPU use.
 """
@@ -58,10 +63,10 @@ Each decision needs a snapshot of all receivers. One snapshot per request would 
 """
 
 MAX_ROLLOUTS: Final = 4_096
-"""Blobs tracked at once; the least recently active is evicted."""
+"""The maximum number of blobs whose downloads one node coordinates. The least recently used is evicted."""
 
 MAX_RECEIVERS: Final = 4_096
-"""Nodes tracked per blob; further nodes fetch from the registry."""
+"""The maximum number of downloading nodes tracked per blob. Further nodes fetch from the registry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +86,7 @@ class Owner:
 
     def __init__(
         self,
-        known: Callable[[PackedKey, str], BlobRecord],
+        lookup_record: Callable[[PackedKey, str], BlobRecord],
         zones: Mapping[str, str],
         first_token: int,
         name_of: Callable[[int], str | None],
@@ -89,12 +94,12 @@ class Owner:
         """Create an owner that tracks no blobs yet.
 
         Args:
-            known: returns a key's record, as seen by a requester
+            lookup_record: returns a key's record, as seen by a requester
             zones: a live view of the members' zones
             first_token: lease tokens count up from here; it must differ between boots
             name_of: resolves a name hash to a live member
         """
-        self._lookup_record = known
+        self._lookup_record = lookup_record
         self._zones = zones
         self._token = first_token
         self._name_of = name_of
@@ -298,7 +303,7 @@ class Owner:
             node.parent = self._name_of(item.parent) or NOBODY  # another owner may have assigned it
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
-        """Handle the announcement that the member `name` has the whole blob `key`."""
+        """Record that the member `name` has the whole blob `key`, and offer it to waiting nodes."""
         rollout = self.rollouts.get(key)
         if rollout is None:
             return
@@ -313,7 +318,10 @@ class Owner:
         rollout.failures, rollout.paused_until = 0, 0.0
 
     def _mark_idle(self, rollout: Rollout, name: str, token: int) -> None:
-        """Detach a node whose download went idle from its source, and end its lease if it had one."""
+        """Record that a node's download is paused: clear its assigned source, and revoke any fetch lease.
+
+        A report about an earlier lease is ignored.
+        """
         node = rollout.receivers.get(name)
         if node is None or node.token != token:
             return  # the node has sent a newer request
@@ -324,7 +332,7 @@ class Owner:
         node.grew_at = -math.inf
 
     def _remove_receiver(self, rollout: Rollout, name: str, now: float, *, has_failed: bool) -> None:
-        """Forget a node whose pull has ended, and detach its readers."""
+        """Remove a node from a blob's distribution tree, leaving its children without a source."""
         node = rollout.receivers.pop(name, None)
         if node is not None and node.token:
             self.counts["lost_ended"] += 1
@@ -338,13 +346,13 @@ class Owner:
     # -- time ---------------------------------------------------------------------------------
 
     def member_gone(self, name: str, now: float) -> None:
-        """Handle a member's failure or departure."""
+        """Remove a member that failed or left the cluster from every blob's distribution tree."""
         for rollout in self.rollouts.values():
             self._remove_receiver(rollout, name, now, has_failed=False)
             self._schedule_pending(rollout, now)
 
     def next_timer_at(self) -> float | None:
-        """Return when `handle_timer` is due."""
+        """Return the time at which to call `handle_timer`, or None if no blob is tracked."""
         if not self.rollouts:
             return None
         return min(self._check_at, *(rollout.turn_at for rollout in self.rollouts.values()), math.inf)
@@ -423,7 +431,7 @@ class Owner:
         return sum(len(rollout.waiting) for rollout in self.rollouts.values())
 
     def _schedule_pending(self, rollout: Rollout, now: float) -> None:
-        """Reconsider the pending requests now, or as soon as the rate limit allows."""
+        """Try to assign sources to a blob's waiting nodes, now or as soon as the rate limit allows."""
         if rollout.next_turn_at <= now:
             self._decide_pending(rollout, now)
         else:
@@ -486,6 +494,6 @@ def _will_have_source(
 
 
 def _had_more_bytes(rollout: Rollout, name: str, receiver: ReceivingNode, holders: Collection[str]) -> bool:
-    """Return whether a stalled source had more bytes to send."""
+    """Return whether the peer `name` had data that `receiver` lacked, and so was at fault for a stall."""
     node = rollout.receivers.get(name)
     return node is None or name in holders or node.is_done or node.offset > receiver.offset + STEP_BYTES

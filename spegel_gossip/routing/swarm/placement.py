@@ -13,20 +13,23 @@ from spegel_gossip.routing.swarm.messages import Role
 from spegel_gossip.routing.swarm.rollout import BlobRecord, ReceivingNode, Rollout
 
 HOP_BYTES: Final = 6_250_000
-"""The delay that each relaying node adds (0.05 s), expressed as the bytes sent in that time at 1 Gbit/s."""
+"""The latency of one hop between nodes (0.05 s), converted to bytes at 1 Gbit/s.
+
+Comparing it with an image's size shows whether a chain or a binary tree distributes the image faster.
+"""
 
 LEAF_DELAY: Final = 0.1
-"""Seconds for which a leaf, or a reader in another zone, waits before it gets a source.
+"""Seconds to delay assigning a source to a node that will not forward the blob, or is in another zone.
 
 The delay lets the nodes that forward the blob attach near the root of the distribution tree.
 """
 
 
 class Offer(NamedTuple):
-    """A source that can serve another reader. Offers sort from best to worst."""
+    """A candidate peer to download a blob from. The fields are sort keys, and the best peer sorts first."""
 
     rounds: int
-    """The first sort key, which spreads load: sources that have used up their quota of readers sort later."""
+    """A measure of how heavily the peer has been used as a source. Lower values are preferred."""
     depth: int
     served: int
     rank: int
@@ -46,7 +49,7 @@ class Placement:
         avoided: Collection[str],
         displaced: Collection[str],
     ) -> None:
-        """Collect the sources that can serve another reader.
+        """Collect the nodes that have capacity to serve the blob to another peer.
 
         Args:
             rollout: the blob's distribution tree
@@ -128,7 +131,7 @@ class Placement:
             self._offer(reader.name)
 
     def _load_key(self, reader: ReceivingNode) -> tuple[str | None, bool]:
-        """Return a reader's source, and whether both are in the same zone.
+        """Return the key under which a download counts as load: (source name, whether in the same zone).
 
         Only readers in the same zone count towards a source's limit of readers. Otherwise a remote reader
         could fill a zone's last source, and the next node of that zone would have to read from another zone.
@@ -151,7 +154,10 @@ class Placement:
             insort(offers, Offer(rounds, depth, served, rank, name))
 
     def _reader_limit(self, node: ReceivingNode | None) -> int:
-        """Return how many readers a source should serve. A leaf takes one if no other source has room."""
+        """Return how many peers may download the blob from `node` at the same time.
+
+        A node whose limit is 0 still serves one peer if all other sources are busy.
+        """
         if not self._is_striped:
             return 1 if self._is_chain else 2
         if node is None or node.token:
@@ -206,7 +212,7 @@ class Placements:
         self._zones = zones
         slow = frozenset(node.name for node in rollout.receivers.values() if node.is_slow)
         self._slow = slow if 2 * len(slow) <= len(rollout.receivers) + 1 else frozenset()
-        """The slow nodes to avoid as sources. Empty if most are slow, as the rest could not serve them."""
+        """The slow nodes to avoid as sources. Empty if most nodes are slow, as too few would remain."""
         self._cache: dict[tuple[frozenset[str], frozenset[str]], Placement] = {}
 
     def fast(self, reader: ReceivingNode) -> Placement | None:

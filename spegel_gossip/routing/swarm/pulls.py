@@ -18,18 +18,22 @@ MAX_MISSING_BYTES: Final = 1 << 62
 """The upper limit on an image's summed blob sizes, needed because manifests are untrusted."""
 
 MIN_STRIPED_BYTES: Final = 64 << 20
-"""The minimum size of a layer for two-tree broadcast. Smaller layers finish too soon to benefit."""
+"""The minimum size, in bytes, of a layer for which nodes are split into relays and leaves.
+
+Smaller layers finish too soon to benefit. See `_roles`.
+"""
 
 MAX_STRIPED_RATIO: Final = 4
-"""A layer is left out of two-tree broadcast if the largest layer is over this many times its size.
+"""The maximum size ratio between an image's largest layer and another layer that gets relay roles.
 
-The two downloads would overlap too briefly to balance the nodes' uploads.
+Nodes take turns forwarding large layers (see `_roles`). That balances their uploads only if the layers take a
+similar time to download.
 """
 
 
 @dataclass(slots=True)
 class Pull:
-    """The blobs of one image that this node lacked when it served the manifest."""
+    """The state of one image pull on this node, shared by the downloads of the image's blobs."""
 
     missing_bytes: int = 0
     """The bytes that were missing when the pull started; 0 if the manifest was not seen."""
@@ -41,7 +45,7 @@ class Pull:
     has_bypassed: bool = False
     """Whether this pull fetched a blob from the registry because a peer was too slow."""
     slow_relays: dict[str, float] = field(default_factory=dict)
-    """The download rates of peers that failed their speed tests. They stay valid for the whole pull."""
+    """The download rate, in bytes/s, of each peer that failed a speed test during this pull."""
     fetched: set[Digest] = field(default_factory=set)
     """The blobs that the mirror left containerd to fetch from the upstream registry."""
 

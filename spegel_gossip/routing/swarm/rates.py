@@ -15,7 +15,7 @@ RECENT: Final = 5.0
 """Seconds for which a measured rate is treated as current."""
 
 MEMORY: Final = 300.0
-"""Seconds after which a measurement is forgotten."""
+"""Seconds after which a measured transfer rate, or a finding that a node is slow, expires."""
 
 
 class Meter:
@@ -47,7 +47,7 @@ class StepMeter:
 
     def __init__(self) -> None:
         self.rate = 0.0
-        """The rate over the last interval of at least `RATE_WINDOW`; 0 before the first has ended."""
+        """The rate in bytes/s over the last completed measurement interval; 0 until there is one."""
         self._since: float | None = None
         self._bytes = 0
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class NextAction(Enum):
-    """What the mirror does with a blob request once a ring owner has responded, or all have timed out."""
+    """The mirror's next step in serving a blob request from containerd."""
 
     READ = "read"
     """Read from `SwarmRequest.source`."""
@@ -48,10 +48,10 @@ class Fault(Enum):
     USELESS = "useless"
 
     SILENT = "silent"
-    """The source sent little or nothing. It is excluded only if it had more bytes to send."""
+    """The peer sent little or no data. It may be used again if it was itself waiting for data."""
 
     NONE = "none"
-    """The source was busy, or the reader chose to leave. The source may be assigned again."""
+    """The peer did not fail: it was busy, or this node chose to switch. It may be used again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Source:
     size: int
     """The blob's size; 0 if unknown."""
     stamp: int
-    """The reader's sequence number among the nodes that receive the blob."""
+    """This node's sequence number among the blob's downloaders, used to decide which node is ahead."""
     stall_timeout: float | None
     """Seconds without data before the peer counts as stalled; None if the peer has the whole blob."""
 
@@ -88,16 +88,19 @@ class SwarmRequest:
         """The current or most recent request to the blob's ring owners."""
 
         self.may_ask_at = -math.inf
-        """The earliest time to request another source. It limits the rate when sources fail at once."""
+        """The earliest time to request another source. It prevents a busy loop if sources keep failing."""
 
         self.check_at = math.inf
-        """When to check next whether a request without bytes must give up its download slot."""
+        """The time of the next check of whether this request blocks a more urgent containerd download."""
 
         self.is_deferred = False
-        """Whether the request leaves the fetch lease to other nodes, because no speed test has passed."""
+        """Whether fetching the blob from the registry is postponed until this node passes a speed test."""
 
         self.may_lease = False
-        """Whether the request has stopped waiting for a speed test, and accepts the fetch lease."""
+        """Whether the wait for a speed test has expired, so this node may fetch from the registry anyway.
+
+        See `is_deferred`.
+        """
 
         self.has_bytes = False
         self.registry: str | None = None
@@ -107,11 +110,14 @@ class SwarmRequest:
         """A callback, set by the I/O layer, that stops reading from the source and requests another."""
 
         self.retries = 0
-        """How many times the request asked again to leave a source that it had already reported as slow."""
+        """How many times the request has retried getting a replacement for a slow peer. Used for backoff.
+
+        The first attempt for each peer is not counted.
+        """
 
         self.attached_at = -math.inf
         self.is_blocked = False
-        """Whether the request has recently waited more for containerd than for its source."""
+        """Whether the transfer is limited by how fast containerd reads, rather than by the sending peer."""
 
         self.trickle_detector = TrickleDetector()
         self.failed: dict[int, None] = {}

@@ -13,7 +13,7 @@ from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.routing.swarm.messages import Role
 
 SILENCE_TIMEOUT: Final = 3.0
-"""Seconds without a progress report (six intervals) after which a node and its lease are forgotten."""
+"""Seconds without a progress report after which a downloading node is assumed to be gone."""
 
 NOBODY: Final = ""
 """A placeholder for no node, used for example as the parent of a node whose source is gone."""
@@ -43,7 +43,10 @@ class ReceivingNode:
 
     name: str
     stamp: int
-    """A sequence number. Of two nodes with the same offset, the one with the lower number is ahead."""
+    """A tie-breaker: of two nodes with equal progress, the one with the lower number may serve the other.
+
+    The number is renewed whenever the node is assigned a peer.
+    """
     rank: int
     """A number that orders otherwise equally good source nodes. It differs from blob to blob."""
     heard_at: float
@@ -62,15 +65,15 @@ class ReceivingNode:
     leased_with: int = 0
     """The number of bytes that the node already had when it was told to fetch the blob from upstream."""
     has_released_lease: bool = False
-    """Whether the node gave up fetching the blob from upstream on behalf of the cluster.
+    """Whether the node reported that its download from the registry has stalled.
 
-    If so, it is not offered to peers as a source merely because bytes still arrive.
+    Such a node is not offered to peers as a source, even if it still receives a trickle of data.
     """
     parent: str | None = None
     depth: int = 1
     """The number of hops to this node from the upstream registry or from a peer with the whole blob."""
     failed: dict[str, None] = field(default_factory=dict)
-    """Sources that are never assigned to this node again."""
+    """The names of the peers that failed to send the blob to this node. They are not assigned again."""
     slow: frozenset[str] = frozenset()
     """Sources that are assigned to this node only as a last resort."""
     slower_than_registry: frozenset[str] = frozenset()
@@ -80,12 +83,12 @@ class ReceivingNode:
 
 @dataclass(slots=True)
 class Rollout:
-    """The distribution tree of one blob."""
+    """The distribution tree of one blob: which nodes are downloading it, and from which sources."""
 
     key: PackedKey
     receivers: dict[str, ReceivingNode] = field(default_factory=dict)
     served: Counter[str] = field(default_factory=Counter)
-    """How many readers were assigned to each source so far."""
+    """For each source node, how many times a peer has been told to download the blob from it."""
     missing_bytes: int = 0
     """The largest number of bytes of the image that any requester was missing."""
     last_stamp: int = 0
@@ -132,7 +135,7 @@ class Rollout:
         return connected
 
     def has_untracked_source(self, node: ReceivingNode, now: float) -> bool:
-        """Return whether a node receives bytes from a parent that does not report to this owner."""
+        """Return whether `node` is receiving data from a peer that has sent no recent progress report."""
         parent = self.receivers.get(node.parent or NOBODY)
         is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now
         return bool(node.parent) and is_unheard and node.grew_at + SILENCE_TIMEOUT > now

@@ -1,8 +1,11 @@
-"""Decides when a request must free its containerd download slot for a download from the registry.
+"""Ends waiting requests early when they keep containerd from starting a download from the registry.
 
-containerd's transfer service has three slots, and a request that got a 404 queues again before it goes to the
-registry. Nodes whose slots all wait for each other's leases would deadlock. So while a lease has no bytes,
-other requests get an empty 200. containerd retries those up to three times.
+containerd runs three downloads at once, each in a "slot". After a 404 from the mirror, a download queues for
+a slot again before it goes to the registry. Two nodes would deadlock if each filled its slots with requests
+for blobs that the other has yet to fetch.
+
+So while a registry download is queued, other requests get an empty 200 response, which frees their slots.
+containerd retries such a request up to three times.
 """
 
 from __future__ import annotations
@@ -15,22 +18,28 @@ from spegel_gossip.routing.swarm.downloads import Download, Downloads
 from spegel_gossip.util.bounded import BoundedTable
 
 HOLD_TIMEOUT: Final = 0.3
-"""Seconds that a request without bytes keeps its slot while a registry download is waiting to start."""
+"""Seconds that a request may wait for its first byte while containerd has a registry download queued."""
 
 QUEUED_LEASE_TIMEOUT: Final = 1.0
-"""Seconds without a byte after which a registry download is assumed to be waiting for a slot."""
+"""Seconds without a first byte after which a registry download is assumed to be queued in containerd."""
 
 MAX_EMPTY_RESPONSES: Final = 2
 """The maximum number of consecutive empty responses per blob. containerd tolerates three."""
 
 EMPTY_RESPONSES_TTL: Final = 60.0
-"""Seconds after which an empty response is forgotten, because that pull is over."""
+"""Seconds after which a blob's count of empty responses is reset, because the pull is assumed to be over.
+
+Each empty response restarts this period.
+"""
 
 MAX_REMEMBERED: Final = 1_024
 
 
 class EmptyResponses:
-    """Counts each blob's recent consecutive empty responses."""
+    """Counts the consecutive empty responses sent for each blob, to stay within containerd's retry limit.
+
+    One empty response too many would fail the pull.
+    """
 
     def __init__(self) -> None:
         self._seen: BoundedTable[Digest, tuple[int, float]] = BoundedTable(MAX_REMEMBERED)
@@ -62,7 +71,7 @@ class Slots:
     """Decides which requests end early to free a download slot, within containerd's retry limit."""
 
     def __init__(self, downloads: Downloads, *, can_yield: bool = True) -> None:
-        """`can_yield` says whether the client retries an empty response."""
+        """Set `can_yield` only if the client retries after an empty response, as containerd does."""
         self._downloads = downloads
         self.can_yield = can_yield
         self._yielded = EmptyResponses()
@@ -72,10 +81,10 @@ class Slots:
         """The total number of responses that were ended early to free a containerd download slot."""
 
     def is_lease_only(self, digest: Digest, now: float) -> bool:
-        """Return whether a new request must free its download slot at once unless it gets a fetch lease.
+        """Return whether a new request must not wait for peers, because a registry download is queued.
 
-        The request still queries the ring owner, because a registry download that is queued now waits behind
-        fewer requests than one that is queued later.
+        Such a request still asks for the fetch lease, so that its own registry download can queue early. If
+        it gets no lease, it ends immediately to free its containerd download slot.
         """
         # A lease granted mid-response queues twice: for the mirror's 404, and then for the registry.
         turns = max(
@@ -84,14 +93,18 @@ class Slots:
         return self.can_yield and self._yielded.count(digest, now) < turns
 
     def must_yield(self, digest: Digest, now: float) -> bool:
-        """Return whether a request without bytes must free its download slot, and if so record that.
+        """Return whether a request that has no data yet must end so that a registry download can start.
+
+        A True result uses up one of the blob's retries.
 
         Call this once the request has waited for `HOLD_TIMEOUT`.
         """
         return bool(self._queued_leases(digest)) and self.may_yield(digest, now)
 
     def must_end_midway(self, digest: Digest, now: float) -> bool:
-        """Return whether a running response must end to free its download slot, and if so record that.
+        """Return whether to cut a response short so that containerd can start a queued registry download.
+
+        A True result uses up one of the blob's retries.
 
         containerd's request for the rest of the blob then queues behind the waiting registry download.
         """
@@ -106,7 +119,7 @@ class Slots:
         return self.can_yield and self._yielded.count(digest, now) < MAX_EMPTY_RESPONSES
 
     def may_yield(self, digest: Digest, now: float) -> bool:
-        """Return whether containerd would retry if another response ended early, and if so count it."""
+        """Use up one of containerd's retries for a blob. Return False if none is left."""
         if not self.has_retries_left(digest, now):
             return False
         self._yielded.add(digest, now)
@@ -118,7 +131,7 @@ class Slots:
         self._yielded.forget(digest)
 
     def _queued_leases(self, but: Digest) -> list[Download]:
-        """Return the registry downloads, except `but`, that have no bytes and may be waiting for a slot."""
+        """Return the registry downloads that have received no data yet, excluding the blob `but`."""
         return [
             download
             for download in self._downloads.leases()

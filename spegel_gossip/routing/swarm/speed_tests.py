@@ -14,7 +14,7 @@ from typing import Final
 from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE, SIMILAR_RATIO, SLOW_RATIO
 
 TEST_DURATION: Final = 0.125
-"""Seconds that a test is sized to take at the required rate."""
+"""The target duration of a speed test, in seconds. It determines how many bytes the test sends."""
 
 MAX_TEST_DURATION: Final = 0.5
 
@@ -30,10 +30,10 @@ PEERS_PER_CHECK: Final = 2
 """How many peers a node tests its own link with. One is not enough, because that peer may be slow."""
 
 LIVENESS_FRACTION: Final = 1 / 64
-"""The part of a source's rate that a test asks for when it only checks that the source responds."""
+"""The fraction of a peer's current rate that is required in a test of whether the peer is alive."""
 
 REQUIRED_SPEEDUP: Final = SLOW_RATIO + 1
-"""How many times its current rate a reader must reach with another peer before it blames its source."""
+"""How many times faster a speed test with another peer must be to show that the current peer is slow."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -68,10 +68,10 @@ def is_own_link_fast(peers: Sequence[str], rate: float = ASSUMED_RATE / SLOW_RAT
 
 
 def is_source_slow(source: str, rate: float, peers: Sequence[str]) -> Check:
-    """Check whether a source's own link limits it to `rate`, while this node's link is much faster.
+    """Run speed tests to check that the peer `source`, and not this node, limits a transfer to `rate`.
 
-    The source must fail twice, because a wrong conclusion can cost a second copy from the registry. It must
-    also respond in between, so that one pause of its process cannot cause both failures.
+    The peer must fail two tests, because a false positive can cause a duplicate download from the registry.
+    It must pass an easy test in between, so that one pause of its process cannot explain both failures.
     """
     return (
         not (yield SpeedTest(source, SIMILAR_RATIO * rate))

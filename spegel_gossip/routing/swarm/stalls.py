@@ -1,7 +1,7 @@
-"""Detects stalled sources at the reader, without any report from the source.
+"""Detects, on the downloading node, that a peer has stopped or almost stopped sending.
 
-There is one rule: a source has stalled when it lags a timeout behind a minimum rate. A silent source lags one
-second per second, and a source that trickles lags almost as fast.
+A transfer's lag is how many seconds it is behind a transfer that runs at a minimum rate. The peer has stalled
+when the lag reaches a timeout. This covers both silent and very slow peers.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ MAX_TRICKLE_RATE: Final = 4_000_000.0
 
 
 def partial_stall_timeout(depth: int) -> float:
-    """Return the stall timeout, in seconds, for a reader that is `depth` hops from the registry.
+    """Return the stall timeout, in seconds, for reading from a peer that is still downloading the blob.
 
-    The timeout grows with the depth, so that the node nearest to a fault reacts first. The lease holder
-    reacts in its next report, and each descendant half a report interval after its parent.
+    `depth` is this node's number of hops from the registry. The timeout grows with it, so that the node
+    nearest to a fault reacts first, and the nodes behind that one can keep their sources.
     """
     return STALL_TIMEOUT + REPORT_INTERVAL * (1 + min(depth, 32) / 2)
 

@@ -40,15 +40,15 @@ HEAD_START: Final = 0.3
 NOTICE_INTERVAL: Final = 0.25
 
 RETRY_INTERVAL: Final = 2.0
-"""The initial backoff, in seconds, between attempts to leave a slow source that was assigned again."""
+"""The initial backoff, in seconds, between requests to replace the same slow peer."""
 
 MAX_RETRY_INTERVAL: Final = 30.0
 
 BYPASS_MEMORY: Final = 60.0
-"""Seconds for which later pulls prefer a measured registry to a slow peer without trying that peer again."""
+"""Seconds for which a peer that was measured to be much slower than the registry is bypassed."""
 
 REMOTE_WARMUP: Final = 1.5
-"""Seconds before a link between zones is judged. TCP needs time to speed up when round trips are long."""
+"""Seconds that a transfer between zones runs before it can count as slow, to allow for TCP slow start."""
 
 
 class Steering:
@@ -161,7 +161,7 @@ class Steering:
     # -- as a source --------------------------------------------------------------------------
 
     def handle_timer(self, now: float) -> None:
-        """Sample the uploads, and report each saturated link to its reader."""
+        """Measure this node's upload rates, and send any due rate reports to the peers that it serves."""
         saturated = self.uplink.sample(now)
         upload_rate = self.uplink.total.rate(now)
         self.bottlenecks.sent(upload_rate)
@@ -185,12 +185,14 @@ class Steering:
             self._report_download(now)
 
     def is_fetching_slowly(self) -> bool:
-        """Return whether peers wait for this node's download from the registry, and it may be slow."""
+        """Return whether this node is serving peers while its registry download is slow or unmeasured."""
         is_slow = self._download.rate < ASSUMED_RATE / SLOW_RATIO
         return is_slow and bool(self.uplink.readers()) and bool(self._downloads.leases())
 
     def ingest_limit(self, unread_bytes: int) -> float:
-        """Return containerd's write rate if that limits a slow download from the registry, else infinity.
+        """Return containerd's write rate in bytes/s if containerd is the bottleneck, else infinity.
+
+        Only slow downloads from the registry are considered.
 
         `unread_bytes` is the amount of received data that is waiting in containerd's sockets.
         """
@@ -198,7 +200,7 @@ class Steering:
         return rate if rate and unread_bytes >= STEP_BYTES and self.is_fetching_slowly() else math.inf
 
     def _report_download(self, now: float) -> None:
-        """Send this node's download rate to its readers, so that they can test whether its link is slow.
+        """Send this node's download rate to the peers it serves, so they can test if its link is slow.
 
         Only a node that reads from the registry or from a complete copy sends the report.
         """
@@ -213,7 +215,10 @@ class Steering:
                 self._send(reader, DownloadReport(next(self._ids), round(rate)))
 
     def _become_leaf(self, now: float) -> None:
-        """Tell this node's readers that it is slow, then request new sources so that it becomes a leaf."""
+        """Move this slow node to the end of the distribution tree, where it delays no other node.
+
+        The peers that download from this node are told to switch, and this node requests new sources.
+        """
         self._became_leaf_at = now
         if now >= self._notify_at:
             self._notify_readers(now)
@@ -231,7 +236,7 @@ class Steering:
     # -- as a reader --------------------------------------------------------------------------
 
     def link_reported(self, source: str, link: LinkReport, now: float) -> None:
-        """Handle a source's report of a saturated link: find the slow end, and route around it."""
+        """Use a sending peer's rate report to find out which end is slow, and switch sources if useful."""
         requests = self._requests_from(source)
         if not requests:
             return
@@ -266,7 +271,10 @@ class Steering:
                 self._leave(request, source, now)
 
     def download_reported(self, source: str, rate: float, now: float) -> None:
-        """Handle a source's report of its download rate by testing whether its own link is the limit."""
+        """Start a speed test, if due, of whether a sending peer's link limits its reported download rate.
+
+        A peer that fails is replaced.
+        """
         requests = [
             request for request in self._requests_from(source) if self._reading[request].stall_timeout
         ]
@@ -275,7 +283,7 @@ class Steering:
             self._checks.check_source(transfer, now, if_slow=partial(self._replace, source, rate))
 
     def notice_received(self, sender: str, notice: SlowNotice, now: float) -> None:
-        """Handle a reader's notice that this node is slow, or a source's notice that the source is slow."""
+        """Stop relaying blobs if the notice names this node as slow; otherwise try to replace `sender`."""
         if notice.node == name_hash(self._name):
             self.bottlenecks.blamed_by_reader(notice.upload_rate, now)
             self._become_leaf(now)

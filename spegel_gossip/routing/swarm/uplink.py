@@ -24,12 +24,12 @@ Samples are counted rather than timed, so that a pause of this process is not mi
 SAMPLE_INTERVAL: Final = RATE_WINDOW / SAMPLES
 
 MIN_BUSY_UPLINK: Final = 9
-"""How many samples of a window must show a backlog, for any reader, before a link counts as saturated."""
+"""The minimum number of samples per window with unsent data for this node's uplink to be saturated."""
 
 MIN_BUSY_LINK: Final = 3
-"""How many samples must show a backlog for one reader before that reader's link counts as saturated.
+"""The minimum number of samples per window with unsent data for the link to one peer to be saturated.
 
-The number is low because readers of different layers may take turns.
+The number is low because uploads to different peers may take turns.
 """
 
 MIN_BURST_BYTES: Final = 1 << 20
@@ -37,7 +37,7 @@ MIN_BURST_BYTES: Final = 1 << 20
 SAMPLES_PER_REPORT: Final = 3
 
 MAX_TREND: Final = 2.5
-"""The largest ratio between the bytes sent in the two halves of a window that counts as a steady rate.
+"""An upload rate is steady if the two halves of a measurement window differ by less than this factor.
 
 A larger ratio indicates TCP's slow start or a stall.
 """
@@ -49,7 +49,7 @@ class Upload:
 
     reader: str
     poll: Callable[[], tuple[int, int]]
-    """Returns the bytes that the reader has acknowledged, and the bytes available so far."""
+    """A callback that returns (bytes acknowledged by the peer, bytes available to send so far)."""
     delivered: int = 0
 
 
@@ -94,11 +94,11 @@ class Uplink:
         return list(dict.fromkeys(upload.reader for upload in self._uploads))
 
     def share_of(self, reader: str) -> float:
-        """Return the fraction of the uploads that go to one reader."""
+        """Return the fraction of this node's active uploads that go to the peer `reader`."""
         return sum(upload.reader == reader for upload in self._uploads) / max(1, len(self._uploads))
 
     def saturated_readers(self, now: float, *, below: float = math.inf) -> int:
-        """Return how many readers recently had a saturated link with a rate less than `below`."""
+        """Return how many peers recently had a send backlog while receiving less than `below` bytes/s."""
         return sum(now < at + RECENT and rate < below for at, rate in self._saturated.values())
 
     def next_sample_at(self) -> float:
@@ -106,7 +106,10 @@ class Uplink:
         return self._sampled_at + SAMPLE_INTERVAL if self._links else math.inf
 
     def sample(self, now: float) -> dict[str, float]:
-        """Poll all uploads if that is due. Return the rates of the saturated links to report, by reader."""
+        """Measure all uploads if a sample is due, and return the bytes/s of each saturated link by peer.
+
+        The result is empty except on every `SAMPLES_PER_REPORT`th sample.
+        """
         if now < self.next_sample_at():
             return {}
         self._poll(now)

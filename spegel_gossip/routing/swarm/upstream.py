@@ -68,7 +68,7 @@ class Upstream:
         return self.known_rate(now) or (assumed if may_try else 0.0)
 
     def reserve_trial(self, digest: Digest, now: float) -> None:
-        """Make this blob the only one that may be fetched to measure a registry whose rate is unknown."""
+        """Choose this blob for the single trial download that measures the registry's unknown rate."""
         self._trial, self._trial_at = digest, now
 
     def release_trial(self, digest: Digest) -> None:
