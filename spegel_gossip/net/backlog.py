@@ -16,6 +16,8 @@ import trio
 
 SAMPLE_INTERVAL: Final = 0.25
 
+LISTEN_STATE: Final = "0A"
+
 
 class ReceiveBacklog:
     """Samples the TCP receive queues of the other processes in this network namespace."""
@@ -53,16 +55,25 @@ class ReceiveBacklog:
 
 
 def receive_queues() -> dict[str, int]:
-    """Return the number of unread bytes in each TCP socket of another process, by socket name."""
+    """Return the unread bytes of each outgoing TCP connection of another process, by socket name."""
     queues = {}
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        with suppress(OSError):  # IPv6 may be disabled
-            for line in Path(table).read_text(encoding="ascii").splitlines()[1:]:
-                fields = line.split()
-                if unread := int(fields[4].partition(":")[2], 16):
-                    queues[f"socket:[{fields[9]}]"] = unread
+        with suppress(OSError, ValueError):  # IPv6 may be disabled, and sandboxes emulate the table
+            queues.update(_client_queues(Path(table).read_text(encoding="ascii")))
     with suppress(OSError):
         for descriptor in Path("/proc/self/fd").iterdir():
             with suppress(OSError):  # closed meanwhile
                 queues.pop(str(descriptor.readlink()), None)
+    return queues
+
+
+def _client_queues(table: str) -> dict[str, int]:
+    queues, server_ports = {}, set()
+    for line in table.splitlines()[1:]:
+        _, local, _, state, lengths, _, _, _, _, inode, *_ = line.split()
+        port = local.partition(":")[2]
+        if state == LISTEN_STATE:  # the kernel lists these first
+            server_ports.add(port)
+        elif port not in server_ports and (unread := int(lengths.partition(":")[2], 16)):
+            queues[f"socket:[{inode}]"] = unread
     return queues

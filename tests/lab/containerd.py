@@ -5,6 +5,7 @@ import re
 import shutil
 import signal
 import threading
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -271,14 +272,17 @@ class Containerd:
 
     @contextmanager
     def starved(self, share: float) -> Iterator[None]:
-        """Let containerd run for only a share of each 0.1 s, as a CPU quota would."""
+        """Let containerd run for only a share of the time, as a CPU quota would."""
         process, done = self._process, threading.Event()
 
         def throttle() -> None:
-            while not done.wait(0.1 * share):
-                process.signal(signal.SIGSTOP)
-                done.wait(0.1 * (1 - share))
+            while not done.is_set():
+                resumed_at = time.monotonic()
                 process.signal(signal.SIGCONT)
+                done.wait(0.1 * share)
+                process.signal(signal.SIGSTOP)
+                done.wait(min(1.0, (time.monotonic() - resumed_at) / share))
+            process.signal(signal.SIGCONT)
 
         thread = threading.Thread(target=throttle)
         thread.start()

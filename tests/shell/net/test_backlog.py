@@ -25,18 +25,18 @@ def test_only_a_standing_queue_of_an_active_socket_counts(lengths, unread):
     assert backlog.unread_bytes == unread
 
 
-def test_only_the_sockets_of_other_processes_are_listed():
-    with (
-        socket.create_server(("127.0.0.1", 0)) as server,
-        socket.create_connection(server.getsockname()) as sender,
-    ):
-        receiver, _ = server.accept()
-        name = f"socket:[{os.fstat(receiver.fileno()).st_ino}]"
-        sender.sendall(bytes(1234))
-        receiver.recv(1234, socket.MSG_PEEK | socket.MSG_WAITALL)
-        assert name not in receive_queues()
+def test_only_the_outgoing_connections_of_other_processes_are_listed():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        ends = [socket.create_connection(server.getsockname()), server.accept()[0]]
+        outgoing, incoming = (f"socket:[{os.fstat(end.fileno()).st_ino}]" for end in ends)
+        for sender, receiver in (ends, reversed(ends)):
+            sender.sendall(bytes(1234))
+            receiver.recv(1234, socket.MSG_PEEK | socket.MSG_WAITALL)
+        assert outgoing not in receive_queues()
 
-        with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[receiver.fileno()]):
-            receiver.close()
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[end.fileno() for end in ends]):
+            for end in ends:
+                end.close()
             # The kernel can skip a row while other sockets open and close.
-            assert 1234 in {receive_queues().get(name) for _ in range(5)}
+            samples = [receive_queues() for _ in range(5)]
+    assert (1234, None) in [(sample.get(outgoing), sample.get(incoming)) for sample in samples]
