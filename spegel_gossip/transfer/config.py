@@ -29,7 +29,7 @@ class TransferConfig:
     """
 
     slow_timeout: float = 10.0
-    """How many seconds a transfer may fall behind `min_rate` before even the last peer is abandoned.
+    """How many seconds a transfer may stay behind `min_rate` before even the last peer is abandoned.
 
     This is also the timeout for a peer that is busy with other requests.
     """
@@ -37,7 +37,7 @@ class TransferConfig:
     slow_fraction: float = 0.125
     """A peer counts as slow if its rate is below this fraction of the median rate of recent transfers.
 
-    Another peer is tried once the transfer is `slow_timeout / 2` seconds behind that threshold.
+    Another peer is tried once the transfer has stayed behind that threshold for `slow_timeout`.
     """
 
     min_rate: int = 16 << 10

@@ -57,12 +57,11 @@ class Watchdog:
         total = self._totals[self._source] = self._totals.get(self._source, self._seen) + count
         count, self._seen = max(count, total - self._seen), total
         lag = self._behind_minimum.update(count, waited=waited, min_rate=config.min_rate)
-        if lag >= config.slow_timeout:
+        if self._behind_minimum.duration >= config.slow_timeout:
             return Action.ABANDON
         if not self.may_switch:
             return Action.CONTINUE
         min_rate = self._rates.usual * config.slow_fraction
-        is_slow = (
-            self._behind_usual.update(count, waited=waited, min_rate=min_rate) >= config.slow_timeout / 2
-        )
+        self._behind_usual.update(count, waited=waited, min_rate=min_rate)
+        is_slow = self._behind_usual.duration >= config.slow_timeout
         return Action.TRY_OTHER if is_slow or lag >= config.stall_timeout else Action.CONTINUE

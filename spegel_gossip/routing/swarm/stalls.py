@@ -1,7 +1,7 @@
 """Detects, on the downloading node, that a peer has stopped or almost stopped sending.
 
 A transfer's lag is how many seconds it is behind a transfer that runs at a minimum rate. The peer has stalled
-when the lag reaches a timeout. This covers both silent and very slow peers.
+when the lag grows too large or lasts too long. This covers both silent and very slow peers.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ class Lag:
     """How far a transfer has fallen behind a minimum rate. Faster periods reduce the lag, down to zero."""
 
     seconds: float = 0.0
+    duration: float = 0.0
+    """Seconds for which the transfer has been behind the minimum rate without catching up."""
 
     def update(self, count: int, *, waited: float, min_rate: float) -> float:
         """Account for `count` bytes that arrived in `waited` seconds, and return the lag in seconds."""
         self.seconds = max(0.0, self.seconds + waited - count / min_rate) if min_rate else 0.0
+        self.duration = self.duration + waited if self.seconds else 0.0
         return self.seconds
 
 

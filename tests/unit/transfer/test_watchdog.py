@@ -46,7 +46,7 @@ def first_action(dog, rate):
     return None
 
 
-@pytest.mark.parametrize(("rate", "second"), [(USUAL / 16, 10), (USUAL / 64, 6), (500, 4), (0, 2)])
+@pytest.mark.parametrize(("rate", "second"), [(USUAL / 9, 10), (500, 4), (0, 2)])
 def test_the_slower_a_source_the_sooner_another_is_tried(rate, second):
     assert first_action(watchdog(usual()), rate) == (Action.TRY_OTHER, second)
 
@@ -74,7 +74,7 @@ def test_a_fast_start_does_not_excuse_the_only_source_for_a_later_trickle():
     dog.may_switch = False
     assert first_action(dog, CONFIG.min_rate) is None
     dog.update(10**9, waited=1)
-    assert first_action(dog, 50) == (Action.ABANDON, 11)
+    assert first_action(dog, CONFIG.min_rate - 1) == (Action.ABANDON, 10)
 
 
 def test_without_a_minimum_rate_a_trickle_is_accepted():
