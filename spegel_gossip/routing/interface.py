@@ -91,8 +91,7 @@ class AllHoldersFailedError(RoutingError):
         """`attempts` describes each failed transfer, in the form `peer name: reason`."""
         self.key = key
         self.attempts = tuple(attempts)
-        count = "1 peer" if len(self.attempts) == 1 else f"{len(self.attempts)} peers"
-        super().__init__(f"cannot fetch {key}: {count} failed: {'; '.join(self.attempts) or 'none tried'}")
+        super().__init__(f"cannot fetch {key} from any peer: {'; '.join(self.attempts) or 'none tried'}")
 
 
 class Purpose(Enum):

@@ -277,7 +277,7 @@ async def test_the_body_is_truncated_if_all_sources_fail(
     delivery, received = await deliver(lambda sock: Pump().send(sock, stream, 0, MIB), tcp_pair)
 
     assert (delivery.moved, delivery.ending) == (1500, EndReason.SOURCE_FAILED)
-    assert "2 peers failed" in delivery.detail
+    assert "from any peer" in delivery.detail
     assert received == blob(MIB)[:1500]
     assert stream.delivered == 1500
 
