@@ -31,8 +31,8 @@ WARM = replace(
 CASES = {
     "cold": COLD,
     "warm": WARM,
-    "many_layers": replace(COLD, layers=[5 * MB] * 20, contestants=["ours"]),
-    "cold_1.6": replace(COLD, containerd="1.6.20", contestants=["ours"]),
+    "many_layers": replace(COLD, layers=[5 * MB] * 20, contestants=(*BASELINES, "ours")),
+    "cold_1.6": replace(COLD, containerd="1.6.20", contestants=["no_mirror", "ours"]),
     "warm_1.6": replace(WARM, containerd="1.6.20", contestants=["no_mirror", "ours"]),
     "large": Case(
         nodes=4,
