@@ -80,7 +80,7 @@ def test_a_slow_registry_is_not_mistaken_for_a_slow_lease_holder(megabits):
 def test_no_node_changes_its_source_when_all_links_are_equally_slow(megabits):
     swarm = VirtualSwarm(6, LAYERS, node_rate=megabits * MBIT, registry_rate=GBIT)
     swarm.registry_piece = MIB // 4
-    finish(swarm, list(swarm.nodes))
+    assert finish(swarm, list(swarm.nodes)) < 1.2 * SIZE / (megabits * MBIT)
     assert (swarm.moves, swarm.egress) == (0, 1)
 
 

@@ -40,7 +40,7 @@ The delay lets a faster node fetch the image from the registry instead.
 """
 
 MAX_DELAY: Final = 0.5
-"""The longest that a failed speed test delays a pull, in seconds."""
+"""The maximum time, in seconds, by which a failed speed test delays a pull's first fetch from upstream."""
 
 RESTRICTED_DELAYS: Final = 4
 """How long a node that failed its speed test fetches only one blob at a time from the registry.

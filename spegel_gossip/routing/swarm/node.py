@@ -317,6 +317,8 @@ class SwarmNode:
             return NextAction.SEARCH
         if response.verdict == Verdict.TEST and not request.may_lease:
             return self._defer_lease(request, is_first=not response.stamp)
+        if response.verdict == Verdict.LEASE and request.is_deferred:
+            self._checks.lift_restrictions(self._now)  # the other nodes failed their speed tests too
         request.is_deferred = False
         was_lease_only, request.is_lease_only = request.is_lease_only, False
         if response.verdict == Verdict.WAIT:
@@ -352,7 +354,9 @@ class SwarmNode:
         pull = self.steering.pulls.of(digest)
         self._checks.check_before_lease(request, pull, now, on_pass=self._resume_deferred)
         is_busy = self.downloads.is_link_busy() or any(other.may_lease for other in self._lease_requests)
-        # If every node fails, the first keeps all leases. Split leases compete for download slots.
+        if is_busy and not self.slots.has_retries_left(digest, now):
+            self._checks.lift_restrictions(now)
+        # A blob's first requester has precedence, because split leases compete for download slots.
         lease_at = self._checks.first_lease_at if is_first and not is_busy else self._checks.unrestricted_at
         request.may_lease, request.is_deferred = now >= lease_at, now < lease_at
         request.may_ask_at = min(lease_at, now + REPORT_INTERVAL)

@@ -50,6 +50,9 @@ TEST_HEAD_START: Final = 0.05
 If that node passes, it fetches the blob from the registry, and the others need no test.
 """
 
+TEST_TIMEOUT: Final = 0.3
+"""Seconds within which a node that passes its speed test has requested the fetch lease again."""
+
 TURN_COST: Final = 0.000_1
 """The minimum interval between two rounds of source assignment, in seconds per downloading node.
 
@@ -220,14 +223,8 @@ class Owner:
             return FetchResponse(
                 id_, Verdict.WAIT, why="waiting for a peer that is downloading the blob to serve it"
             )
-        if receiver.is_untested:
-            if not rollout.first_tester:
-                rollout.first_tester, rollout.others_test_at = receiver.name, now + TEST_HEAD_START
-            if receiver.name == rollout.first_tester:
-                return FetchResponse(id_, Verdict.TEST)
-            if now < rollout.others_test_at:
-                return FetchResponse(id_, Verdict.WAIT)
-            return FetchResponse(id_, Verdict.TEST, stamp=receiver.stamp)
+        if receiver.is_untested and (deferral := _defer_for_speed_test(rollout, receiver, id_, now)):
+            return deferral
         return self._grant(
             placements,
             receiver,
@@ -472,6 +469,24 @@ class Owner:
             rank = name_hash(name) ^ token_of(rollout.key)
             node = rollout.receivers[name] = ReceivingNode(name, rollout.last_stamp, rank, now)
         return node
+
+
+def _defer_for_speed_test(
+    rollout: Rollout, receiver: ReceivingNode, id_: int, now: float
+) -> FetchResponse | None:
+    """Return the response that withholds a free fetch lease from an untested node, or None to grant it.
+
+    The first requester gets the lease untested once its competitors have failed their speed tests too.
+    """
+    if rollout.first_tester not in rollout.receivers:
+        rollout.first_tester, rollout.others_test_at = receiver.name, now + TEST_HEAD_START
+        rollout.others_fail_at = math.inf
+    if receiver.name == rollout.first_tester:
+        return FetchResponse(id_, Verdict.TEST) if now < rollout.others_fail_at else None
+    if now < rollout.others_test_at:
+        return FetchResponse(id_, Verdict.WAIT)
+    rollout.others_fail_at = min(rollout.others_fail_at, now + TEST_TIMEOUT)
+    return FetchResponse(id_, Verdict.TEST, stamp=receiver.stamp)
 
 
 def _will_have_source(

@@ -97,6 +97,8 @@ class Rollout:
     first_tester: str = NOBODY
     """The first node that was told to run a speed test."""
     others_test_at: float = 0.0
+    others_fail_at: float = math.inf
+    """The time by which the second node that was told to run a speed test has passed or failed it."""
     failures: int = 0
     """How many registry fetches in a row failed without receiving a byte."""
     paused_until: float = 0.0
