@@ -142,7 +142,11 @@ class ServedNames:
         return {tag for images in self._images_of(registry, repository) for tag in images}
 
     def _images_of(self, registry: str, repository: str) -> Iterator[Mapping[str, list[NamedEntry]]]:
-        """Yield a `{tag: images}` table for each stored name that matches a repository, best match first."""
+        """Yield a repository's images as `{tag: images}` mappings, most specific match first.
+
+        Images stored as `registry/repository` come first. If the request named no registry, they are followed
+        by those that match `repository`, and then by those named only by a tag.
+        """
         spellings = [f"{registry}/{repository}"]
         if registry == ANY_REGISTRY:
             # Only for direct requests: a mirror of one registry must not serve another's image.

@@ -127,9 +127,10 @@ class _PulledImage:
     """The manifests loaded during this pull, by digest, including those read only to select a platform."""
 
     fetched: dict[Digest, None] = field(default_factory=dict)
-    """Digests of the blobs downloaded during this pull.
+    """Digests of the blobs downloaded during this pull, so that none is handled twice.
 
-    Platform selection downloads image configs early, and they must not be processed a second time.
+    An image's config blob can be requested twice: first to check its platform, and then along with the
+    layers.
     """
 
     async def read(self, name: Digest | str) -> ManifestDocument:

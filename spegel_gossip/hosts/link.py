@@ -1,8 +1,9 @@
 """A symlink that makes containerd 2.x read hosts.toml without a restart.
 
 containerd's default `config_path` is the list `/etc/containerd/certs.d:/etc/docker/certs.d`. Its transfer
-service treats the whole string as one path, and so finds nothing. We create that
-path as a link to the first directory. A containerd that splits the list reads that directory anyway.
+service, which pulls images, mistakes the whole string for one path and finds nothing. This module creates a
+symlink at that literal path, pointing to `/etc/containerd/certs.d`. The link is harmless if containerd parses
+the list correctly, because it then reads that directory anyway.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ class LinkError(SpegelGossipError):
 
 
 def create_link(config_path: str, root: Path) -> bool:
-    """Create a symlink for a containerd that reads a `config_path` of the form `/a:/b` as one path.
+    """Create a symlink that lets containerd find hosts.toml when `config_path` lists several directories.
 
-    The symlink has the literal path `/a:/b` and points to `/a`. Returns False if it already exists.
+    containerd 2.x mistakes a list such as `/a:/b` for a single path. The symlink is created at that literal
+    path and points to `/a`. Return False if it already exists.
 
     Args:
         config_path: the colon-separated list, exactly as it is configured in containerd

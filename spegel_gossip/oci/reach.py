@@ -1,8 +1,8 @@
 """Records which repositories are known to reference each digest on this node.
 
-Filters apply to names, but a content store knows only digests, and one layer can belong to both a shared and
-an excluded image. A digest is therefore exposed only after an allowed image or request has referenced
-("reached") it.
+Operators choose which images to share by name, but a content store knows only digests. One layer can also
+belong to both a shared and an excluded image. A digest is therefore served only after an image or request
+with an allowed name has referenced it. Such a digest is called "reached".
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_DIGESTS: Final = 200_000
-"""Maximum number of digests whose repositories are tracked. The least recently used are evicted.
+"""Capacity of the digest-to-repositories table, which is used to apply image name filters to blobs.
 
-This is twice the number of digests that a node may advertise to the cluster.
+The least recently used digests are evicted. The capacity is twice the number of digests that a node may
+advertise to the cluster.
 """
 
 MAX_REPOSITORIES: Final = 64
@@ -32,7 +33,7 @@ class Reach:
     def __init__(self) -> None:
         self._repositories: BoundedTable[Digest, dict[Repository, None]] = BoundedTable(MAX_DIGESTS)
         self.on_reached: Callable[[Digest], None] = lambda _digest: None
-        """Called with a digest the first time that any repository is recorded as referencing it."""
+        """Called when `add` records a digest that was not known before."""
 
     def add(self, registry: str, repository: str, digests: Iterable[Digest]) -> None:
         """Record that an image or request in this repository references these digests."""

@@ -191,9 +191,10 @@ class Tags:
         return sorted([cluster, local], key=lambda seen: seen.observed_at, reverse=True)
 
     def report(self, name: TagName, observation: Observation | None) -> None:
-        """Tell the router how a tag request was resolved, so that it can timestamp the pulled image.
+        """Record how a tag request was resolved, so that the age of the pulled image is known later.
 
-        `observation` is None if the request was left to the upstream registry.
+        `observation` holds the digest that the mirror served. It is None if the mirror left the request to
+        the upstream registry.
         """
         self._router.tag_answered(name, None if observation is None else observation.observed_at)
 

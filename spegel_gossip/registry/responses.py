@@ -1,7 +1,8 @@
 """The mirror's response types, and the table that maps exceptions to HTTP error responses.
 
-A 404 makes containerd fall back to the registry. 408 and 429 are never sent, because containerd would retry
-them here. Content store errors are not in the table: the mirror tries peers instead.
+A 404 makes containerd fall back to the upstream registry. 408 and 429 are never sent, because containerd
+would retry the request against the mirror. Errors from the local content store are not in the table, because
+the mirror handles them by fetching from peers.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ class ResponseOutcome(Enum):
     LOCAL = "local"
     PEER = "peer"
     YIELDED = "yielded"
-    """Only headers were sent, so that containerd starts another download and retries this one."""
+    """The response was ended after its headers, to make way for a more urgent blob.
+
+    containerd limits its concurrent downloads. Ending this one frees a slot, and containerd retries it later.
+    """
 
     MISS = "miss"
     FILTERED = "filtered"
@@ -122,9 +126,9 @@ class RegistryDownError(SpegelGossipError):
 
 
 class MissingPlatformError(SpegelGossipError):
-    """The mirror served an image index, but cannot serve the platform that the client then chose.
+    """The mirror served a multi-platform index, but lacks the image for the platform that the client chose.
 
-    This error has its own code, because podman does not retry a pull after MANIFEST_UNKNOWN.
+    This is reported as MANIFEST_BLOB_UNKNOWN, because podman does not retry a pull after MANIFEST_UNKNOWN.
     """
 
     def __init__(self, name: Reference) -> None:

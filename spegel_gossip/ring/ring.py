@@ -18,10 +18,10 @@ OWNERS = 3
 """Number of members that are responsible for each key. Lookups still work if two of them fail at once."""
 
 ZONE_WALK = 16
-"""Maximum number of members examined when trying to assign a key to members in distinct zones.
+"""Maximum number of members to examine along the ring when choosing a key's three owners.
 
-Without this limit, the only node in one of three zones would be responsible for every key. With the limit,
-that node gets at most 16/3 times the usual share of keys.
+Owners are taken from different zones where possible. In a three-zone cluster, a node that is alone in its
+zone would therefore own every key. The limit caps that node's load at about five times the average (16 / 3).
 """
 
 MAX_MEMBERS = 0xFFFF

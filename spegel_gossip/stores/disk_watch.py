@@ -26,7 +26,8 @@ log = structlog.get_logger(__name__)
 BATCH_INTERVAL = 0.02
 """Seconds between reads of the inotify queue.
 
-A fast download writes a thousand times a second. Batching reduces that to one stat per ingest and batch.
+A fast download writes a thousand times a second. With batching, its file size is checked only once per
+interval.
 """
 
 RESCAN_INTERVAL = 1.0
@@ -47,7 +48,10 @@ class DiskCallbacks:
     """Called once the inotify watches are set up. The store should rescan to catch earlier changes."""
 
     on_renamed_into_place: Callable[[Digest], None]
-    """Called when a file is renamed into `blobs/`. With containerd, the blob may be in any namespace."""
+    """Called when a file is renamed into `blobs/`.
+
+    All containerd namespaces share that directory, so the blob may belong to any of them.
+    """
 
     on_removal: Callable[[list[Digest]], None]
     """Called with the digests of the files that were removed from `blobs/`."""

@@ -38,7 +38,10 @@ class SwimConfig:
     """Ratio of the maximum suspicion timeout to the minimum. 1 gives a fixed timeout, as in plain SWIM."""
 
     confirmations_wanted: int = 3
-    """Number of other members that must confirm a suspicion to minimise its timeout (Lifeguard's K)."""
+    """Number of other members that must also suspect a member to reach the shortest timeout.
+
+    Each confirmation shortens the wait before the suspect is declared dead. The Lifeguard paper calls this K.
+    """
 
     max_local_health: int = 8
     """Maximum factor by which an overloaded member slows down its probes. 1 disables the slowdown."""
@@ -49,7 +52,7 @@ class SwimConfig:
     distrusts_late_wakes: bool = True
     """Whether to extend probe and suspicion timeouts after this process was paused.
 
-    See deviation 6 in the package docstring.
+    A paused process cannot read acks, so it would otherwise suspect healthy members when it resumes.
     """
 
     gossip_interval: float = 0.2

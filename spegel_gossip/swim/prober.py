@@ -20,10 +20,10 @@ from spegel_gossip.swim.outbox import Outbox, TcpPing
 from spegel_gossip.swim.view import View
 
 RECENT_EX_MEMBERS = 16
-"""Number of dead members that count as recently dead.
+"""How many of the most recently failed members get priority when dead members are pinged.
 
-Dead members are pinged to detect a healed network partition. Half of these pings go to the recently dead, so
-that a new partition heals quickly.
+Dead members are pinged in case they were only cut off by a network partition. Half of the pings go to this
+group, so that the cluster recovers quickly from a recent partition.
 """
 
 EX_MEMBER_JITTER = 0.1
@@ -170,9 +170,9 @@ class Prober:
         self._probe = _Probe(target, seq, now, now + self._config.probe_timeout)
 
     def _probe_indirectly_when_due(self, now: float) -> bool:
-        """Start an indirect probe if the direct ack is overdue, and return whether it was started.
+        """Ask other members to ping the target if its ack is overdue. Return whether they were asked.
 
-        If the indirect probe starts late, the round is extended by the same amount. The process was probably
+        If this call comes late, the probe's deadline is extended by the delay. This process was probably
         paused, and the target's ack may be waiting in the socket buffer.
         """
         probe = self._probe
@@ -222,10 +222,7 @@ class Prober:
         self._ex_member_at = now + self._config.ex_member_probe_interval * jitter
 
     def _probe_ex_member(self, now: float) -> None:
-        """Ping a member that was declared dead, so that it rejoins if it was only cut off by a partition.
-
-        See deviation 4 in the package docstring.
-        """
+        """Ping a member that was declared dead, so that it rejoins if it was only cut off by a partition."""
         self._schedule_ex_member(now)
         entry = self._pick_ex_member()
         if entry is None:

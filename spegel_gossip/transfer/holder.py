@@ -26,13 +26,16 @@ BEHIND_HEADER = "Spegel-Gossip-Behind"
 """Marks a 503 response from a peer that has downloaded no more of the blob than the requester."""
 
 PositionOf = Callable[[Digest], tuple[int, int]]
-"""A callback that returns this node's progress on a blob: (bytes downloaded, tie-breaking number)."""
+"""A callback that returns this node's progress on a blob, as (bytes downloaded, sequence number).
+
+If two nodes have the same number of bytes, the one with the lower sequence number counts as ahead.
+"""
 
 BUSY_HEADER = "Spegel-Gossip-Busy"
 """Header of a 503 response: the source has reached its upload limit."""
 
 BACKGROUND_HEADER = "Spegel-Gossip-Background"
-"""Request header that lets the source delay its response, because no image pull is waiting for it."""
+"""Marks a request as low priority: no image pull is waiting for the blob, so the peer may respond later."""
 
 BLOBS_PATH = "/blobs/"
 
@@ -44,10 +47,10 @@ _UNSATISFIED = re.compile(r"bytes \*/([0-9]{1,19})")
 
 
 class Reason(Enum):
-    """Why a source was abandoned. The values are metric labels."""
+    """Why this node stopped downloading a blob from a peer. The values are metric labels."""
 
     MISS = "miss"
-    """The source responded 404 for a blob that it advertises. This is reported to the blob's ring owners."""
+    """The peer returned 404 for a blob that it advertises. The stale advertisement is reported."""
 
     BUSY = "busy"
     """The source is at its upload limit, or timed out while serving other requests."""
@@ -71,13 +74,13 @@ class Reason(Enum):
     """The source's rate is far below the median rate of recent transfers."""
 
     REROUTED = "rerouted"
-    """The transfer was interrupted to switch sources, because the sender or the receiver is slow."""
+    """The download was interrupted to switch to another peer, because this node or its peer is slow."""
 
     BANNED = "banned"
-    """The source previously sent part of a copy of this blob that failed verification."""
+    """The peer is skipped, because it may have sent corrupt data for this blob earlier."""
 
     EMPTY = "empty"
-    """The source closed the connection before the first body byte, as it does if its own download ended."""
+    """The peer closed the connection after the headers, for example because its own download stopped."""
 
     ENDED = "ended"
     """The connection ended before the last byte."""
@@ -97,7 +100,10 @@ UNEXPECTED_FAILURES = frozenset(
 
 
 def fault_of(reason: Reason, *, is_growing: bool) -> Fault:
-    """Convert the reason for a source's failure to the `Fault` that is reported to the routing session."""
+    """Map a download failure to a `Fault`, which determines whether the peer is tried again.
+
+    `is_growing` is True if the peer was still downloading the blob itself.
+    """
     if reason in {Reason.BUSY, Reason.REROUTED}:
         return Fault.NONE
     if reason is Reason.STALLED or (is_growing and reason in {Reason.SLOW, Reason.MISS, Reason.EMPTY}):
@@ -274,16 +280,17 @@ def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailed
 
 @dataclass(frozen=True, slots=True)
 class TailRequest:
-    """The requester's download position, sent to a source that is still downloading the blob itself.
+    """A request to stream a blob from a peer that is still downloading it.
 
-    `stamp` breaks ties: of two nodes at the same offset, the node with the lower stamp is ahead.
+    The peer accepts only if its download is ahead of the requester's. `offset` is the number of bytes that
+    the requester has. `stamp` is a sequence number that breaks ties: the lower one counts as ahead.
     """
 
     offset: int
     stamp: int
 
     def header(self) -> str:
-        """Return the header's value."""
+        """Encode this request as the value of the `Spegel-Gossip-Tail` header."""
         return f"{self.offset} {self.stamp}"
 
 
@@ -296,9 +303,10 @@ def parse_tail_untrusted(value: str | None) -> TailRequest | None:
 
 
 def is_ahead(status: PartialStatus, stamp: int, child: TailRequest) -> bool:
-    """Return whether this node's download of a blob is ahead of the requester's.
+    """Return whether this node has downloaded more of a blob than the requesting peer, `child`.
 
-    At equal offsets, the lower stamp is ahead. The blob's ring owner has made the same check. Repeating it
-    with current values ensures that two nodes never read from each other.
+    If both have the same number of bytes, the node with the lower `stamp` (a sequence number) counts as
+    ahead. This was already checked when the two nodes were paired. Checking again with current values ensures
+    that they never download from each other.
     """
     return status.offset > child.offset or (status.offset == child.offset and stamp < child.stamp)

@@ -40,7 +40,7 @@ Command = Callable[[Mapping[str, str]], Awaitable[object]]
 
 LIMITS = Limits(max_connections=32)
 MAX_BODY_BYTES = 64 * 1024
-"""The request body size limit, which equals the size limit of a keyring file."""
+"""Maximum size of a request body. A body may carry a cluster key, so this matches the key file's limit."""
 
 HANDLER_TIMEOUT = 30.0
 """Seconds that a request handler may take, including its requests to other nodes."""

@@ -38,7 +38,7 @@ RATE_WINDOW: Final = 3.0
 """The time constant, in seconds, of the moving average of a transfer rate."""
 
 RESOLVE_WINDOW: Final = 2.0
-"""Images of one repository that are requested within this many seconds are tracked as a single pull."""
+"""Maximum seconds between two manifest requests to a repository for them to count as the same pull."""
 
 STALL_TIMEOUT: Final = 15.0
 
@@ -107,7 +107,7 @@ class PullTracker:
         self._store = store
         self._source_of = source_of
         self._latest: BoundedTable[str, _Pull] = BoundedTable(MAX_PULLS)
-        """The latest pull of each repository, including pulls that resolve a name but download nothing."""
+        """The latest pull from each repository, even if it has requested only a manifest and no blobs."""
 
         self._reported: list[_Pull] = []
 

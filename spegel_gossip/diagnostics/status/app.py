@@ -50,7 +50,7 @@ class EventStreams:
     """Streams changes in the node's state to open status pages as server-sent events."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], stopping: trio.Event) -> None:
-        """Create an event source for `snapshots`.
+        """Set up the streams. `snapshots` maps each event type to a function that returns its current data.
 
         Setting `stopping` ends all streams, so that shutdown can proceed.
         """

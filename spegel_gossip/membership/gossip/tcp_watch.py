@@ -57,8 +57,8 @@ CHECK_TIMEOUT = 10.0
 MAX_SAMPLE = 30
 """Maximum number of members probed by an on-demand connectivity check.
 
-In a cluster larger than this, a new member is not probed when it joins, because probes from all the other
-members would flood it.
+This is also the largest cluster in which a member is probed as soon as it joins. In a larger cluster, the
+probes from all the other members would flood it.
 """
 
 PING_PATH = "/gossip/ping"
@@ -84,10 +84,7 @@ class TcpFailure:
     """The error from the last probe."""
 
     source_host: str = ""
-    """The IP address that the member's packets come from.
-
-    Empty if unknown, or if the member advertises it.
-    """
+    """The source IP of the member's packets, if known and different from its advertised addresses."""
 
     @property
     def is_misaddressed(self) -> bool:
@@ -100,7 +97,11 @@ class TcpFailure:
         return self.fault.value
 
     def remedy(self, members: str = "", *, source: str = "this node") -> str:
-        """Return advice on fixing the failure. `members` names all members that fail in the same way."""
+        """Return advice on fixing the failure.
+
+        `source` and `members` are the names that the advice uses for the connecting node and the unreachable
+        members. `members` defaults to this failure's member.
+        """
         to, port = members or self.member, self.address.port
         if self.is_misaddressed:
             return (
@@ -124,7 +125,7 @@ class TcpFailure:
 @dataclass(slots=True)
 class _Watched:
     has_failed: bool = True
-    """Whether a request to the member failed. False if the member is only waiting for a probe."""
+    """Whether a request to the member failed. False if the probe is only a routine check."""
 
     failure_count: int = 0
     failure: TcpFailure | None = None

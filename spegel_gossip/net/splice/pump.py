@@ -64,7 +64,7 @@ class Responder(Protocol):
 
 
 Observer = Callable[[BodyWriter], AbstractContextManager[object]]
-"""A callback that returns a context manager, which measures a transfer while its response body is sent."""
+"""A hook for measuring a transfer. The response body is sent inside the context manager that it returns."""
 
 READ_CHUNK = 256 << 10
 """Bytes per read from a blob that has no file descriptor.
@@ -77,7 +77,10 @@ CLOSE_TIMEOUT = 1.0
 
 
 async def close_source(source: BlobReader | BlobStream, *, delivered: int = 0) -> None:
-    """Close a blob's file or peer stream within `CLOSE_TIMEOUT`, even if the task was cancelled."""
+    """Close a blob's file or peer stream within `CLOSE_TIMEOUT`, even if the task was cancelled.
+
+    `delivered` is the number of bytes that were sent to the client.
+    """
     with trio.move_on_after(CLOSE_TIMEOUT, shield=True):
         if is_committed(source):
             await source.aclose()
@@ -206,9 +209,10 @@ class Pump:
         throttle: Throttle | None = None,
         observer: Observer = nullcontext,
     ) -> Delivery:
-        """Send `count` bytes from `offset` of a downloading blob as they arrive, and close the blob.
+        """Send `count` bytes from `offset` of a blob that is still downloading, then close the blob.
 
-        The body ends early once `is_over(size)` reports that the download has stopped.
+        `is_over` is called with the number of bytes downloaded so far. It returns True if no more will
+        arrive, which ends the response early.
         """
         writer = self._writer(sock, throttle)
         try:

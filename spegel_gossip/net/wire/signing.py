@@ -4,10 +4,10 @@ The signature covers the method, the target, Range and every `Spegel-Gossip-` he
 the sender, recipient, cluster, time, nonce and body hash. Signing the recipient prevents replay to another
 node. Signing the time and nonce prevents replay to the same node.
 
-An encrypted body consists of: version u8 (1), boot number u64, counter u64, AES-256-GCM ciphertext. As for
-datagrams, each run of the sender has its own key, and the counter is the nonce. Bodies use a different
-counter from datagrams, so they also need a different key. The associated data identifies the request, so
-responses cannot be swapped.
+An encrypted body consists of: version u8 (1), boot number u64, counter u64, AES-256-GCM ciphertext. The boot
+number identifies one run of the sender's process, and each run has its own key. The counter is the AES-GCM
+nonce. UDP datagrams are counted separately, so they use a different key to avoid nonce reuse. The associated
+data identifies the request, so responses cannot be swapped.
 """
 
 from __future__ import annotations
@@ -246,7 +246,10 @@ SKEW_WINDOW = 30.0
 """Maximum difference in seconds between a request's timestamp and the local clock."""
 
 JOIN_PATH_PREFIX = "/gossip/"
-"""Path prefix under which a request may omit the recipient's name, which a joining node does not know yet."""
+"""URL prefix of the requests used to join the cluster.
+
+These requests may omit the recipient's name, because a joining node knows only its address.
+"""
 
 _NONCE_DIGITS = 32
 
@@ -303,7 +306,11 @@ class RequestVerifier:
     def _mismatch_error(
         self, status: int, reason: str, headers: Mapping[str, str], mismatch: Mismatch
     ) -> RequestRefusedError:
-        """Record a key or cluster mismatch, and return an error that lets the peer diagnose it too."""
+        """Record that a peer uses a different key or cluster name, and return the error to send to it.
+
+        The error includes a hash of this node's cluster name, so that the peer can tell which of the two
+        differs.
+        """
         # The signing key depends on the cluster name, so a different name also fails the signature.
         is_other_cluster = headers.get(CLUSTER) != self._our_cluster
         self._credentials.rejected_peers.record(

@@ -1,9 +1,11 @@
-"""Distributes purges, with which an operator makes the cluster forget the digests known for a tag.
+"""Broadcasts purges. A purge is an operator's command to forget which digests a tag has resolved to.
 
-Every member keeps a purge for a day. Records that predate it are withdrawn and left out of lookup results.
-The initiating member sends the purge to all others until each acknowledges it. The tag's three ring owners do
-the same two seconds later, in case the initiator dies, and also send it to members that join. Purges are
-rare, so this redundancy is cheap.
+Every member remembers a purge for a day. During that time, digests resolved before the purge are neither
+advertised nor returned for the tag.
+
+The member that starts a purge sends it to all others until each acknowledges it. In case that member dies,
+the three members responsible for the tag on the hash ring repeat the broadcast two seconds later. They also
+send the purge to members that join. Purges are rare, so this redundancy is cheap.
 """
 
 from __future__ import annotations
@@ -21,22 +23,26 @@ PURGE_INTERVAL: Final = 86_400.0
 """Seconds for which a tag purge stays in effect. A node that is offline for longer misses the purge."""
 
 MAX_PURGES: Final = 4_096
-"""Maximum number of purges kept. The one closest to expiry is evicted first."""
+"""Maximum number of tag invalidations (purges) kept. The one closest to expiry is evicted first."""
 
 MAX_CLOCK_LEAD_MS: Final = 300_000
-"""How far in the future a timestamp may be before the sender's clock is considered wrong.
+"""Maximum milliseconds by which a purge's timestamp may be in the future.
 
-A purge with a later timestamp is given the current time, so that it does not also invalidate future pulls.
+A purge invalidates what was known about a tag up to its timestamp, so a wrong clock could invalidate future
+pulls too. A timestamp beyond this limit is replaced with the current time.
 """
 
 ACK_TIMEOUT: Final = 0.5
 MAX_RETRY_INTERVAL: Final = 60.0
 STREAM_AFTER_FAILURES: Final = 2
 SPREAD_PER_MEMBER: Final = 0.002
-"""Seconds of random send delay per recipient. Spreads a broadcast to 1,000 members over 2 s."""
+"""Seconds per recipient over which a broadcast is randomly spread, so 2 s for 1,000 members."""
 
 OWNER_DELAY: Final = 2.0
-"""Seconds before a tag's ring owner resends a purge to all members, in case the initiator has died."""
+"""Seconds before the members responsible for a tag rebroadcast its invalidation (purge).
+
+The rebroadcast is a safeguard in case the original sender dies before it has reached every member.
+"""
 
 _ITEM_OVERHEAD: Final = 16
 _MESSAGE_OVERHEAD: Final = 32
@@ -133,7 +139,7 @@ class Purges:
             self._timers.set_earlier(name, now + delay + pause)
 
     def unacknowledged(self, key: PackedKey) -> int:
-        """Return the number of members that have not yet accepted the purge of the tag `key`."""
+        """Return how many members have not yet confirmed that they invalidated the tag `key`."""
         return sum(
             key in delivery.pending
             or key in delivery.refused
@@ -162,7 +168,10 @@ class Purges:
         return True
 
     def failed(self, name: str, id_: int, now: float) -> bool:
-        """Schedule a retry of a failed delivery. Return False if it was not a purge message."""
+        """Schedule a retry after message `id_` failed to reach the member `name`.
+
+        Return False if no purge message with that id is awaiting the member's acknowledgement.
+        """
         delivery = self._deliveries.get(name)
         if delivery is None or delivery.in_flight is None or delivery.in_flight[0] != id_:
             return False
@@ -174,11 +183,11 @@ class Purges:
         return True
 
     def next_timer_at(self) -> float | None:
-        """Return the time of the next send or acknowledgement timeout."""
+        """Return the next time at which a purge message is due to be sent or times out."""
         return self._timers.next_at()
 
     def handle_timer(self, now: float, next_id: int) -> list[OutgoingPurge]:
-        """Return the messages that are due, with ids starting at `next_id`."""
+        """Return the purge messages to send now, numbered consecutively from `next_id`."""
         outgoing: list[OutgoingPurge] = []
         for name in self._timers.due(now):
             delivery = self._deliveries[name]
@@ -197,9 +206,9 @@ class Purges:
         return outgoing
 
     def _settled(self, name: str, delivery: _Delivery, now: float) -> None:
-        """Discard the delivery state of a member with nothing left to send.
+        """Stop tracking a member once all tag invalidations (purges) have been sent to it.
 
-        The state is kept if the member rejected a purge that is still active, so that it can be reported.
+        A member that rejected an unexpired purge stays tracked, so that `unacknowledged` still counts it.
         """
         delivery.refused = {key: None for key in delivery.refused if self.purged_at_ms(key, now)}
         if not delivery.refused:

@@ -27,9 +27,10 @@ class PendingRequests:
         self._entries: dict[Hashable, _Entry] = {}
 
     async def wait(self, key: Hashable, step: Step) -> None:
-        """Wait until the callback `step` returns None.
+        """Register a request under `key`, and wait until it is done.
 
-        `step` is called immediately, at each deadline that it returns, and on each `advance(key)`.
+        `step` is the request's retry callback. It returns the time at which to call it again, or None when
+        the request is done. It is also called once at the start, and on each `advance(key)`.
         """
         entry = self._entries[key] = _Entry(step)
         try:

@@ -1,7 +1,9 @@
 """Advertises the local image tags, and tracks when the upstream registry last resolved each one.
 
 `TagAdvertiser` is the entry point. `TagObservations` infers the timestamps, and `TagStateFile` saves them.
-`ClockOffsets` estimates clock skew, so that the `purge` command uses the same cutoff time on every node.
+
+The `purge` command invalidates the digests that a tag resolved to before a cutoff time. `ClockOffsets`
+estimates clock skew, so that all nodes agree on that time.
 """
 
 from __future__ import annotations
@@ -32,13 +34,16 @@ from spegel_gossip.util.durable import StateFile
 log = structlog.get_logger(__name__)
 
 RESPONSE_TTL: Final = 1_800.0
-"""Seconds for which a tag request is remembered while its image is pulled. Allows for slow, large pulls."""
+"""Seconds to remember the mirror's response to a tag request.
+
+The response is needed to timestamp the image when its pull finishes, so this must outlast a slow pull.
+"""
 
 MAX_CLOCK_LEAD: Final = 300.0
 """Maximum seconds by which a tag's timestamp may be in the future before it is treated as unknown."""
 
 MAX_RESPONSES: Final = 4_096
-"""Maximum number of recent tag requests to remember. Also limits the purges loaded from `tags.json`."""
+"""Maximum number of tag responses to remember, and of invalidated tags to load from `tags.json`."""
 
 MAX_OBSERVED: Final = 50_000
 """Maximum number of local tags whose digest and timestamp are tracked, sized for the largest stores."""
@@ -74,7 +79,11 @@ class TagAdvertiser:
         self._state_file = TagStateFile(state_dir, self._tags)
 
     def answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record how the mirror responded to a tag request. See `Router.tag_answered`."""
+        """Record the mirror's response to a tag request, so that the pulled image can be timestamped.
+
+        If the mirror served a digest, `observed_at` is the Unix time at which the upstream registry last
+        returned that digest. Otherwise it is None.
+        """
         self._tags.answered(name, observed_at, unix_ms() / 1000)
 
     def observed_at(self, name: TagName, digest: Digest) -> float | None:
@@ -170,7 +179,11 @@ class TagObservations:
         self._observed: BoundedTable[TagName, tuple[Digest, float]] = BoundedTable(MAX_OBSERVED)
 
     def answered(self, name: TagName, observed_at: float | None, now: float) -> None:
-        """Record how the mirror responded to a tag request. See `Router.tag_answered`."""
+        """Record the mirror's response to a tag request, so that the pulled image can be timestamped.
+
+        If the mirror served a digest, `observed_at` is the Unix time at which the upstream registry last
+        returned that digest. Otherwise it is None.
+        """
         self._responses[name] = _TagResponse(now, observed_at)
 
     def observe(self, name: TagName, digest: Digest, now: float) -> float:
@@ -186,10 +199,11 @@ class TagObservations:
         return observed_at
 
     def observed_at(self, name: TagName, digest: Digest, now: float) -> float:
-        """Return the Unix time at which the upstream registry resolved the tag to `digest`, or 0.
+        """Return the Unix time at which the upstream registry resolved the tag to `digest`, or 0 if unknown.
 
-        A digest that has not been recorded yet is assumed to come from the latest request for the tag. A
-        recorded digest keeps its timestamp, because that request may be pulling a newer image.
+        If `observe` has recorded this digest, its stored timestamp is returned. Later requests for the tag do
+        not affect it, because they may be pulling a newer image. Any other digest is assumed to have just
+        been pulled, and gets its timestamp from the latest request for the tag.
         """
         known, known_at = self._observed.get(name, (None, 0.0))
         return known_at if known == digest else self._timestamp_of(self._responses.get(name), now)
@@ -233,14 +247,17 @@ class _TagResponse:
 
     sent_at: float
     observed_at: float | None
-    """The Unix time at which the upstream registry last returned the served digest, or None for a 404."""
+    """The Unix time at which the upstream registry last resolved the tag to the digest in this response.
+
+    None if the mirror responded with 404.
+    """
 
 
 class TagStateFile:
-    """Saves tag timestamps and purges in `tags.json`. File errors are logged, not raised.
+    """Saves tag timestamps and invalidations (purges) in `tags.json`. File errors are logged, not raised.
 
-    Without the file, every image would be of unknown age after a restart, and a `fresh:` policy would send
-    the whole cluster to the registry after each upgrade.
+    With `--tag-policy fresh:...`, the mirror serves only recently resolved tags. If a restart lost the
+    timestamps, every node would have to query the upstream registry again after each upgrade.
     """
 
     def __init__(self, state_dir: Path | None, tags: TagObservations) -> None:
@@ -323,9 +340,11 @@ class ClockOffsets:
     def lead_ms(self, members: Collection[str]) -> int:
         """Return how many milliseconds the local clock is ahead of the median clock of `members`.
 
-        `members` includes the local node. The median tolerates one wrong clock. With an even count, the later
-        clock is used: a purge dated too late only costs a registry request, but one dated too early leaves a
-        stale tag in use.
+        `members` includes the local node. Using the median tolerates one wrong clock.
+
+        The median clock sets the cutoff time when a tag is invalidated (purged). With an even number of
+        members, the later of the two middle clocks is used. A late cutoff only costs an extra registry
+        request, whereas an early one leaves a stale tag in use.
         """
         offsets = [seconds for name, seconds in self._ahead.items() if name in members]
         if 2 * len(offsets) < len(members):

@@ -13,15 +13,17 @@ from spegel_gossip.routing.swarm.messages import Role
 from spegel_gossip.routing.swarm.rollout import BlobRecord, ReceivingNode, Rollout
 
 HOP_BYTES: Final = 6_250_000
-"""The latency of one hop between nodes (0.05 s), converted to bytes at 1 Gbit/s.
+"""The number of bytes that a 1 Gbit/s link carries in 0.05 s, the delay added by each forwarding node.
 
-Comparing it with an image's size shows whether a chain or a binary tree distributes the image faster.
+Nodes forward an image along a chain or a binary tree. The chain is faster if the image is larger than this
+value times the number of hops.
 """
 
 LEAF_DELAY: Final = 0.1
-"""Seconds to delay assigning a source to a node that will not forward the blob, or is in another zone.
+"""Seconds that a low-priority node waits before it is assigned a peer to download from.
 
-The delay lets the nodes that forward the blob attach near the root of the distribution tree.
+A node has low priority if it will not forward the blob, or must download from another zone. The delay leaves
+the places near the root of the distribution tree to the nodes that do forward the blob.
 """
 
 
@@ -29,7 +31,12 @@ class Offer(NamedTuple):
     """A candidate peer to download a blob from. The fields are sort keys, and the best peer sorts first."""
 
     rounds: int
-    """A measure of how heavily the peer has been used as a source. Lower values are preferred."""
+    """The primary sort key, which spreads uploads across peers. Lower values are preferred.
+
+    If nodes forward the blob in a chain, this is the number of nodes that the peer has served. In a tree, it
+    is 1 if the peer should stay a leaf, and 0 otherwise. If all peers are busy, it is the peer's number of
+    active uploads.
+    """
     depth: int
     served: int
     rank: int
@@ -52,12 +59,12 @@ class Placement:
         """Collect the nodes that have capacity to serve the blob to another peer.
 
         Args:
-            rollout: the blob's distribution tree
-            record: the blob's directory record, which lists its holders
+            rollout: the blob's distribution tree, which records who downloads from whom
+            record: lists the nodes that have the complete blob
             zones: the zone of each live member
             now: the current time
-            avoided: nodes that must not be used as sources, together with their descendants
-            displaced: readers that do not count towards their source's limit of readers
+            avoided: nodes not to download from. Their descendants in the tree are excluded too.
+            displaced: slow or failed nodes whose place in the tree may be given to another node
         """
         self._rollout = rollout
         self._zones = zones
@@ -80,7 +87,7 @@ class Placement:
             self._offer(name)
 
     def best_for(self, reader: ReceivingNode) -> Offer | None:
-        """Return the best source for a node, or None if the node has to wait or there is no source."""
+        """Return the best peer for `reader` to download from, or None if it must wait or there is none."""
         is_early = not reader.offset and len(self._holders) < 2 and self._now < reader.asked_at + LEAF_DELAY
         if is_early and self._is_striped and reader.role is Role.LEAF:
             return None
@@ -97,7 +104,10 @@ class Placement:
         )
 
     def has_room_for(self, reader: ReceivingNode) -> bool:
-        """Return whether some source can serve a node, now or once that source has enough bytes."""
+        """Return whether any peer has the capacity to send the blob to `reader`.
+
+        This includes peers that must first download more of the blob themselves.
+        """
         zone = self._zones.get(reader.name) if self.has_source_in_zone_of(reader) else None
         names = chain(self._holders, (offer.name for offers in self._offers.values() for offer in offers))
         return any(
@@ -106,12 +116,12 @@ class Placement:
         )
 
     def has_source_in_zone_of(self, reader: ReceivingNode) -> bool:
-        """Return whether a usable source in a node's own zone has the blob or is receiving it."""
+        """Return whether `reader` can download the blob from a peer in its own zone, now or later."""
         zone = self._zones.get(reader.name)
         return any(self._zones.get(name) == zone for name in self.usable_by(reader))
 
     def usable_by(self, reader: ReceivingNode) -> Iterator[str]:
-        """Yield the nodes that are, or will become, possible sources for a node."""
+        """Yield the names of the peers that `reader` can download the blob from, now or later."""
         return (name for name in self.connected if name != reader.name and name not in reader.failed)
 
     def attach(self, reader: ReceivingNode, source: Offer) -> None:
@@ -131,10 +141,11 @@ class Placement:
             self._offer(reader.name)
 
     def _load_key(self, reader: ReceivingNode) -> tuple[str | None, bool]:
-        """Return the key under which a download counts as load: (source name, whether in the same zone).
+        """Return the peer that `reader` downloads from, and whether the two are in the same zone.
 
-        Only readers in the same zone count towards a source's limit of readers. Otherwise a remote reader
-        could fill a zone's last source, and the next node of that zone would have to read from another zone.
+        Uploads are counted under this key, and only those within a zone count towards a peer's upload limit.
+        Otherwise nodes in other zones could use up the limit, and force the peer's neighbours to download
+        across zones.
         """
         return reader.parent, self._zones.get(reader.parent or "") == self._zones.get(reader.name)
 
@@ -156,7 +167,7 @@ class Placement:
     def _reader_limit(self, node: ReceivingNode | None) -> int:
         """Return how many peers may download the blob from `node` at the same time.
 
-        A node whose limit is 0 still serves one peer if all other sources are busy.
+        0 means that `node` is a last resort: it serves one peer, and only if all other nodes are busy.
         """
         if not self._is_striped:
             return 1 if self._is_chain else 2
@@ -200,9 +211,10 @@ class Placement:
 
 
 class Placements:
-    """Caches `Placement` snapshots for one round of source assignments.
+    """Finds the peers that each waiting node can download a blob from.
 
-    Consecutive requesters that avoid the same nodes share a snapshot.
+    Each result is a `Placement`. It is cached, and reused for nodes that exclude the same slow or failed
+    peers. An instance lasts for one batch of assignments.
     """
 
     def __init__(self, rollout: Rollout, record: BlobRecord, zones: Mapping[str, str], now: float) -> None:
@@ -216,9 +228,9 @@ class Placements:
         self._cache: dict[tuple[frozenset[str], frozenset[str]], Placement] = {}
 
     def fast(self, reader: ReceivingNode) -> Placement | None:
-        """Return the sources for a node, leaving out slow sources where possible.
+        """Return the peers that `reader` can download from, leaving out slow peers where possible.
 
-        Returns None if the only usable sources are slower than the registry.
+        Return None if all usable peers are slower than the upstream registry.
         """
         useful = partial(self._without, reader.slower_than_registry, reader)
         if reader.slower_than_registry and not any(useful().usable_by(reader)):
@@ -236,11 +248,14 @@ class Placements:
         return self.all(reader)
 
     def all(self, reader: ReceivingNode) -> Placement:
-        """Return all sources for a node, including the slow ones."""
+        """Return all peers that `reader` can download from, including the slow ones."""
         return self._without(frozenset(), reader)
 
     def changed(self, *, by: Placement | None = None) -> None:
-        """Drop the cached snapshots after an assignment, except `by`, which already includes it."""
+        """Invalidate the cached `Placement` objects after the blob's distribution tree has changed.
+
+        `by` is the `Placement` that made the change. It is up to date, so it stays cached.
+        """
         self._cache = {key: placement for key, placement in self._cache.items() if placement is by}
 
     def _without(self, avoided: frozenset[str], reader: ReceivingNode) -> Placement:

@@ -1,7 +1,8 @@
 """Speed tests: short transfers between two nodes that check whether their link reaches a given rate.
 
-The mirror cannot cancel a download from the registry, so a slow node must be found before it starts one. And
-a node that has only seen slow transfers cannot tell whether its source, the registry or every link is slow.
+The tests have two uses. First, they detect a slow node before it is chosen to download from the registry,
+because the mirror cannot cancel that download. Second, they locate the bottleneck of a slow download, which
+may be the sending peer, the registry or the whole network.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ TEST_DURATION: Final = 0.125
 MAX_TEST_DURATION: Final = 0.5
 
 MIN_TEST_BYTES: Final = 1 << 20
-"""The minimum size of a test, unless it would take longer than `MAX_TEST_DURATION`.
+"""Minimum bytes to send in a speed test, unless that would take longer than `MAX_TEST_DURATION`.
 
-Traffic shapers let a shorter burst through at full speed.
+Rate limiters let small bursts through at full speed, so a smaller test could make a slow link look fast.
 """
 
 MAX_TEST_BYTES: Final = 4 << 20
@@ -30,10 +31,13 @@ PEERS_PER_CHECK: Final = 2
 """How many peers a node tests its own link with. One is not enough, because that peer may be slow."""
 
 LIVENESS_FRACTION: Final = 1 / 64
-"""The fraction of a peer's current rate that is required in a test of whether the peer is alive."""
+"""The target rate of a liveness test, as a fraction of the current download rate from the peer.
+
+The target is so low that a slow peer passes, and only an unresponsive peer fails.
+"""
 
 REQUIRED_SPEEDUP: Final = SLOW_RATIO + 1
-"""How many times faster a speed test with another peer must be to show that the current peer is slow."""
+"""The factor by which a speed test must exceed the current download rate to rule out a slow local link."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -60,7 +64,7 @@ Check = Generator[SpeedTest, bool, bool]
 
 
 def is_own_link_fast(peers: Sequence[str], rate: float = ASSUMED_RATE / SLOW_RATIO) -> Check:
-    """Check whether this node reaches `rate` with at least one of the peers."""
+    """Test whether this node can transfer `rate` bytes per second with at least one of `peers`."""
     for peer in peers:
         if (yield SpeedTest(peer, rate)):
             return True
@@ -68,10 +72,11 @@ def is_own_link_fast(peers: Sequence[str], rate: float = ASSUMED_RATE / SLOW_RAT
 
 
 def is_source_slow(source: str, rate: float, peers: Sequence[str]) -> Check:
-    """Run speed tests to check that the peer `source`, and not this node, limits a transfer to `rate`.
+    """Test whether the peer `source` is the bottleneck of a download that runs at `rate` bytes per second.
 
-    The peer must fail two tests, because a false positive can cause a duplicate download from the registry.
-    It must pass an easy test in between, so that one pause of its process cannot explain both failures.
+    This node must be much faster with one of the other `peers`. `source` must also fail two speed tests,
+    because blaming it wrongly can cause a duplicate download from the registry. Between the two, `source`
+    must pass a test at a very low rate. That rules out one long process pause as the cause of both failures.
     """
     return (
         not (yield SpeedTest(source, SIMILAR_RATIO * rate))

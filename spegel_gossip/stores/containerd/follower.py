@@ -39,7 +39,10 @@ from spegel_gossip.stores.inventory import ImageRecord, Inventory, reference_of
 log = structlog.get_logger(__name__)
 
 MAX_PENDING = 4_096
-"""The maximum number of queued blob and image lookups. Further lookups are replaced by one full listing."""
+"""Maximum number of blobs and images queued to be looked up in containerd.
+
+If the queue overflows, all of containerd's content is listed instead.
+"""
 
 DEBOUNCE_INTERVAL = 0.01
 """Seconds to wait for further events, so that a burst of events is handled in one batch."""
@@ -302,7 +305,7 @@ class ContainerdFollower:
                 await trio.lowlevel.checkpoint()
 
     def _retry_unlisted(self, attempts: Mapping[Digest, int]) -> None:
-        """Schedule retries for blobs whose database entry containerd may still be writing."""
+        """Schedule another lookup of the blobs that are on disk but not yet in containerd's database."""
         for digest, attempt in attempts.items():
             if digest in self._inventory.blobs or not self.queue.add_blob(digest, attempt=attempt + 1):
                 self.ingests.finish_commit(digest)
@@ -411,7 +414,7 @@ class WorkQueue:
         return attempts
 
     def take(self) -> dict[Digest | str, int]:
-        """Remove and return the blob and image lookups that are due, with their attempt counts."""
+        """Dequeue the digests and image names that are due to be looked up, with their attempt counts."""
         now = trio.current_time()
         due = {key: attempt for key, (at, attempt) in self._pending.items() if key is not None and at <= now}
         for item in due:

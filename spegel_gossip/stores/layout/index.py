@@ -175,8 +175,10 @@ def _seconds(text: object) -> float | None:
 def images_of(index: ImageIndex, content: ContentRoot) -> Sequence[NamedEntry]:
     """Return a layout's top-level images, omitting entries that are part of another image.
 
-    oras lists each platform's manifest next to its index. Other tools use an image's index as `index.json`
-    itself, so that all entries form one image. This may read manifests, so run it in a worker thread.
+    Tools store multi-platform images differently. The `oras` CLI adds an extra `index.json` entry for each
+    platform. Some other tools write only the per-platform entries, which together form one image.
+
+    This may read manifests from disk, so run it in a worker thread.
     """
     entries = index.entries
     if len(entries) < 2 or all(entry.names for entry in entries):
