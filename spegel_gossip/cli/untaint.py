@@ -122,7 +122,7 @@ def _get(status: Address, path: str) -> dict[str, Any]:
 
 
 def _sleep_until_terminated() -> NoReturn:
-    """Wait for SIGTERM in a fresh interpreter that replaces this process, to free its memory."""
+    """Sleep until SIGTERM. To save memory, first replace this process with a bare Python interpreter."""
     sys.stdout.flush()
     # The signal mask survives exec, so a SIGTERM that arrives meanwhile stays pending.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])

@@ -173,7 +173,7 @@ class Tree:
         self._choose = choose
         self.manifests: dict[Digest, ManifestDocument] = {}
         self.children_first: list[ManifestDocument] = []
-        """The same manifests in post-order: each follows all the manifests that it references."""
+        """The image's manifests, ordered so that each index comes after the manifests that it references."""
         self.blobs: dict[Descriptor, Role] = {}
 
     async def visit(self, manifest: ManifestDocument, *, depth: int = 0) -> None:

@@ -32,22 +32,32 @@ RESPONSE_TIMEOUT: Final = 10.0
 """Seconds that a pull may wait for its tag or manifest before it is reported as stalled."""
 
 STALL_TIMEOUT: Final = 30.0
-"""Seconds without progress before a download counts as stalled. containerd writes 1 MiB at a time."""
+"""Seconds without progress before a download counts as stalled.
+
+containerd writes 1 MiB at a time, so a slow download shows progress only at long intervals.
+"""
 
 FAILURE_TTL: Final = 600.0
-"""Seconds for which a failed pull is reported. The kubelet retries every five minutes."""
+"""Seconds for which a failed pull stays in the diagnostics.
+
+This is longer than the five minutes between the kubelet's retries.
+"""
 
 BYPASS_TTL: Final = 3_600.0
 
 SETTLING_TIME: Final = 2.0
-"""Seconds after connecting to the store during which new content does not count as bypassing the mirror.
+"""Seconds after connecting to the content store before pulls that bypass the mirror are detected.
 
-That content may have been requested before the mirror started.
+A bypass shows as new content that was never requested from the mirror. Just after startup, such content may
+come from a pull that began before the mirror was running.
 """
 
 SAMPLE_INTERVAL: Final = 4.0
 MAX_SAMPLES: Final = 3
-"""Maximum number of lookups per long-running pull to find out whether it is waiting for the registry."""
+"""How many times, at most, to check during a slow pull whether any node has the blob being downloaded.
+
+If no node has it, the delay is attributed to the upstream registry.
+"""
 
 MAX_PULLS: Final = 256
 MAX_BLOBS: Final = 4_096
@@ -179,10 +189,10 @@ class PullLog:
             self._bypasses[image.name.registry] = Bypass(image.name, trio.current_time())
 
     async def run(self) -> None:
-        """During long pulls, periodically record whether the cluster has a complete copy of the awaited blob.
+        """Detect the slow pulls that are waiting for the upstream registry, until cancelled.
 
-        Without such a copy, the upstream registry limits the pull's speed. The check cannot wait until the
-        pull ends, because this node has a copy by then.
+        A pull depends on the registry if no node has a complete copy of the blob being downloaded. This must
+        be checked during the pull, because afterwards this node has a copy itself.
         """
         while True:
             await self._has_downloads.wait()

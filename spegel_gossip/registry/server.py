@@ -72,11 +72,13 @@ class RegistryServer:
         tags_of: TagsOf | None = None,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        """Take ownership of `listener`, which is closed when the server stops.
+        """Create a server on the socket `listener`, which is closed when the server stops.
 
-        `reach` maps repositories to their digests, for image filters and `--repository-scope`.
-        Pass `resolver` to run as a mirror, or `tags_of` to run as a standalone registry that lists tags.
-        `wall_clock` returns the Unix time.
+        `reach` records which digests belong to each repository. It is needed to apply image filters and
+        `--repository-scope` to requests by digest.
+
+        Pass `resolver` to run as a mirror. To run as a standalone registry, pass `tags_of`, which lists a
+        repository's tags. `wall_clock` returns the Unix time.
         """
         self._mirror = Mirror(
             store=store,
@@ -91,7 +93,10 @@ class RegistryServer:
         self.on_runtime_request: Callable[[DistributionRequest, str], None] = lambda _request, _method: None
         self.observers = self._mirror.observers
         self.before_blob: Callable[[Digest], Awaitable[None]] | None = None
-        """A hook that is awaited before the mirror responds to a runtime's blob request, even with a 404."""
+        """A hook that is awaited with the digest of each blob that the container runtime requests.
+
+        It runs before any response, even a 404. It is used to protect layers from garbage collection.
+        """
         probes = QuartTrio(__name__, static_folder=None)
         add_probes(probes, health)
         self._quart = QuartHandler(probes)

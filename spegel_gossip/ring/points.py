@@ -21,7 +21,7 @@ With 1,000 members, the standard deviation of a member's share of the ring is 9 
 """
 
 LARGE_CLUSTER = 2_000
-"""Cluster size above which each member gets half as many virtual nodes, to keep updates under 20 ms."""
+"""Cluster size above which each member gets half as many virtual nodes, so ring updates stay under 20 ms."""
 
 VIRTUAL_NODES_LARGE = 64
 

@@ -39,7 +39,7 @@ class SwimCounters:
     """Number of members that the local member declared dead after their suspicion timed out."""
     name_conflicts: int = 0
     members_refused: int = 0
-    """New members rejected because the table was full."""
+    """Number of new members that were rejected because the member list had reached its size limit."""
     push_pulls: int = 0
     push_pulls_failed: int = 0
     push_pulls_answered: int = 0

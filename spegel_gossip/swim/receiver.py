@@ -51,7 +51,7 @@ class Receiver:
                 self._dispatch(message, sender, sender_name, now)
 
     def receive_from_namesake(self, data: bytes, now: float) -> None:
-        """Check for a name conflict, given a datagram whose sender uses the local member's name."""
+        """Handle a datagram whose sender has the same name as this node, to detect a name conflict."""
         for message in codec.decode_datagram_untrusted(data):
             if isinstance(message, Claim):
                 self._view.hear_namesake(message, now)

@@ -14,13 +14,12 @@ MIN_ENDS_TO_TIDY = 64
 def suspicion_timeout(*, confirmations: int, wanted: int, minimum: float, maximum: float) -> float:
     """Return the seconds from the start of a suspicion until the member is declared dead.
 
-    The length falls from `maximum` to `minimum` as `wanted` other members confirm
-    the suspicion (Lifeguard, section IV-B, LHA-Suspicion):
+    The timeout starts at `maximum` and falls with each other member that confirms the suspicion. It reaches
+    `minimum` after `wanted` confirmations (Lifeguard, section IV-B, LHA-Suspicion):
 
         maximum - (maximum - minimum) * log(confirmations + 1) / log(wanted + 1)
 
-    The first confirmation counts most: one accuser may itself be the slow member,
-    two are unlikely to be.
+    The first confirmation shortens it most. A single accuser may just be slow itself, but two rarely are.
     """
     if wanted < 1:
         # The cluster is too small to confirm the suspicion, so do not wait for confirmations.

@@ -1,4 +1,7 @@
-"""Transfer metrics. Labels are bounded, so that no peer can add series without limit."""
+"""Prometheus metrics for blob transfers.
+
+Each label has a limited set of values, so that peers cannot create an unlimited number of time series.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ class UploadPriority:
 
     @contextmanager
     def foreground(self) -> Iterator[None]:
-        """Delay new background uploads for the duration of the context."""
+        """Mark a high-priority upload as active inside the `with` block, so new background uploads wait."""
         self._foreground_uploads += 1
         try:
             yield
@@ -29,7 +29,7 @@ class UploadPriority:
                 self._waiting.unpark_all()
 
     async def wait_until_idle(self) -> None:
-        """Wait until no upload serves a pull, or for at most `MAX_BACKGROUND_PAUSE` seconds."""
+        """Wait until all high-priority uploads have finished, for at most `MAX_BACKGROUND_PAUSE` seconds."""
         with trio.move_on_after(MAX_BACKGROUND_PAUSE):
             while self._foreground_uploads:
                 await self._waiting.park()

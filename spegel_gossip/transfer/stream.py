@@ -31,7 +31,7 @@ from spegel_gossip.transfer.watchdog import Action, Watchdog
 class PeerBlobStream:
     """A `BlobStream` that downloads from one peer at a time, and resumes from another after a failure.
 
-    The task that serves the request owns it. That task calls `fetch_first_byte` first, and must close it.
+    Use the stream from a single task. Call `fetch_first_byte` first, and always finish with `aclose`.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class PeerBlobStream:
 
     @property
     def source(self) -> str:
-        """The name of the current or most recent source."""
+        """The name of the peer that is sending the blob, or that sent it last."""
         return self._source
 
     @property
@@ -85,11 +85,11 @@ class PeerBlobStream:
         return b"" if self._segment is None else self._segment.head
 
     async def fetch_first_byte(self) -> None:
-        """Find the first source and wait for its first byte.
+        """Find a peer that has the blob, and wait for the first byte from it.
 
         Raises:
-            RoutingError: there is no holder, no owner could be reached, or every holder failed.
-            InvalidRangeError: the blob is shorter than the range's start.
+            RoutingError: no peer has the blob, the lookup failed, or every peer that has the blob failed.
+            InvalidRangeError: the requested range starts beyond the end of the blob.
         """
         size = (await self._open(self.start)).opened.size
         stop = size if self._wanted.stop is None else min(size, self._wanted.stop)
@@ -98,11 +98,13 @@ class PeerBlobStream:
         self._history.arrivals.opened(self.digest)
 
     async def next_segment(self, offset: int) -> PeerSegment:
-        """Return the segment that starts at `offset`, switching sources after the first call.
+        """Return a peer's response from which to read the blob, starting at `offset`.
+
+        The first call returns the response that is already open. Later calls try to switch to another peer.
 
         Raises:
-            SlotYieldedError: the stream was asked to release its download slot.
-            AllHoldersFailedError: no source is left. The caller must truncate the response.
+            SlotYieldedError: this download must end, so that the client can download another blob first.
+            AllHoldersFailedError: no peer is left. The caller must truncate its response to the client.
         """
         if (segment := self._segment) is not None:
             if not self._is_handed_out:
@@ -120,7 +122,10 @@ class PeerBlobStream:
             raise
 
     async def aclose(self, *, delivered: int) -> None:
-        """Close the stream. A fully read connection returns to the pool."""
+        """Close the stream. `delivered` is the number of bytes that were passed on to the client.
+
+        The connection to the peer is kept for reuse if its response was read completely.
+        """
         if not self._is_closed:
             self._is_closed = True
             self._close(self.start + delivered, is_empty=not delivered)
@@ -141,7 +146,10 @@ class PeerBlobStream:
         self._sources.session.close(is_abandoned=not is_whole)
 
     async def _open(self, offset: int) -> PeerSegment:
-        """Open the next source at `offset`. The current source, if any, is closed only if that succeeds."""
+        """Request the blob from the next peer, starting at `offset`.
+
+        The current peer's response, if any, is closed only after the new request succeeds.
+        """
         wanted = replace(self._wanted, start=offset)
         holder, opened = await self._sources.first(partial(self._request, wanted), offset=offset)
         if self._segment is not None:
@@ -185,7 +193,7 @@ class PeerBlobStream:
             self._segment.interrupt()
 
     def _leave(self, segment: PeerSegment, offset: int, failure: HolderFailedError | None = None) -> None:
-        """Close a segment, and record its bytes and its failure, if any."""
+        """Stop reading from a peer, and record how many bytes it sent and whether it failed."""
         self._segment = None
         segment.opened.response.close(drained=offset == segment.opened.stop and not segment.is_interrupted)
         moved = max(0, offset - segment.opened.start)
@@ -206,7 +214,7 @@ class PeerSegment:
     watchdog: Watchdog
     started_at: float
     start: int
-    """The offset at which reading starts or resumes."""
+    """The offset within the blob at which reading from this peer starts or resumes."""
 
     sources: Sources
     checked_at: float
@@ -242,7 +250,10 @@ class PeerSegment:
         self.opened.response.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
     def check_progress(self, *, waited: float, moved: int) -> bool:
-        """Record the transfer's progress, and return False if the caller should stop using this peer."""
+        """Record the transfer's progress, and return False if the caller should stop using this peer.
+
+        Since the previous call, `moved` bytes arrived and `waited` seconds were spent waiting for the peer.
+        """
         if self.is_interrupted:
             return False
         since, self.checked_at = self.checked_at, trio.current_time()

@@ -1,4 +1,4 @@
-"""The options and failure report of `spegel-gossip demo`."""
+"""The `spegel-gossip demo` command: parses its options, runs the demo and reports any failure."""
 
 from __future__ import annotations
 

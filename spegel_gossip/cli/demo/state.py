@@ -81,7 +81,7 @@ class NodeState:
     name: str
     state: str = "starting"
     seen_by: int = 0
-    """Number of running nodes that agree on the membership state in `state`, such as "alive"."""
+    """Number of running nodes whose member list shows this node in `state`, such as "alive"."""
 
     share: float = 0.0
     """The fraction of the hash ring for which this node is the primary owner."""

@@ -26,8 +26,9 @@ IMAGES_PATH: Final = "/report/images"
 IDENTIFY_PATH: Final = "/gossip/identify"
 """The path requested to learn which member listens at an address.
 
-The path has no handler, because the signed 404 response already carries the member's name. It is under
-/gossip/ because every release accepts requests there that name no recipient.
+The path has no handler, because the signed 404 response already carries the member's name. A request must
+normally name its recipient, which is unknown here. Paths under /gossip/ are exempt from that in every
+release.
 """
 
 REQUEST_TIMEOUT: Final = 3.0
@@ -41,7 +42,8 @@ RETRY_INTERVAL: Final = 0.05
 STARTS_PER_TURN: Final = 4
 """Number of requests to start before yielding to the event loop, so that pulls are not delayed.
 
-A concurrency limit would instead let unreachable members delay the requests to healthy ones.
+The number of concurrent requests is not limited. Unreachable members would use up such a limit, and delay the
+requests to healthy members.
 """
 
 ReportSource = Callable[[], Awaitable[bytes | None]]

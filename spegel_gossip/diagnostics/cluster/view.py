@@ -41,12 +41,15 @@ POLL_RATE: Final = 200
 """Maximum requests per second to members on behalf of the status page. Large clusters refresh less often."""
 
 SLOW_POLL_FACTOR: Final = 10
-"""The status page refreshes the image list and the seed check at this multiple of its normal interval."""
+"""How many times less often the status page refreshes its image list and seed addresses than its overview."""
 
 DISCOVERY_TIMEOUT: Final = 1.5
 
 DEPARTURE_GRACE: Final = 60.0
-"""Seconds before a member that left the cluster is reported as missing. DNS may list it until then."""
+"""Seconds after a member leaves the cluster before its address can be reported as a non-member.
+
+The seed DNS name may still resolve to that address for a while.
+"""
 
 MAX_ROLLOUTS: Final = 6
 MAX_PAGE_IMAGES: Final = 25

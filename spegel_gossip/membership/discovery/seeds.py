@@ -149,7 +149,10 @@ class Seeds:
         self._record(source.name, problem)
 
     def _record(self, name: str, problem: str) -> None:
-        """Record the result of a query, and log it only if the source started failing or recovered."""
+        """Record the latest error of the seed source `name`. An empty `problem` means success.
+
+        A message is logged only when the source starts failing or recovers.
+        """
         was_failing = name in self._failures
         if problem:
             self._failures[name] = problem

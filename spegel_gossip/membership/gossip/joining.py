@@ -75,7 +75,7 @@ class MemberCache:
         return self.boot
 
     def save_boot(self, boot: int) -> None:
-        """Save this process run's ID, so that the next run's is higher even if the clock moves back."""
+        """Save the boot number, which must increase with each restart even if the clock moves back."""
         self.boot = boot
         self._write()
 

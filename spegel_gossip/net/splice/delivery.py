@@ -138,9 +138,13 @@ class BodyWriter:
     ) -> None:
         """Wrap `sock` for one response body.
 
-        The transfer times out after `progress_timeout` seconds without progress. `permit` lets a full server
-        evict the connection while the client is not reading. `count_transfers` returns the number of active
-        transfers, which share `QUEUE_BUDGET`.
+        The transfer times out after `progress_timeout` seconds without progress.
+
+        `permit` is this connection's slot under the server's connection limit. While the client is not
+        reading, a server with no free slots may close the connection.
+
+        `count_transfers` returns the number of active transfers. The limit on unsent bytes (`QUEUE_BUDGET`)
+        is divided among them.
         """
         self._permit = permit
         self.moved = 0

@@ -1,4 +1,7 @@
-"""Decides, without I/O, whether the upstream registry or the cluster resolves an image name."""
+"""Decides whether an image name is resolved to a digest by the upstream registry or by the cluster.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -71,15 +74,18 @@ _TABLE: Final = {
 
 
 def decide(state: RegistryState, origin: Origin) -> Action:
-    """Return how to respond to a request to resolve an image name, under the default resolve policy."""
+    """Decide whether the mirror serves an image from the cluster, defers to the registry, or fails.
+
+    This implements the default `--resolve-policy`. `origin` says how the image entered the cluster.
+    """
     return _TABLE[state][list(Origin).index(origin)]
 
 
 def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -> Action:
-    """Like `decide`, but let the cluster serve only images pulled from a public repository.
+    """Decide whether the cluster serves an image to a client whose credentials cannot be checked.
 
-    Clients such as podman never contact the registry once the mirror responds, so their credentials are never
-    checked.
+    Clients such as podman never contact the registry once the mirror responds, so nothing checks their
+    credentials. They are therefore served only images that were pulled from a public repository.
     """
     return decide(state, origin) if is_public and origin is Origin.PULLED else Action.DEFER
 
@@ -87,7 +93,8 @@ def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -
 def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
     """Return the `--resolve-policy` that applies to an image name.
 
-    The default policy, `fallback`, becomes `cluster` for a tag that has an explicit `--tag-policy` rule.
+    If a `--tag-policy` rule matches the tag, the default policy (`fallback`: prefer the registry) is replaced
+    with `cluster` (prefer the cluster's nodes).
     """
     policy, tag = config.resolve_policies.policy_of(name), name.tag_name
     if policy is ResolvePolicy.FALLBACK and tag is not None and config.tag_policies.has_rule_for(tag):

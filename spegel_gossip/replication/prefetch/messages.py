@@ -53,7 +53,7 @@ class PullStatus:
 
     state: PullState
     here: int = 0
-    """Bytes downloaded so far."""
+    """Number of bytes of the image that the node has downloaded so far."""
 
     total: int = 0
     """Bytes to download; 0 until the manifest arrives."""

@@ -35,13 +35,19 @@ from spegel_gossip.routing.directory.shard import Holder, Shard
 from spegel_gossip.swim.names import name_hash
 
 YOUNG_INTERVAL: Final = 30.0
-"""Maximum seconds after a join or ring change during which lookup results are flagged as incomplete."""
+"""Maximum seconds to wait for members to advertise their content after a join or a ring change.
+
+During the wait, this node marks its lookup results as possibly incomplete.
+"""
 
 HolderRecords = Sequence[tuple[Holder, Record]]
 TagRecords = Sequence[tuple[Holder, Record, PackedKey]]
 
 DescribeSwarm = Callable[[PackedKey, str, float, int], SwarmState | None]
-"""A callback that lists a blob's running downloads. Its arguments are (key, requester, now, unix_ms)."""
+"""A callback that reports which nodes are downloading a blob.
+
+It takes the blob's key, the requesting node's name, the monotonic time and the Unix time in milliseconds.
+"""
 
 OnHolder = Callable[[PackedKey, str, float], None]
 """A callback that receives (key, member name, now) each time a member advertises a blob or tag."""
@@ -98,9 +104,9 @@ class KeyOwner:
     ) -> KeyResult:
         """Build the lookup result for one key, listing the nodes that have the content.
 
-        `owners` are the key's owners on the local ring, and `own` is the record that this node itself
-        advertises for the key. If this node is not an owner, it adds itself to the result from `own`.
-        Non-owners are queried when rings differ or the owners do not respond.
+        A lookup normally goes to the key's ring owners (`owners`). It can reach another node if the owners do
+        not respond, or if nodes disagree about the ring. Such a node lists itself if it has the content.
+        `own` describes this node's copy of the content, and is None if there is no copy.
         """
         key, is_explained = queried.key, purpose == LookupPurpose.EXPLAIN
         purged_at_ms = self._purges.purged_at_ms(key, now)
@@ -182,8 +188,8 @@ class AwaitedHolders:
     def member_synced(self, name: str, epoch: int) -> None:
         """Record that a member has sent all of its records for version `epoch` of the hash ring.
 
-        The wait ends only once the local ring has the same epoch. With a different ring, the member may have
-        skipped keys that this node owns.
+        This node keeps expecting records from the member until its own ring has that version too. A member
+        with a different ring may have skipped keys that this node owns.
         """
         awaited = self._unsynced.get(name)
         if awaited is not None:
@@ -191,11 +197,11 @@ class AwaitedHolders:
             self._drop_synced()
 
     def member_gone(self, name: str) -> None:
-        """Stop waiting for a member that died or left."""
+        """Stop waiting for a member to advertise its content, because it died or left the cluster."""
         self._unsynced.pop(name, None)
 
     def ring_changed(self, epoch: int) -> None:
-        """Record the new ring version, and stop waiting for members that have already synced with it."""
+        """Record the ring's new version, and stop waiting for members that sent all their records for it."""
         self._epoch = epoch
         self._drop_synced()
 

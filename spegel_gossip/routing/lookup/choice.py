@@ -23,7 +23,10 @@ MIN_SKIP: Final = 10.0
 MAX_SKIP: Final = 30.0
 
 BUSY_AFTER: Final = 1.0
-"""Seconds after a successful transfer during which a peer's timeouts are ignored, as it is only busy."""
+"""Seconds after a successful download from a peer during which failed connections to it are ignored.
+
+A peer that has just sent data is probably busy rather than down.
+"""
 
 ASSUMED_TRANSFER: Final = 10.0
 """Seconds after which a transfer without a reported end is assumed to be over."""

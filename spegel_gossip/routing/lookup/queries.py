@@ -122,8 +122,8 @@ class HolderFinder:
     def _fallback_members(self, key: PackedKey) -> list[str]:
         """Pick random members to query directly when a key's ring owners do not respond.
 
-        If all three owners fail at once, the directory has no records for the key until the failures are
-        detected.
+        Only the owners record which nodes have the content. If they all fail at once, no other node takes
+        over those records until the failures are detected.
         """
         known = {self._directory.name, *self._directory.owners(key)}
         others = sorted(name for name in self._directory.members if name not in known)

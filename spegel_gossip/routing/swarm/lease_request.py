@@ -1,6 +1,6 @@
-"""Asks where to download a blob from: a peer, or the upstream registry (which is called a lease).
+"""Asks a blob's owners on the hash ring, one at a time, where to download the blob from.
 
-The request goes to the nodes that own the blob's key on the hash ring, one at a time.
+An owner either names a peer or grants a lease, which is permission to fetch from the upstream registry.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
 
 RESEND_INTERVAL: Final = 0.15
-"""Seconds before an unanswered request for a blob's source is resent.
+"""Seconds to wait for a response before asking a ring owner again where to download a blob from.
 
 This is also the minimum interval between two such requests for the same download.
 """
@@ -23,11 +23,10 @@ This is also the minimum interval between two such requests for the same downloa
 MAX_UNANSWERED: Final = 4
 """How many times a request is sent without a response before the blob's next ring owner is tried.
 
-This takes 0.6 s, or 2 s if the owner has responded WAIT. That is longer than a busy owner's event loop lag,
-because failing over too early can cause a duplicate download from the registry.
+The attempts take 0.6 s in total, or 2 s if the owner has told this node to wait. That gives a busy owner time
+to respond. Switching owners too early can make two nodes fetch the blob from the registry.
 
-Attempts are counted rather than timed, because after a pause of this process the response may be waiting
-unread.
+A timeout is not used, because it could expire while this process is paused and the response sits unread.
 """
 
 SILENT_PAUSE: Final = 10.0
@@ -35,9 +34,9 @@ SILENT_PAUSE: Final = 10.0
 
 
 class LeaseRequest:
-    """Decides which ring owner gets a request for a blob's source, and when the request is resent.
+    """The state of one request that asks a blob's ring owners where to download the blob from.
 
-    The caller sends the messages.
+    It decides which owner to ask and when to retry. The caller sends the messages.
     """
 
     def __init__(
@@ -51,16 +50,17 @@ class LeaseRequest:
         ids: Iterator[int],
         now: float,
     ) -> None:
-        """Start with the first owner that has not timed out recently.
+        """Prepare a request to the first of the blob's ring owners that has not timed out recently.
 
         Args:
-            key: the blob
-            need: the state of its download
-            owners: the live owners, in preference order
-            former: the first owner before a recent ring change
-            silent_until: until when each owner is asked last; shared by all requests
+            key: the blob's key
+            need: the request's payload, such as the number of bytes already downloaded
+            owners: the names of the blob's live ring owners, in order of preference
+            former: the blob's previous primary owner, if the ring changed recently
+            silent_until: maps each owner that timed out to a deadline. Until then, that owner is tried last.
+                All requests share this mapping.
             ids: yields message ids
-            now: the time
+            now: the current time
         """
         self.key = key
         self.response: FetchResponse | None = None
@@ -124,11 +124,7 @@ class LeaseRequest:
         return True
 
     def message(self, view: int) -> FetchRequest:
-        """Return the message to send.
-
-        Args:
-            view: hash of the blob's owners as this node sees them
-        """
+        """Build the request message. `view` is a hash of this node's list of the blob's ring owners."""
         return FetchRequest(self.id, self.key, view, self.need, self._must_decide)
 
     def handle_response(self, owner: str, response: FetchResponse) -> bool:
@@ -151,10 +147,10 @@ class LeaseRequest:
             self._try_next_owner(must_decide=not self._young_owners)
 
     def _queue_former_owner(self) -> bool:
-        """Make the node that owned the blob before the last membership change the next one to query.
+        """Query the blob's previous ring owner next. Return False if there is none left to query.
 
-        All nodes agree on that former owner, even while they disagree on the new one. Returns False if there
-        is no former owner, or it was already queried.
+        Just after a membership change, nodes may disagree on which node owns the blob now. They still agree
+        on which node owned it before.
         """
         former, self._former = self._former, None
         if former is None or former in self._young_owners:
@@ -165,8 +161,8 @@ class LeaseRequest:
     def _try_next_owner(self, *, must_decide: bool) -> None:
         """Direct the request to the next ring owner.
 
-        If none is left, the first owner that responded YOUNG (its records may be incomplete) is queried again
-        and must decide.
+        An owner whose records may be incomplete can decline the request, unless `must_decide` is set. Once
+        all owners have been tried, the first one that declined is asked again with `must_decide` set.
         """
         if not self._untried_owners and self._young_owners and not self._is_last_attempt:
             self._is_last_attempt, self._untried_owners, must_decide = True, self._young_owners[:1], True

@@ -38,31 +38,37 @@ from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
 FAILED_PAUSE: Final = 1.0
-"""Seconds to wait before another node is sent to the registry after a fetch failed without any data.
+"""Seconds before any node may retry a blob's registry download that failed without receiving data.
 
 The delay doubles with each failure, up to four times this value. Without it, a brief registry outage would
 fail the pull on every node in quick succession.
 """
 
 TEST_HEAD_START: Final = 0.05
-"""Seconds that other nodes wait while the first node to request a blob runs its speed test.
+"""Seconds by which the first node to request a blob may start its speed test before the other nodes.
 
-If that node passes, it fetches the blob from the registry, and the others need no test.
+One node fetches the blob from the registry for the whole cluster, and the test checks that its link is fast.
+If the first node passes in this time, it is chosen, and the others need no test.
 """
 
 TEST_TIMEOUT: Final = 0.3
-"""Seconds within which a node that passes its speed test has requested the fetch lease again."""
+"""Seconds after which a node that was told to run a speed test is assumed to have failed it.
+
+A node that passes the test asks again for permission to fetch from the registry within this time.
+"""
 
 TURN_COST: Final = 0.000_1
-"""The minimum interval between two rounds of source assignment, in seconds per downloading node.
+"""Seconds that each node downloading a blob adds to the pause between two scheduling rounds.
 
-The delay bounds this node's CPU use.
+A round assigns peers to the nodes that are waiting for the blob, and takes longer with more nodes. The pause
+(0.1 s for 1,000 nodes) limits the CPU time spent on this.
 """
 
 MAX_UNBATCHED: Final = 64
-"""Requests for a blob are decided in batches when more than this many nodes are downloading it.
+"""The number of nodes downloading one blob above which their requests are handled in batches.
 
-Each decision needs a snapshot of all receivers. One snapshot per request would take quadratic time.
+Choosing a peer to download from needs a snapshot of all these nodes. A batch shares one snapshot, because one
+per request would take quadratic time.
 """
 
 MAX_ROLLOUTS: Final = 4_096
@@ -94,13 +100,13 @@ class Owner:
         first_token: int,
         name_of: Callable[[int], str | None],
     ) -> None:
-        """Create an owner that tracks no blobs yet.
+        """Create a download coordinator that tracks no blobs yet.
 
         Args:
-            lookup_record: returns a key's record, as seen by a requester
-            zones: a live view of the members' zones
-            first_token: lease tokens count up from here; it must differ between boots
-            name_of: resolves a name hash to a live member
+            lookup_record: takes a blob's key and a requester's name, and returns which nodes have the blob
+            zones: a live mapping from member name to zone
+            first_token: the number from which lease IDs count up. It must differ after each restart.
+            name_of: takes the hash of a live member's name, and returns the name
         """
         self._lookup_record = lookup_record
         self._zones = zones
@@ -110,10 +116,11 @@ class Owner:
         self._check_at = 0.0
         self._outbox: list[tuple[str, FetchResponse]] = []
         self.counts: Counter[str] = Counter()
-        """Counts of lease and source assignment events, by name.
+        """Event counters, by event name.
 
-        `granted` includes `stood_in` (leases granted in place of an unresponsive owner) and `bypassed`
-        (leases granted because the peers were slow).
+        `granted` counts all leases (permissions to fetch a blob from the registry). Of those, `stood_in`
+        counts the ones that this node granted because the blob's primary owner did not respond. `bypassed`
+        counts the ones granted because all peers were slower than the registry.
         """
 
     # -- requests -------------------------------------------------------------------------------
@@ -129,10 +136,10 @@ class Owner:
         *,
         may_batch: bool = True,
     ) -> FetchResponse:
-        """Respond to a node's request for a blob's source.
+        """Tell a node whether to download a blob from a peer, fetch it from the registry, or wait.
 
-        After a WAIT response, `drain_responses` returns the final response later. `failed` and `stalled` are
-        the request's lists of sources, resolved to member names.
+        If the node must wait, `drain_responses` returns its final response later. `failed` and `stalled` name
+        the peers from which the node's earlier download attempts failed or stalled.
         """
         rollout, need = self._rollout(request.key), request.need
         record = self._record_of(rollout, requester)
@@ -315,9 +322,10 @@ class Owner:
         rollout.failures, rollout.paused_until = 0, 0.0
 
     def _mark_idle(self, rollout: Rollout, name: str, token: int) -> None:
-        """Record that a node's download is paused: clear its assigned source, and revoke any fetch lease.
+        """Record that a node paused its download, and withdraw its assigned peer or its registry lease.
 
-        A report about an earlier lease is ignored.
+        `token` is the lease ID that the node reported, or 0 for no lease. If it is out of date, nothing
+        changes.
         """
         node = rollout.receivers.get(name)
         if node is None or node.token != token:
@@ -388,7 +396,7 @@ class Owner:
         ]
 
     def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
-        """Return which nodes are downloading a blob, and the response that `requester` would get."""
+        """Return which nodes are downloading a blob, and where `requester` would be told to get it."""
         rollout = self.rollouts.get(key) or Rollout(key)
         receivers = [node for node in rollout.receivers.values() if not node.is_done]
         receivers.sort(key=lambda node: (not node.token, -node.offset, node.name))
@@ -428,7 +436,7 @@ class Owner:
         return sum(len(rollout.waiting) for rollout in self.rollouts.values())
 
     def _schedule_pending(self, rollout: Rollout, now: float) -> None:
-        """Try to assign sources to a blob's waiting nodes, now or as soon as the rate limit allows."""
+        """Choose where the nodes waiting for a blob download it from, or postpone that if it just ran."""
         if rollout.next_turn_at <= now:
             self._decide_pending(rollout, now)
         else:
@@ -451,7 +459,11 @@ class Owner:
             rollout.turn_at = resume_at
 
     def _record_of(self, rollout: Rollout, requester: str = NOBODY) -> BlobRecord:
-        """Return a blob's directory record, leaving out holders that are downloading the blob again."""
+        """Look up which nodes have the whole blob.
+
+        A node that is downloading the blob is left out, even if the directory still lists it as having a
+        copy.
+        """
         record = self._lookup_record(rollout.key, requester)
         receivers = rollout.receivers
         holders = (name for name in record.holders if name not in receivers or receivers[name].is_done)
@@ -474,9 +486,10 @@ class Owner:
 def _defer_for_speed_test(
     rollout: Rollout, receiver: ReceivingNode, id_: int, now: float
 ) -> FetchResponse | None:
-    """Return the response that withholds a free fetch lease from an untested node, or None to grant it.
+    """Return a response that tells a node to run a speed test or wait, or None if it may fetch the blob.
 
-    The first requester gets the lease untested once its competitors have failed their speed tests too.
+    The test keeps a slow node from fetching a blob from the registry for the whole cluster. If the other
+    nodes fail the test too, the node that asked first may fetch the blob without passing.
     """
     if rollout.first_tester not in rollout.receivers:
         rollout.first_tester, rollout.others_test_at = receiver.name, now + TEST_HEAD_START
@@ -492,9 +505,10 @@ def _defer_for_speed_test(
 def _will_have_source(
     placements: Placements, sources: Placement, receiver: ReceivingNode, *, had_lease: bool
 ) -> bool:
-    """Return whether another node has or is receiving the blob, so that the requester should wait for it.
+    """Return whether `receiver` should wait for another node that has the blob or is downloading it.
 
-    If the requester had the fetch lease, only nodes that have more bytes count.
+    `had_lease` means that `receiver` was fetching the blob from the registry. In that case it waits only for
+    a node that has more of the blob than it does.
     """
     rollout = placements.rollout
     return any(
@@ -509,6 +523,9 @@ def _will_have_source(
 
 
 def _had_more_bytes(rollout: Rollout, name: str, receiver: ReceivingNode, holders: Collection[str]) -> bool:
-    """Return whether the peer `name` had data that `receiver` lacked, and so was at fault for a stall."""
+    """Return whether the peer `name` had more of the blob than `receiver`, whose download from it stalled.
+
+    If not, the peer had nothing to send, and is not blamed for the stall.
+    """
     node = rollout.receivers.get(name)
     return node is None or name in holders or node.is_done or node.offset > receiver.offset + STEP_BYTES

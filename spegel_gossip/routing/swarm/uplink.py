@@ -24,12 +24,12 @@ Samples are counted rather than timed, so that a pause of this process is not mi
 SAMPLE_INTERVAL: Final = RATE_WINDOW / SAMPLES
 
 MIN_BUSY_UPLINK: Final = 9
-"""The minimum number of samples per window with unsent data for this node's uplink to be saturated."""
+"""This node's uplink counts as saturated only if this many recent samples found data waiting to be sent."""
 
 MIN_BUSY_LINK: Final = 3
-"""The minimum number of samples per window with unsent data for the link to one peer to be saturated.
+"""The link to a peer counts as saturated only if this many recent samples found data queued for it.
 
-The number is low because uploads to different peers may take turns.
+The threshold is low because uploads to different peers may take turns.
 """
 
 MIN_BURST_BYTES: Final = 1 << 20
@@ -37,9 +37,10 @@ MIN_BURST_BYTES: Final = 1 << 20
 SAMPLES_PER_REPORT: Final = 3
 
 MAX_TREND: Final = 2.5
-"""An upload rate is steady if the two halves of a measurement window differ by less than this factor.
+"""The factor by which the upload rate must rise or fall to count as unsteady.
 
-A larger ratio indicates TCP's slow start or a stall.
+The first half of a measurement window is compared with the second half. A change this large indicates TCP's
+slow start or a stall.
 """
 
 
@@ -73,11 +74,11 @@ class Uplink:
         self._all: deque[_Sample] = deque(maxlen=SAMPLES)
         self.total = Meter()
         self.capacity = Peak(MEMORY)
-        """The highest total upload rate measured while bytes were waiting to be sent."""
+        """This node's estimated upload capacity in bytes/s: the highest rate measured under load."""
         self.peak = Peak(RECENT)
 
     def opened(self, upload: Upload, now: float) -> None:
-        """Start to sample an upload."""
+        """Start measuring the rate of a new upload."""
         if not self._links:
             self._sampled_at, self._rounds = now, 0
             self._all.clear()
@@ -90,7 +91,7 @@ class Uplink:
         self._unsampled[upload.reader] += max(0, delivered - upload.delivered)
 
     def readers(self) -> list[str]:
-        """Return the peers that read from this node now."""
+        """Return the names of the peers that are currently downloading from this node."""
         return list(dict.fromkeys(upload.reader for upload in self._uploads))
 
     def share_of(self, reader: str) -> float:
@@ -98,17 +99,21 @@ class Uplink:
         return sum(upload.reader == reader for upload in self._uploads) / max(1, len(self._uploads))
 
     def saturated_readers(self, now: float, *, below: float = math.inf) -> int:
-        """Return how many peers recently had a send backlog while receiving less than `below` bytes/s."""
+        """Count the peers whose link from this node was recently saturated at under `below` bytes/s.
+
+        A link is saturated when data is queued for it faster than it can be sent.
+        """
         return sum(now < at + RECENT and rate < below for at, rate in self._saturated.values())
 
     def next_sample_at(self) -> float:
-        """Return when `sample` is due; infinity while nothing is sent."""
+        """Return the time at which to call `sample` next, or infinity if there are no uploads to measure."""
         return self._sampled_at + SAMPLE_INTERVAL if self._links else math.inf
 
     def sample(self, now: float) -> dict[str, float]:
-        """Measure all uploads if a sample is due, and return the bytes/s of each saturated link by peer.
+        """Measure the progress of all uploads, if a measurement is due.
 
-        The result is empty except on every `SAMPLES_PER_REPORT`th sample.
+        Every `SAMPLES_PER_REPORT` measurements, return the upload rate in bytes/s to each peer whose link is
+        saturated (has data waiting to be sent). Otherwise return an empty dict.
         """
         if now < self.next_sample_at():
             return {}

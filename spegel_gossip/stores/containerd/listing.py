@@ -31,7 +31,10 @@ class Listing:
 
 
 def list_content(service: ContainerdService, configured_root: Path, known: Mapping[Digest, int]) -> Listing:
-    """List containerd's content and compare its blobs with `known`. Blobs missing on disk are omitted."""
+    """List containerd's images, and the blobs that were added or removed compared with `known`.
+
+    `known` maps the previously seen blobs to their sizes. A blob whose file is missing counts as absent.
+    """
     exported = service.content_root()
     listed = service.blobs()
     root = choose_root(exported, configured_root, listed)
@@ -52,9 +55,9 @@ def list_content(service: ContainerdService, configured_root: Path, known: Mappi
 def choose_root(exported: str | None, configured: Path, listed: Iterable[Digest]) -> ContentRoot | None:
     """Return the directory from which containerd's blobs can be read, or None if none is accessible.
 
-    The path that containerd reports (`exported`) is tried before the `configured` one. In a pod either path
-    may hold something else, so a directory must contain some of the `listed` blobs. If containerd has no
-    blobs yet, a directory that does not exist yet is accepted too.
+    The path that containerd reports (`exported`) is tried first, then the `configured` one. Inside a pod,
+    either path may lead to an unrelated directory. A directory is therefore accepted only if it contains one
+    of the blobs that containerd's API lists (`listed`). If there are no blobs yet, it need not exist.
     """
     default = configured / CONTENT_PLUGIN
     roots = [ContentRoot(path) for path in ([Path(exported)] if exported else []) + [default]]

@@ -1,9 +1,10 @@
 """Stores spares (extra image copies made for `--min-copies`) in containerd, without unpacking them.
 
-The kubelet sees a spare as an unused image and may remove it. The record is named `spare.invalid/...`,
-because under the real name a pod would start without a pull, and so without the registry's checks. The
-record's labels hold the real name and protect the blobs from garbage collection, so deleting the record frees
-the space.
+Each spare is a containerd image named `spare.invalid/...`. Under its real name, a pod could use it without a
+pull, and so without the registry's access checks. The image's labels hold the real name and protect its blobs
+from garbage collection, so deleting the image frees the space.
+
+The kubelet sees a spare as an unused image and may remove it.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ SPARE_BYTES = Gauge(
 LEASE: Final = "spegel-gossip-spare"
 """The name of the containerd lease that protects an image from garbage collection while it is copied.
 
-The name is fixed, so that the next copy cleans up after a crash.
+Every copy uses the same name, so that it can find and delete a lease left behind by a crash.
 """
 
 CLEANUP_TIMEOUT: Final = 2.0
@@ -69,12 +70,13 @@ class ContainerdSpares:
         kept_layers: Callable[[], Mapping[Digest, int]],
         on_evicted: Callable[[Image], None],
     ) -> None:
-        """Create the store.
+        """Create the store for the extra image copies that `--min-copies` requires.
 
         Args:
-            store: the containerd content store that holds the image copies
+            store: the containerd content store that holds the copies
             limits: the disk limits for the copies
-            kept_layers: returns the sizes of the retained layers, which may be deleted to make room
+            kept_layers: returns the size of each layer that the mirror keeps from being garbage-collected.
+                These layers may be deleted to make room for copies.
             on_evicted: called for each image that another program, usually the kubelet, has removed
         """
         self._kept_layers = kept_layers
@@ -177,7 +179,7 @@ class ContainerdSpares:
         return f"{GC_REFERENCE}l.0" in (labels or {})
 
     async def _platforms(self, record: ImageRecord) -> list[Image]:
-        """Return an `Image` for each of the record's platforms whose manifest is stored on this node."""
+        """Return one `Image` per platform of a containerd image, skipping those with no local manifest."""
         images: list[Image] = []
         paths: list[tuple[Descriptor, ...]] = [(record.target,)]
         for _ in range(MAX_MANIFESTS_VISITED):
@@ -226,7 +228,8 @@ def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
 def _record_name(image: Image) -> str:
     """Return the containerd image name under which a `--min-copies` copy of `image` is stored.
 
-    The name includes the repository for readers of `crictl images`, truncated to fit 255 characters.
+    The name includes the repository, so that operators recognize the copy in `crictl images`. A long
+    repository is truncated, because names are limited to 255 characters.
     """
     repository = image.name.repository[:200].rstrip("/._-")
     return f"{SPARE_PREFIX}{repository}:{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
