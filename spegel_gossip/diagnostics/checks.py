@@ -29,7 +29,10 @@ MAX_REMEDIES = 3
 """Maximum number of failed seeds for which a suggested fix is shown."""
 
 POOR_HEALTH = 3
-"""The node is reported as overloaded above this local health score, which rises as it misses acks."""
+"""The SWIM local health score above which `doctor` warns that this node may be overloaded.
+
+The score rises when the node's pings get no timely reply.
+"""
 
 STALL_WARNING_INTERVAL = 900.0
 """Seconds for which `doctor` keeps warning after the event loop was blocked or the process was paused."""
@@ -47,7 +50,10 @@ class Readiness:
     """Returns whether this node has reached a seed or knows another member."""
 
     former_peers: Sequence[str]
-    """Peer addresses saved by the previous run. Empty if DNS or Kubernetes discovery lists all nodes."""
+    """The peer addresses known before the last restart, used to warn if this node is now alone.
+
+    Empty if DNS or Kubernetes discovery supplies the current list of all nodes.
+    """
 
     seed_failures: Callable[[], Sequence[SeedFailure]]
     startup_warnings: Sequence[str]
@@ -185,7 +191,7 @@ class NodeChecks:
 
 
 def plaintext_remedy(config: NodeConfig) -> str:
-    """Return the next step in the migration from plaintext to a cluster key."""
+    """Return advice for the operator on how to replace `--plaintext` with a cluster key."""
     if config.cluster_key_file is None:
         return "set --cluster-key-file on all nodes"
     return "once all nodes have the key, remove --plaintext"

@@ -28,7 +28,10 @@ from spegel_gossip.util.findings import Check, Finding, Level, some_of
 CHECK_INTERVAL: Final = 30.0
 
 RECHECK_INTERVAL: Final = 5.0
-"""Seconds before the first check that the runtime uses the mirror, and between checks after a failure."""
+"""Seconds between checks that the container runtime uses the mirror, while a problem persists.
+
+This is also the delay before the first check.
+"""
 
 CONNECT_TIMEOUT: Final = 1.2
 """Seconds allowed for a test connection to the mirror's port, enough for one retransmitted SYN."""
@@ -44,9 +47,9 @@ class MirrorUse:
         self._runtime = "Docker" if self._is_docker else "containerd"
         self._problems: list[Finding] = []
         self._explained: set[Bypass] = set()
-        """Pulls that bypassed the mirror because of a detected fault.
+        """Pulls that bypassed the mirror for a known reason, such as a broken hosts.toml.
 
-        `doctor` reports the fault, not these pulls.
+        `doctor` already reports the reason, so it does not warn about these pulls separately.
         """
 
         self._limiter = trio.CapacityLimiter(1)

@@ -1,13 +1,17 @@
 """Adds the mirror to the text of a `hosts.toml`, and removes it again.
 
-containerd (`remotes/docker/config/hosts.go`) tries the `[host]` tables in file order, then the top-level
-`server` with its `ca`, `client`, `header` and `override_path`. Without a file it uses the certificates in
-the folder. So does 1.6 for a file without a `[host]`. Versions before 2.1 ignore `dial_timeout`.
+An existing file is edited as text, which preserves its comments and layout. Two marker comments enclose the
+added lines. The first marker records a hash of those lines, and whether the file and its folder had to be
+created. That is enough to undo the edit exactly, without a backup that could be lost or overwrite later
+edits.
 
-An existing file is edited as text, which preserves its comments and layout. Two marker comments delimit
-our block. The first records the block's digest and what we created: the table, the file, or the folder
-too. That is enough to restore the file byte for byte, without a backup that could be lost or overwrite
-later edits.
+containerd reads the file as follows (see its `remotes/docker/config/hosts.go`):
+
+- It tries the `[host]` tables in file order, and then the top-level `server`.
+- The top-level `ca`, `client`, `header` and `override_path` keys apply to `server`.
+- If there is no hosts.toml, it uses the certificate files in the registry's folder.
+- containerd 1.6 also uses those certificates if hosts.toml has no `[host]` table.
+- Versions before 2.1 ignore `dial_timeout`.
 """
 
 from __future__ import annotations
@@ -40,7 +44,10 @@ header at the first `]`, even inside quotes.
 
 
 class CreatedFor(StrEnum):
-    """What had to be created to add the mirror to a hosts.toml. Removing the mirror deletes exactly that."""
+    """Records whether adding the mirror created a TOML table, the hosts.toml file, or its folder too.
+
+    Removing the mirror later deletes only what was created.
+    """
 
     FOLDER = "folder"
     FILE = "file"
@@ -88,13 +95,13 @@ def mirror_url(listen: Address) -> str:
 def add_mirror(
     content: bytes | None, desired: WantedMirror, certificates: Mapping[str, object], *, is_new_folder: bool
 ) -> bytes:
-    """Return the content of a hosts.toml with the mirror's block added or updated. Idempotent.
+    """Return the content of a hosts.toml with the mirror's entry added or updated. Idempotent.
 
     Args:
         content: the current file; None if it does not exist
-        desired: the desired configuration
-        certificates: `ca` and `client` for the certificates in the folder
-        is_new_folder: whether the folder has to be made too
+        desired: the mirror and upstream registry that the file should list
+        certificates: values for the `ca` and `client` keys, listing the TLS files next to hosts.toml
+        is_new_folder: whether the file's parent folder has to be created too
 
     Raises:
         UneditableFileError: the file cannot be edited safely.
@@ -186,10 +193,13 @@ def is_written_by_spegel(content: bytes) -> bool:
 
 
 def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
-    """Remove the lines between the spegel-gossip marker comments from the text of a hosts.toml.
+    """Remove the block of lines that spegel-gossip added to a hosts.toml.
 
-    Returns the remaining text and the block's `CreatedFor` value, which is None if there are no markers. If
-    the block was edited by hand, only the markers and the mirror's table are removed.
+    Two marker comments enclose the block. If it was edited by hand, only the markers and the mirror's table
+    are removed.
+
+    Returns the remaining text, and what was created to add the block (the table, file or folder). The second
+    value is None if there are no markers.
     """
     block = _BLOCK.search(text)
     if block is not None and _digest(block["body"]) == block["digest"]:

@@ -66,11 +66,11 @@ class View:
         return self._conflicts.shown()
 
     def hear(self, claim: Claim, now: float) -> Claim | None:
-        """Merge a gossiped membership update into the table, and return a correction for its sender, if any.
+        """Merge a gossiped update about a member into the table. Return a correction to send back, or None.
 
-        An outdated report that a member is suspect or dead is corrected with the newer local entry. Otherwise
-        a sender that missed some gossip would wrongly declare the member dead. No correction is returned if
-        the local entry is DEAD, because the member may be about to refute that.
+        A sender that missed some gossip may still report a member as suspect or dead. The correction is this
+        node's newer entry, which stops the sender from wrongly declaring the member dead. An entry that
+        itself says DEAD is never sent back, because the member may be about to announce that it is alive.
         """
         known = self.table.get(claim.name)
         if known is not None and supersedes(known.member, claim):
@@ -230,8 +230,8 @@ class View:
     def hear_namesake(self, claim: Claim, now: float) -> None:
         """Report a name conflict if `claim` describes another process with the local member's name.
 
-        The older of the two processes learns of the conflict by gossip, and sends this message to the newer
-        one. The newer process cannot learn of it otherwise, because peers discard the older one's updates.
+        When two processes share a name, peers gossip only the newer one's updates, so only the older one
+        notices the conflict. It sends `claim` directly to the newer process, which handles it here.
         """
         local = self.own.member.record
         has_other_addresses = not set(claim.record.addresses) & set(local.addresses)

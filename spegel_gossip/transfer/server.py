@@ -50,7 +50,7 @@ from spegel_gossip.transfer.priority import UploadPriority
 log = structlog.get_logger(__name__)
 
 GROWING = "partial"
-"""The metric label for bytes sent from a partial copy."""
+"""The metric label for bytes served from a blob that this node is still downloading."""
 
 
 class _RefusedError(SpegelGossipError):
@@ -84,7 +84,8 @@ class TransferServer:
             server: receives requests from peers
             config: the limits on concurrent uploads and on bandwidth
             pump: sends the response bodies; shared by the whole process
-            position_of: returns this node's download position for a blob; None serves only complete blobs
+            position_of: returns the progress of this node's own download of a blob. If omitted, only
+                complete blobs are served.
             is_abandoned: returns whether the local download of a blob has stopped at the given offset
             measuring: returns a context manager that samples an upload's rate
         """
@@ -162,10 +163,10 @@ class TransferServer:
             raise _RefusedError(503, "unavailable") from exc
 
     async def _open_growing(self, digest: Digest, request: PeerRequest) -> PartialBlob:
-        """Open a blob that this node is still downloading, for a peer whose download is behind.
+        """Open a blob that this node is still downloading, to serve it to a peer that has less of it.
 
         Raises:
-            ContentNotFoundError: there is no partial copy, or the peer did not request one.
+            ContentNotFoundError: this node is not downloading the blob, or the peer wants a complete copy.
         """
         child = parse_tail_untrusted(request.headers.get(TAIL_HEADER.lower()))
         if child is None or self._position_of is None or request.method != "GET":
@@ -269,9 +270,10 @@ class Readers:
         self._readers: dict[str, Counter[str]] = {}
 
     def is_full(self, digest: str) -> bool:
-        """Return whether the limit on concurrent uploads of incomplete blobs rules out another upload.
+        """Return whether to refuse another upload of a blob that this node is still downloading.
 
-        The first upload of each blob is always allowed, because this node may have the only copy.
+        Only a limited number of such uploads may run at once. The first upload of each blob is always
+        allowed, because this node may have the only copy.
         """
         return self._partial >= self._max_partial and digest in self
 
@@ -285,7 +287,7 @@ class Readers:
 
     @contextmanager
     def reading(self, digest: str, name: str, *, is_partial: bool) -> Iterator[None]:
-        """Register an upload for the duration of the context."""
+        """Record that the peer `name` is downloading a blob from this node, until the context exits."""
         readers = self._readers.setdefault(digest, Counter())
         readers[name] += 1
         self._partial += is_partial

@@ -70,8 +70,8 @@ OnEvent = Callable[[MembershipEvent], None]
 class Gossip:
     """Keeps this node in the cluster, and tracks the state of the other members.
 
-    SWIM can raise the boot number, which is the ID of this process run. This class then saves the new number
-    to disk and uses it for outgoing traffic.
+    Each run of a node is identified by a boot number, which must increase with every restart. SWIM raises it
+    if peers remember a higher one. This class then saves the new number and uses it in outgoing messages.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class Gossip:
             await self._left.wait()
 
     def set_note(self, member: str, note: bytes) -> None:
-        """Set the application data for pings and acks sent to `member`. An empty `note` clears it."""
+        """Attach the bytes `note` to the SWIM pings and acks sent to `member`. Pass b"" to stop."""
         self._engine.set_note(member, note)
 
     def change_record(self, record: MemberRecord) -> None:

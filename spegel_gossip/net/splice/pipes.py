@@ -14,7 +14,10 @@ UNSUPPORTED_ERRNOS = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, er
 """Errors that mean splice is unavailable."""
 
 PIPE_SIZES = (1 << 20, 256 << 10)
-"""Pipe capacities to request, in order. The kernel refuses once a user's pipes total 64 MiB."""
+"""Pipe capacities in bytes, tried in order until the kernel accepts one.
+
+The kernel refuses to enlarge a pipe once a user's pipes total 64 MiB.
+"""
 
 MIN_SPLICE_CAPACITY = 64 << 10
 """Smallest pipe capacity at which splice is faster than copying.
@@ -79,5 +82,5 @@ class PipePool:
             self._idle.pop().close()
 
     def __del__(self) -> None:
-        """Avoid leaking descriptors if `close` was never called."""
+        """Close the idle pipes, in case `close` was never called."""
         self.close()

@@ -24,7 +24,7 @@ _NO_IPV6 = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPROTONOSUP
 
 @dataclass(frozen=True, slots=True)
 class PeerSockets:
-    """The bound, non-blocking peer sockets."""
+    """The non-blocking UDP and TCP sockets on which this node receives traffic from peers."""
 
     udp: socket.socket
     tcp: socket.socket

@@ -3,9 +3,9 @@
 While the upstream registry is up, it resolves names and checks credentials, and peers only supply the
 content. While the registry is down, the cluster resolves the names of the images that it holds.
 
-- `decision`: the table that decides whether the registry or the cluster resolves a name.
-- `resolver`: collects the table's inputs for a request, and applies the result.
-- `upstreams`, `probe`: determine whether the registry is up, which selects the row.
-- `catalog`, `pulls`: find the image and whether it was pulled or imported, which selects the column.
+- `decision`: decides whether the registry or the cluster resolves a name.
+- `resolver`: collects the inputs of that decision for a request, and applies the result.
+- `upstreams`, `probe`: determine whether the registry is up.
+- `catalog`, `pulls`: find the image, and determine whether it was pulled or imported.
 - `scope`: serves a manifest only under the repositories that it was pulled from.
 """

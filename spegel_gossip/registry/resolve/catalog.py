@@ -58,7 +58,7 @@ class Candidate:
     """Whether `confirmed_at_ms` is an estimate, because the mirror did not see the image being pulled."""
 
     is_contested: bool = False
-    """Whether the image was imported under a tag that an older, probably pulled, image also has."""
+    """Whether this imported image shares its tag with an older image that was probably pulled."""
 
     @property
     def origin(self) -> Origin:
@@ -116,9 +116,10 @@ class Catalog:
         return _choose(found)
 
     def adopt(self, name: Reference, candidate: Candidate) -> None:
-        """Republish the origin and pull time of an image that this node is pulling from its peers.
+        """Publish this node's own record of how and when an image entered the cluster.
 
-        The information then survives when the node that first published it leaves.
+        This is called when the node pulls the image from peers. The information then survives if the node
+        that first published it leaves.
         """
         if candidate.confirmed_at_ms and candidate.is_presumed:
             self.presume(name, candidate.digest, candidate.confirmed_at_ms)
@@ -128,9 +129,10 @@ class Catalog:
             self.facts.publish(_local_key(name, candidate.digest), Fact(candidate.rank, candidate.digest))
 
     async def expect_spare(self, name: Reference, digest: Digest) -> None:
-        """Republish the origin and pull time of an image that is copied to this node for `--min-copies`.
+        """Prepare to store an extra copy of an image on this node for `--min-copies`.
 
-        `digest` need not be the tag's current digest.
+        This node looks up how and when the image entered the cluster, and publishes that information too.
+        `digest` identifies the copied image, even if the tag now points to another.
         """
         if (local := await self.facts.lookup(_local_key(name, digest))) is not None:
             self.facts.publish(_local_key(name, digest), local)
@@ -140,9 +142,10 @@ class Catalog:
             self.router.tag_answered(name.tag_name, at_ms / 1000)
 
     async def copy_confirmation(self, name: Reference) -> Fact | None:
-        """Look up the digest that the upstream registry last returned for `name`, and republish it.
+        """Copy the cluster's record of the digest that the upstream registry last returned for `name`.
 
-        The entry then survives when the node that pulled the image leaves. Return the entry, or None.
+        This node publishes the copy, so the record survives if the node that pulled the image leaves. Return
+        the record, or None if there is none.
         """
         confirmed = await self.facts.lookup(FactKey(FactKind.CONFIRMED, str(name)))
         if confirmed is not None:
@@ -152,9 +155,9 @@ class Catalog:
     # -- this node's images ---------------------------------------------------------------------
 
     def confirm(self, name: Reference, digest: Digest, at_ms: int) -> None:
-        """Publish that the upstream registry resolved `name` to `digest` at Unix time `at_ms`.
+        """Publish a record that the upstream registry resolved `name` to `digest` at Unix time `at_ms`.
 
-        The entry is kept after the image is deleted, so that the tag never reverts to an older digest.
+        The record is kept after the image is deleted, so that the tag never reverts to an older digest.
         """
         self.facts.withdraw(_local_key(name, digest))
         for subject in (name, pinned(name, digest)):
@@ -163,7 +166,8 @@ class Catalog:
     def presume(self, name: Reference, digest: Digest, at_ms: int) -> None:
         """Publish the estimated time at which a tag was pulled, for a pull that the mirror did not see.
 
-        The first estimate for a digest is kept, because a label change also updates the image's timestamp.
+        The estimate comes from the image's timestamp, which containerd also updates when a label changes.
+        Later estimates for the same digest are therefore ignored.
         """
         key = FactKey(FactKind.PRESUMED, str(name))
         known = self.facts.own(key)
@@ -171,10 +175,11 @@ class Catalog:
             self.facts.publish(key, Fact(at_ms, digest))
 
     def record_unseen_pull(self, image: ImageChanged, *, has_other_tag: bool) -> None:
-        """Estimate and publish the pull time of an image whose pull the mirror did not see.
+        """Estimate and publish when an image was pulled, if the mirror did not see the pull.
 
-        Such a pull ran before the mirror started, ran under an older release, or bypassed the mirror. A
-        digest whose origin is already known is skipped, because its new tag may come from `ctr images tag`.
+        Such a pull ran before the mirror started, ran under an older release, or bypassed the mirror. Nothing
+        is published if this node already knows where the digest came from, because the image may only have
+        been retagged with `ctr images tag`.
         """
         confirmed = FactKey(FactKind.CONFIRMED, str(pinned(image.name, image.digest)))
         if self.facts.own(confirmed) or self.facts.own(_local_key(image.name, image.digest)):
@@ -186,7 +191,7 @@ class Catalog:
             self.presume(image.name, image.digest, int(image.updated_at * 1000))
 
     async def origin_in_store(self, image: ImageChanged) -> Origin:
-        """Return whether an image was pulled, imported or retagged, according to the local store.
+        """Return how an image got into the local store: by a pull, an import or a retag.
 
         An image that was imported on a peer and copied from there counts as pulled.
         """
@@ -205,10 +210,10 @@ class Catalog:
         return Origin.RETAGGED if sources else Origin.IMPORTED
 
     async def describe(self, image: ImageChanged, origin: Origin) -> dict[FactKey, Fact]:
-        """Publish a local image's manifests and origin, and return the entries that describe its tag.
+        """Publish a local image's manifests, and whether the image was imported or retagged.
 
-        The caller publishes the returned entries. The image may lack layers, because containerd does not
-        download a layer that it has already unpacked.
+        Return the records that map the image's tag to its digest, for the caller to publish. The image may
+        lack layers, because containerd does not download a layer that it has already unpacked.
         """
         manifests = await self._stored_manifests(image.digest)
         held = self.store.blobs()
@@ -233,9 +238,9 @@ class Catalog:
         return {key: fact for key, fact in facts.items() if key.platform or not has_platforms}
 
     def _record_origin(self, image: ImageChanged, origin: Origin) -> int:
-        """Publish that an image was imported or retagged, if so, and return the image's priority.
+        """Tell the cluster if an image was imported or retagged, and return the image's rank.
 
-        The priority decides between images with the same tag that the upstream registry has never resolved.
+        If several images share a tag that the upstream registry has never resolved, the highest rank wins.
         """
         key = _local_key(image.name, image.digest)
         if origin is Origin.IMPORTED:
@@ -282,11 +287,14 @@ class Catalog:
 
 
 def _choose(found: Collection[Candidate]) -> Candidate:
-    """Choose among the images that share a name, preferring the most recently pulled one.
+    """Choose the image that a name resolves to when the cluster has several candidates.
 
-    If any mirror saw the upstream registry resolve the name, the pulled image wins. Otherwise the supposed
-    pull may be a copy of an import, so the latest import wins if it has the same digest or is newer. A newer
-    import with a different digest is served only while the registry is down or lacks the tag.
+    Normally the most recently pulled image wins. But if no node saw the upstream registry resolve the name,
+    an image that looks pulled may really be a copy of an imported one. The latest imported image then wins in
+    two cases:
+
+    - It has the same digest as the pulled image.
+    - It is newer than the pulled image. It is then served only while the registry is down or lacks the tag.
     """
     pulled = max(found, key=lambda image: (image.confirmed_at_ms, image.rank, str(image.digest)))
     imported = max(found, key=lambda image: (image.rank, str(image.digest)))

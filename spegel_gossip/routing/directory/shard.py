@@ -1,8 +1,8 @@
-"""The table of directory records for the keys that the hash ring assigns to this node.
+"""Stores which nodes have which content, for the keys that the hash ring assigns to this node.
 
-Records are indexed by holder (the node that has the content), so that one flag hides a dead node from all
-lookups and restores it if it returns. They are also indexed by key, for lookups. Shards never copy records
-from each other: holders resend whatever is missing.
+Records are indexed by key, for lookups. They are also grouped by holder (the node that has the content), so
+that all of a node's records can be hidden at once when it dies, and restored if it returns. Missing records
+are resent by their holder, never copied from another node's table.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from spegel_gossip.routing.directory.messages import (
 )
 
 MAX_RECORDS: Final = 500_000
-"""Maximum number of records stored on one node. A node typically stores three times what it advertises."""
+"""Maximum number of directory records stored on one node.
+
+Each record is stored on three nodes, so a node typically stores three times as many as it advertises.
+"""
 
 MAX_RECORDS_PER_HOLDER: Final = 100_000
 """Maximum number of records from one member, so that a broken member cannot fill the table."""
@@ -36,7 +39,7 @@ MAX_HOLDERS: Final = 10_000
 """Maximum number of members, live or not, whose records are stored."""
 
 FORMER_OWNER_INTERVAL: Final = 60.0
-"""Seconds for which a node keeps serving a key's records after the hash ring moves the key elsewhere."""
+"""Seconds for which a node still answers lookups of a key after the hash ring reassigns the key."""
 
 TOMBSTONE_INTERVAL: Final = 60.0
 """Seconds to remember that a record was withdrawn, so that a delayed packet cannot restore it."""
@@ -54,7 +57,10 @@ class StoredRecord:
 
     record: Record
     round: int
-    """The latest `Advertise.round` that included this record, used to find stale records after a resync."""
+    """The number of the last resync that included this record.
+
+    In a resync, a member resends all its records. Records that still have an older number are stale.
+    """
     hidden_until: float = 0.0
 
 
@@ -93,7 +99,10 @@ class Shard:
         self._ring = Ring()
 
     def member_alive(self, name: str, boot: int, zone: str, now: float) -> None:
-        """Include a live member in lookup results, and drop its records from before its last restart."""
+        """Mark a member as alive, so that lookups return the records of the content that it holds.
+
+        A higher `boot` number than before means that the member restarted, so its old records are dropped.
+        """
         holder = self._holder(name, boot, now)
         if holder is not None and holder.boot == boot:
             holder.zone, holder.is_live = zone, True
@@ -142,7 +151,10 @@ class Shard:
         return entry is not None and not entry.record.is_withdrawn
 
     def summary_of(self, name: str, boot: int | None = None) -> Summary:
-        """Return the checksum of a member's records for the keys that this node currently owns."""
+        """Return the checksum of a member's records for the keys that this node currently owns.
+
+        `boot` identifies one run of the member's process. If it is given, records of other runs are ignored.
+        """
         holder = self._holders.get(name)
         return Summary() if holder is None or boot not in {None, holder.boot} else holder.summary
 
@@ -160,7 +172,10 @@ class Shard:
         return True
 
     def live_records(self, key: PackedKey, now: float) -> Iterator[tuple[Holder, Record]]:
-        """Yield the records that a lookup of `key` may return: from live nodes, not withdrawn or hidden."""
+        """Yield each live node that advertises `key`, together with its record.
+
+        A node is skipped if it recently returned a 404 for the content.
+        """
         for name, entry in self._by_key.get(key, {}).items():
             holder = self._holders[name]
             if holder.is_live and not entry.record.is_withdrawn and entry.hidden_until <= now:
@@ -196,7 +211,11 @@ class Shard:
         return min(ends, default=None)
 
     def handle_timer(self, now: float) -> None:
-        """Remove expired records: tombstones, keys owned by other members, and those of departed members."""
+        """Remove expired records.
+
+        A record expires some time after it is withdrawn, its key moves to other nodes on the hash ring, or
+        the member that advertised it dies or leaves.
+        """
         while self._tombstones and self._tombstones[0][0] <= now:
             _, name, key, sequence = heapq.heappop(self._tombstones)
             entry = self._by_key.get(key, {}).get(name)

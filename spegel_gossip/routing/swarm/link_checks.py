@@ -1,4 +1,7 @@
-"""Decides when to run speed tests: before fetching a blob from upstream, and in long downloads from peers."""
+"""Decides when to test the network speed of this node and its peers.
+
+Tests run before this node fetches from the upstream registry, and during long downloads from peers.
+"""
 
 from __future__ import annotations
 
@@ -34,20 +37,20 @@ MIN_TESTED_BYTES: Final = 32_000_000
 """The minimum size of an image pull, in bytes, for which a node tests its link speed first."""
 
 DELAY_FRACTION: Final = 0.125
-"""How long a node that fails its speed test delays a pull, as a fraction of the estimated pull time.
+"""How long a slow node waits before it fetches from the registry, as a fraction of the expected pull time.
 
-The delay lets a faster node fetch the image from the registry instead.
+The wait lets a faster node fetch the image instead. A node counts as slow until it passes a speed test.
 """
 
 MAX_DELAY: Final = 0.5
-"""The maximum time, in seconds, by which a failed speed test delays a pull's first fetch from upstream."""
+"""Maximum seconds for which a slow node waits to let a faster node fetch an image from the registry."""
 
 RESTRICTED_DELAYS: Final = 4
-"""How long a node that failed its speed test fetches only one blob at a time from the registry.
+"""How long a slow node is limited to one registry download at a time, as a multiple of its initial wait.
 
-The value is a multiple of the initial delay (see `DELAY_FRACTION`). The restriction leaves the other blobs to
-faster nodes that start later. It expires because a fast node can also fail a test, and may need parallel
-downloads.
+A node that fails its speed test first waits (see `DELAY_FRACTION`), and then fetches one blob at a time. This
+leaves the other blobs to faster nodes that start later. The limit expires because a fast node can also fail a
+test, and may need parallel downloads.
 """
 
 FIRST_REPEAT: Final = 2.0
@@ -60,7 +63,7 @@ MAX_REMEMBERED: Final = 256
 
 
 class Transfer(NamedTuple):
-    """The combined rate (bytes/s) and the remaining bytes of this node's downloads from one peer."""
+    """This node's downloads from the peer `source`: their total rate in bytes/s and the bytes left."""
 
     source: str
     rate: float
@@ -82,11 +85,20 @@ class LinkChecks:
         self._zones = zones
         self._can_test_with = can_test_with
         self.first_lease_at = -math.inf
-        """The time after which this node may fetch one blob from the registry despite a failed test."""
+        """The earliest time at which this node may fetch its first blob from the registry.
+
+        A node that has not passed its speed test waits, so that a faster node can fetch the blob instead.
+        """
         self.unrestricted_at = -math.inf
-        """The time after which a failed speed test no longer limits this node's registry downloads."""
+        """The time from which this node may fetch several blobs from the registry at once.
+
+        Until then, a node that has not passed its speed test leaves most blobs to faster nodes.
+        """
         self._checked: BoundedTable[tuple[str, str], _LastCheck] = BoundedTable(MAX_REMEMBERED)
-        """The most recent speed test, keyed by (name of the sending peer, name of the tested node)."""
+        """The latest speed test for each pair of (peer being downloaded from, tested node).
+
+        The tested node is either that peer or this node.
+        """
 
     def must_test_first(self, request: SwarmRequest, pull: Pull, now: float) -> bool:
         """Return whether this node must run a speed test before it fetches the blob from upstream."""
@@ -99,7 +111,10 @@ class LinkChecks:
     def check_before_lease(
         self, request: SwarmRequest, pull: Pull, now: float, *, on_pass: Callable[[float], None]
     ) -> None:
-        """Start a speed test of this node's link, unless one ran recently."""
+        """Test this node's network speed before it fetches from the registry, unless it did so recently.
+
+        Registry downloads are briefly delayed. Passing the test ends the delay and calls `on_pass`.
+        """
 
         def passed(at: float) -> None:
             self.lift_restrictions(at)
@@ -112,11 +127,14 @@ class LinkChecks:
             self.tests.start(is_own_link_fast(peers), now, if_true=passed)
 
     def lift_restrictions(self, now: float) -> None:
-        """Remove the limit on registry downloads that applies until this node passes a speed test."""
+        """Let this node download from the registry without the delay that a failed speed test imposes."""
         self.first_lease_at = self.unrestricted_at = now
 
     def check_source(self, transfer: Transfer, now: float, *, if_slow: Callable[[float], None]) -> None:
-        """Start a speed test of the sending peer if one is due, and call `if_slow` if the peer is slow."""
+        """Start a speed test of the peer that this node is downloading from, if a test is due.
+
+        If the peer turns out to be slow, `if_slow` is called with the current time.
+        """
         if self._is_neighbour(transfer.source) and self._claim(transfer, transfer.source, now):
             check = is_source_slow(transfer.source, transfer.rate, self._peers(but=transfer.source))
             self.tests.start(check, now, if_true=if_slow)
@@ -124,9 +142,10 @@ class LinkChecks:
     def check_reader(
         self, transfer: Transfer, now: float, *, if_fast: Callable[[float, float], None]
     ) -> None:
-        """Test whether this node could download much faster, if a test is due.
+        """Test whether this node can download from other peers much faster than `transfer` is running.
 
-        If it could, `if_fast` is called with the tested rate and the current time.
+        If it can, `if_fast` is called with the rate that the test required and the current time. Nothing
+        happens unless a test is due.
         """
         if self._claim(transfer, self._name, now):
             rate = REQUIRED_SPEEDUP * transfer.rate
@@ -134,7 +153,7 @@ class LinkChecks:
             self.tests.start(check, now, if_true=partial(if_fast, rate))
 
     def forget_sources(self) -> None:
-        """Forget the recent speed tests, so that every source can be tested again at once."""
+        """Forget the recent speed tests, so that any peer can be tested again immediately."""
         self._checked.clear()
 
     def has_neighbour(self, *, but: str = "") -> bool:
@@ -142,9 +161,10 @@ class LinkChecks:
         return any(name != but and self._is_neighbour(name) for name in self._zones)
 
     def _claim(self, transfer: Transfer, tested: str, now: float) -> bool:
-        """Return whether the node `tested` should get a speed test now, and if so record the attempt.
+        """Return whether to start a speed test now, and if so record the attempt.
 
-        A test is repeated ahead of schedule only if the transfer's rate has dropped.
+        `tested` names the node to test: either this node or the peer that it is downloading from. Repeated
+        tests back off, unless the transfer has slowed down since the last one.
         """
         last = self._checked.get((transfer.source, tested), _LastCheck())
         is_due = now >= last.repeat_at or SIMILAR_RATIO * transfer.rate < last.rate

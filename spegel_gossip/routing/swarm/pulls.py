@@ -1,4 +1,4 @@
-"""The image pulls on this node: which blobs belong together, and which of them this node relays."""
+"""Groups this node's blob downloads by image pull, and chooses which layers it forwards to peers."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ MAX_BLOBS: Final = 4_096
 MAX_REGISTRIES: Final = 64
 
 MAX_MISSING_BYTES: Final = 1 << 62
-"""The upper limit on an image's summed blob sizes, needed because manifests are untrusted."""
+"""A cap on the number of bytes that a pull expects to download, because a manifest can claim any size."""
 
 MIN_STRIPED_BYTES: Final = 64 << 20
-"""The minimum size, in bytes, of a layer for which nodes are split into relays and leaves.
+"""The minimum layer size, in bytes, at which only half of the nodes forward a layer to peers.
 
-Smaller layers finish too soon to benefit. See `_roles`.
+The other half forward the next large layer (see `_roles`). Smaller layers finish too soon to benefit.
 """
 
 MAX_STRIPED_RATIO: Final = 4
-"""The maximum size ratio between an image's largest layer and another layer that gets relay roles.
+"""A layer counts as large only if the image's largest layer is at most this many times its size.
 
 Nodes take turns forwarding large layers (see `_roles`). That balances their uploads only if the layers take a
 similar time to download.
@@ -45,9 +45,9 @@ class Pull:
     has_bypassed: bool = False
     """Whether this pull fetched a blob from the registry because a peer was too slow."""
     slow_relays: dict[str, float] = field(default_factory=dict)
-    """The download rate, in bytes/s, of each peer that failed a speed test during this pull."""
+    """The peers found to be slow during this pull, each with the rate (bytes/s) at which it sent data."""
     fetched: set[Digest] = field(default_factory=set)
-    """The blobs that the mirror left containerd to fetch from the upstream registry."""
+    """The blobs that containerd was told to download directly from the upstream registry."""
 
 
 class Pulls:
@@ -58,11 +58,11 @@ class Pulls:
         self._upstreams: BoundedTable[str, Upstream] = BoundedTable(MAX_REGISTRIES)
 
     def add(self, parts: Mapping[Digest, int], *, position: int) -> None:
-        """Record a pull.
+        """Record the start of an image pull.
 
         Args:
-            parts: the sizes of the missing blobs, in manifest order
-            position: this node's index among the sorted member names
+            parts: the size of each blob that this node lacks, in manifest order
+            position: this node's index among the sorted member names; decides which layers it forwards
         """
         missing = min(sum(parts.values()), MAX_MISSING_BYTES)
         pull = Pull(missing, roles=_roles(parts, position))
@@ -75,7 +75,7 @@ class Pulls:
         return pull
 
     def upstream(self, registry: str) -> Upstream:
-        """Return the measurements that all pulls from a registry share."""
+        """Return the object that tracks a registry's download rate and last failure, across all pulls."""
         upstream = self._upstreams[registry] = self._upstreams.get(registry) or Upstream()
         return upstream
 
@@ -83,8 +83,8 @@ class Pulls:
 def _roles(parts: Mapping[Digest, int], position: int) -> dict[Digest, Role]:
     """Return, for each large layer, whether this node forwards it to peers or only receives it.
 
-    The roles alternate between layers and between neighbouring members (two-tree broadcast). The result is
-    empty if the image has fewer than two large layers.
+    Nodes with an even `position` forward every other large layer, and nodes with an odd one forward the rest
+    (two-tree broadcast). The result is empty if the image has fewer than two large layers.
     """
     least = max(MIN_STRIPED_BYTES, max(parts.values(), default=0) // MAX_STRIPED_RATIO)
     large = [digest for digest, size in parts.items() if size >= least]

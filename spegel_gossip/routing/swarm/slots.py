@@ -1,8 +1,8 @@
 """Ends waiting requests early when they keep containerd from starting a download from the registry.
 
-containerd runs three downloads at once, each in a "slot". After a 404 from the mirror, a download queues for
-a slot again before it goes to the registry. Two nodes would deadlock if each filled its slots with requests
-for blobs that the other has yet to fetch.
+containerd runs three downloads at once, each in a "slot". The mirror responds with a 404 to make containerd
+fetch a blob from the registry, but that download must queue for a slot again. Two nodes would deadlock if
+each filled its slots with requests for blobs that the other has yet to fetch.
 
 So while a registry download is queued, other requests get an empty 200 response, which frees their slots.
 containerd retries such a request up to three times.
@@ -18,27 +18,36 @@ from spegel_gossip.routing.swarm.downloads import Download, Downloads
 from spegel_gossip.util.bounded import BoundedTable
 
 HOLD_TIMEOUT: Final = 0.3
-"""Seconds that a request may wait for its first byte while containerd has a registry download queued."""
+"""Seconds after which a request with no data yet is ended, if it blocks a download from the registry.
+
+containerd runs only three downloads at once, so a waiting request can keep another from starting.
+"""
 
 QUEUED_LEASE_TIMEOUT: Final = 1.0
-"""Seconds without a first byte after which a registry download is assumed to be queued in containerd."""
+"""Seconds to wait for containerd to start a registry download before interrupting another download.
+
+containerd runs only three downloads at once, so one that has no data by then is probably queued.
+"""
 
 MAX_EMPTY_RESPONSES: Final = 2
-"""The maximum number of consecutive empty responses per blob. containerd tolerates three."""
+"""Maximum number of consecutive requests for one blob that the mirror answers with an empty body.
+
+An empty body makes containerd retry the request later, but it retries only three times.
+"""
 
 EMPTY_RESPONSES_TTL: Final = 60.0
-"""Seconds after which a blob's count of empty responses is reset, because the pull is assumed to be over.
+"""Seconds to remember how many of containerd's requests for a blob were answered with an empty body.
 
-Each empty response restarts this period.
+The period starts at the latest such response. After it, the pull is assumed to be over.
 """
 
 MAX_REMEMBERED: Final = 1_024
 
 
 class EmptyResponses:
-    """Counts the consecutive empty responses sent for each blob, to stay within containerd's retry limit.
+    """Counts how many times in a row the mirror has answered a request for a blob with an empty body.
 
-    One empty response too many would fail the pull.
+    An empty body makes containerd retry the request later. After too many retries, it fails the pull.
     """
 
     def __init__(self) -> None:
@@ -57,9 +66,10 @@ class EmptyResponses:
         self._seen.pop(digest, None)
 
     def is_limit_reached(self, digest: Digest, now: float) -> bool:
-        """Return whether a blob has reached its limit of empty responses, and if so reset its count.
+        """Return whether containerd has been sent the maximum number of empty responses for a blob.
 
-        The caller then responds with a 404.
+        If so, the count is reset. The caller must then send a 404, because containerd fails the pull after
+        too many empty responses.
         """
         is_limit_reached = self.count(digest, now) >= MAX_EMPTY_RESPONSES
         if is_limit_reached:
@@ -68,23 +78,32 @@ class EmptyResponses:
 
 
 class Slots:
-    """Decides which requests end early to free a download slot, within containerd's retry limit."""
+    """Decides which blob requests to end early so that containerd can start a download from the registry.
+
+    containerd runs three downloads at once, each in a "slot". Ending a request frees its slot. containerd
+    retries the request later, but only a few times.
+    """
 
     def __init__(self, downloads: Downloads, *, can_yield: bool = True) -> None:
-        """Set `can_yield` only if the client retries after an empty response, as containerd does."""
+        """`can_yield` allows ending a response early, so that the client can start another download.
+
+        Enable it only if the client then requests the blob again, as containerd does.
+        """
         self._downloads = downloads
         self.can_yield = can_yield
         self._yielded = EmptyResponses()
         self._ended_at = -math.inf
-        """The time at which a partly sent response was last cut short to free a download slot."""
+        """The last time that a response was cut short so that containerd could start another download."""
         self.yields = 0
-        """The total number of responses that were ended early to free a containerd download slot."""
+        """The number of responses that were ended early so that containerd could start another download."""
 
     def is_lease_only(self, digest: Digest, now: float) -> bool:
-        """Return whether a new request must not wait for peers, because a registry download is queued.
+        """Return whether a new request may only go to the registry, instead of waiting for a peer.
 
-        Such a request still asks for the fetch lease, so that its own registry download can queue early. If
-        it gets no lease, it ends immediately to free its containerd download slot.
+        containerd runs only three downloads at once. While a registry download is queued, a request that
+        waits for a peer would block it. The new request still asks for the lease (permission to fetch the
+        blob from the registry), so that its own download can queue early. Without the lease, it ends
+        immediately.
         """
         # A lease granted mid-response queues twice: for the mirror's 404, and then for the registry.
         turns = max(
@@ -93,20 +112,18 @@ class Slots:
         return self.can_yield and self._yielded.count(digest, now) < turns
 
     def must_yield(self, digest: Digest, now: float) -> bool:
-        """Return whether a request that has no data yet must end so that a registry download can start.
+        """Return whether to end a request that has waited `HOLD_TIMEOUT` seconds without getting data.
 
-        A True result uses up one of the blob's retries.
-
-        Call this once the request has waited for `HOLD_TIMEOUT`.
+        containerd runs only three downloads at once, so a waiting request can block a download from the
+        registry. containerd retries an ended request only a few times. Returning True uses up one retry.
         """
         return bool(self._queued_leases(digest)) and self.may_yield(digest, now)
 
     def must_end_midway(self, digest: Digest, now: float) -> bool:
         """Return whether to cut a response short so that containerd can start a queued registry download.
 
-        A True result uses up one of the blob's retries.
-
-        containerd's request for the rest of the blob then queues behind the waiting registry download.
+        containerd runs only three downloads at once. If one is cut short, the queued download starts, and
+        containerd requests the rest of this blob later. Returning True uses up one of the blob's retries.
         """
         waits_since = min((download.leased_at for download in self._queued_leases(digest)), default=math.inf)
         if now < max(waits_since, self._ended_at) + QUEUED_LEASE_TIMEOUT or not self.may_yield(digest, now):
@@ -115,11 +132,14 @@ class Slots:
         return True
 
     def has_retries_left(self, digest: Digest, now: float) -> bool:
-        """Return whether containerd would request a blob again after another empty response."""
+        """Return whether containerd would still retry if its request for a blob got an empty response now."""
         return self.can_yield and self._yielded.count(digest, now) < MAX_EMPTY_RESPONSES
 
     def may_yield(self, digest: Digest, now: float) -> bool:
-        """Use up one of containerd's retries for a blob. Return False if none is left."""
+        """Return whether a response may end early to free its containerd download slot.
+
+        containerd retries such a request only a few times. Returning True uses up one of the blob's retries.
+        """
         if not self.has_retries_left(digest, now):
             return False
         self._yielded.add(digest, now)
@@ -127,7 +147,7 @@ class Slots:
         return True
 
     def began(self, digest: Digest) -> None:
-        """Reset a blob's count of empty responses after its first byte has arrived."""
+        """Record that a blob's first byte has arrived, which resets the count of containerd's retries."""
         self._yielded.forget(digest)
 
     def _queued_leases(self, but: Digest) -> list[Download]:

@@ -88,9 +88,10 @@ class RegistrySettings:
 
     @property
     def link_target(self) -> Path | None:
-        """The directory that the workaround symlink must point to, or None if no symlink is needed.
+        """The first directory in `config_path` if containerd needs a symlink to find it, or else None.
 
-        The symlink is needed if containerd reads a colon-separated `config_path` as one path.
+        containerd 2.x can misread a colon-separated `config_path` as one path. The workaround is a symlink
+        from that path to the first directory.
         """
         first, colon, _ = self.config_path.partition(":")
         return Path(first) if colon and not self.accepts_path_list else None
@@ -131,8 +132,10 @@ def find_file(address: Path, hosts_dirs: Sequence[Path]) -> tuple[Path, Path] | 
     """Locate containerd's configuration file, or return None if it cannot be found.
 
     Returns the file's path on the node, and the directory under which this process sees the node's file
-    system. The path comes from containerd's command line. k3s blanks its arguments and a pod cannot see the
-    process, so the fallback is the file next to the hosts directory.
+    system.
+
+    The path is normally read from containerd's command line. That fails on k3s, which erases the command
+    line, and in a pod, which cannot see the process. The parents of `hosts_dirs` are then searched instead.
     """
     roots = [NODE_ROOT, Path("/")]
     # If the node's /etc/containerd is mounted but has no file, containerd runs on its defaults.
@@ -161,7 +164,11 @@ def node_root(path: Path) -> Path:
 
 
 def with_link(registries: RegistrySettings) -> RegistrySettings:
-    """Return a copy of the settings with `is_linked` updated from the file system."""
+    """Return the settings with `is_linked` set to whether the `config_path` symlink exists on disk.
+
+    containerd 2.x can misread a colon-separated `config_path` as one path. The workaround is a symlink from
+    that path to the first directory in the list.
+    """
     if (first := registries.link_target) is not None and first.is_absolute():
         root = node_root(first)
         with suppress(OSError):
@@ -362,11 +369,13 @@ def _settings(release: Release, files: ConfigFiles) -> Mapping[str, Any]:
 
 
 def _tables(release: Release, files: ConfigFiles) -> Iterator[tuple[list[_Table], list[_Table]]]:
-    """Yield the CRI plugin's TOML tables as (2.x-style tables, 1.x-style tables), one pair per file group.
+    """Yield the CRI plugin's TOML tables that this containerd release reads, as (new, old) pairs.
 
-    A group is a set of files that share a format version. Up to containerd 2.2 all files form one group, and
-    from 2.3 each file is its own group. Tables that `release` ignores are omitted: containerd 2.x reads
-    1.x-style tables only from an older format version, and they then override the 2.x-style tables.
+    `new` lists the tables under the plugin's 2.x name, and `old` those under its 1.x name. containerd 2.x
+    reads the old tables only if the configuration's `version` is outdated. They then override the new ones.
+
+    Up to containerd 2.2, one `version` applies to all files, so one pair is yielded. From 2.3, each file has
+    its own `version` and gets its own pair.
     """
     own_format = 3 if release < _WITH_FORMAT_4 else 4
     for group in [files] if release < _WITH_FORMAT_4 else [[file] for file in files]:

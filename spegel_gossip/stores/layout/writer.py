@@ -1,8 +1,9 @@
-"""Writes blobs and tags into a layout, whether or not a node is serving it.
+"""Writes blobs and tags into an OCI image layout, whether or not a node is serving it.
 
-A crash at any step leaves either a resumable ingest or a complete blob, never a corrupt one:
+An unfinished blob is kept in its own directory, called an ingest. A crash at any step leaves either a
+resumable ingest or a complete blob, never a corrupt one:
 
-1. Create the ingest: `ref`, `total` and an empty `data`.
+1. Create the ingest, with the files `ref` (its name), `total` (the blob's size) and an empty `data`.
 2. Append to `data`. A resuming writer first rehashes what is there.
 3. Verify the digest and fsync `data`.
 4. Rename it into `blobs/` and fsync the directory. Across file systems, copy it instead.
