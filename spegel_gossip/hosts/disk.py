@@ -1,8 +1,9 @@
-"""Reads and atomically updates the per-registry hosts.toml folders under containerd's `config_path`.
+"""Reads and atomically updates the hosts.toml files under containerd's `config_path`.
 
-Each change becomes visible through one rename. A new folder is renamed into place with its file, because even
-an empty folder overrides `_default`. A crash leaves only temporary files, which containerd ignores and
-`recover` removes.
+Each registry has a subdirectory with a hosts.toml. If the subdirectory exists, even empty, containerd ignores
+the fallback settings in `_default`. A new subdirectory is therefore filled under a temporary name and then
+renamed. Other changes also take effect through one rename. A crash leaves only temporary files, which
+containerd ignores and `recover` removes.
 """
 
 from __future__ import annotations

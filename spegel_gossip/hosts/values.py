@@ -79,7 +79,7 @@ class RegistryUrl:
     def server(self) -> str:
         """The `server` value for `hosts.toml`: containerd's fallback when the mirror returns 404.
 
-        Images are named `docker.io/...`, but Docker Hub's API has another host name.
+        This is the registry's URL, except for `docker.io`, whose API is at `registry-1.docker.io`.
         """
         return f"{self.scheme}://{_DOCKER_HUB_SERVER if self.host == DOCKER_HUB else self.host}"
 

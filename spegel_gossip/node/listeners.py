@@ -51,7 +51,11 @@ def listen(flag: str, address: Address) -> socket.socket:
 
 
 def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
-    """Yield the status port's listening sockets: `--status-listen`, and 127.0.0.1 for `--status-loopback`."""
+    """Yield the listening sockets of the status server.
+
+    The first is bound to `--status-listen`. With `--status-loopback`, a second is bound to 127.0.0.1, unless
+    the first already covers that address.
+    """
     address = config.status_listen
     yield listen("--status-listen", address)
     loopback = Address("127.0.0.1", address.port)

@@ -1,4 +1,4 @@
-"""A server that a container runtime contacts for a registry's images."""
+"""Defines `RegistryEndpoint`, a server from which a container runtime pulls a registry's images."""
 
 from __future__ import annotations
 

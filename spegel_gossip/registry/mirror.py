@@ -39,10 +39,13 @@ from spegel_gossip.transfer.interface import BlobFetcher
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_MISSING = 256
-"""Maximum number of an image's missing blobs to pass to `Router.pull_started`. Images have fewer layers."""
+"""Maximum number of blobs per image to pass to `Router.pull_started`. Real images stay below this limit."""
 
 MAX_UNSERVED_MANIFESTS = 16
-"""Maximum number of manifest misses to remember while containerd fetches the manifests from upstream."""
+"""Maximum number of digests to remember for manifests that the mirror could not serve.
+
+Once containerd has fetched such a manifest from the registry, the mirror reads it to learn the image's blobs.
+"""
 
 MAX_CACHED_RESPONSES = 256
 """Maximum number of entries in the cache of manifest responses."""
@@ -157,8 +160,9 @@ class Mirror:
     ) -> tuple[VerifiedManifest, str]:
         """Return the manifest for a container runtime's request, and the reason for serving it.
 
-        A `GET` by digest is a plain download. Any other request resolves an image name, which the resolver
-        may leave to the upstream registry.
+        A `GET` by digest only fetches the manifest. A `HEAD`, or a request by tag, means that the runtime is
+        resolving an image name. `resolver` may refuse such a request, so that the runtime asks the upstream
+        registry instead.
         """
         name = _name_of(request, request.reference)
         if name.digest is not None and not is_head:
@@ -227,7 +231,7 @@ class Mirror:
             self._reach.add(request.registry, request.repository, digests)
 
     async def _manifest(self, reference: Digest | TagName, *, is_head: bool) -> tuple[VerifiedManifest, str]:
-        """Load a manifest by digest or tag. Return it with the text for the decision response header."""
+        """Load a manifest by digest or tag. Return it with a short explanation of why it is served."""
         if isinstance(reference, Digest):
             manifest = await self._manifests.get(reference, may_lease=not is_head)
             return manifest, _BY_DIGEST[manifest.outcome]
@@ -260,9 +264,10 @@ class Mirror:
         raise failures[-1]
 
     async def _report_unserved_manifests(self) -> None:
-        """Tell the router which blobs to expect for manifests that containerd fetched from upstream.
+        """Tell the router which blobs containerd will request, for manifests that the mirror did not serve.
 
-        The mirror returned 404 for these manifests, so it can read them only once containerd has stored them.
+        After a 404 from the mirror, containerd fetches the manifest from the upstream registry. This method
+        reads those manifests from the local store, once containerd has saved them.
         """
         for digest in [digest for digest in self._unserved_manifests if digest in self._store.blobs()]:
             with suppress(SpegelGossipError):

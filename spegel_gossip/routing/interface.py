@@ -95,7 +95,7 @@ class AllHoldersFailedError(RoutingError):
 
 
 class Purpose(Enum):
-    """The kind of request that a lookup serves, which determines how the lookup uses the cache."""
+    """The reason for looking up which peers have a blob or tag. It determines how results are cached."""
 
     READ = "read"
     """A lookup for a HEAD request or a tag. A successful result is cached for one second."""
@@ -172,10 +172,10 @@ class Router(Protocol):
         """Record which blobs a new image pull will download. `parts` maps digests to sizes in bytes."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record how the mirror responded to a tag request, so that the pulled image can be timestamped.
+        """Record the mirror's response to a request for a tag, to track how fresh the tag's digest is.
 
         If the mirror served a digest, `observed_at` is the Unix time at which the upstream registry last
-        returned that digest. Pass None if the mirror left the request to the registry.
+        returned that digest. Pass None if the mirror served nothing, so that containerd asks the registry.
         """
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
@@ -268,9 +268,9 @@ class Assignment:
 
     peer: Peer
     partial: Source | None = None
-    """The stall timeout and other download parameters, or None if the peer has the whole blob."""
+    """Parameters for reading from a peer that has only part of the blob so far. None for other peers."""
     trickle_detector: TrickleDetector | None = None
-    """Detects that the peer's own download has almost stopped. None if the peer has the whole blob."""
+    """Detects a sharp slowdown of the peer. Set only if the peer is still downloading the blob itself."""
 
 
 class SourceSession(Protocol):
@@ -291,7 +291,7 @@ class SourceSession(Protocol):
         """Record that the download from `source` failed, with `fault` as the reason."""
 
     def clear_failure(self, peer: Peer) -> None:
-        """Clear a peer's recorded failure, so that it stays usable when there is no better source."""
+        """Undo `failed` for a slow peer, so that the download can keep using it when no other peer works."""
 
     def transferred(self, peer: Peer, *, moved_bytes: int, seconds: float) -> None:
         """Record the size and duration of a finished download from `peer`."""
@@ -309,18 +309,22 @@ class SourceSession(Protocol):
         """Start the download by awaiting `fetch_first_byte`.
 
         Raises:
-            SlotYieldedError: the wait was cancelled, because containerd limits its concurrent downloads and
-                has a more urgent blob to fetch from the upstream registry.
+            SlotYieldedError: `fetch_first_byte` was cancelled to make room for a more urgent download.
+                containerd runs only a few downloads at once.
         """
 
     def must_end_midway(self) -> bool:
-        """Return whether to cut the response short, so that containerd can start a more urgent download."""
+        """Return whether to end the response before the whole blob is sent.
+
+        containerd runs only a few downloads at once, so ending this one lets a more urgent download start.
+        """
 
     def timed_out(self) -> None:
-        """Report that no peer was found in time, and make the client retry if it has retries left.
+        """Report that the search for a peer with the blob timed out.
 
         Raises:
-            SlotYieldedError: the caller should send an empty response, which makes containerd retry.
+            SlotYieldedError: containerd has retries left for this blob. The caller should send an empty
+                response, which makes containerd request the blob again.
         """
 
     def close(self, *, is_abandoned: bool) -> None:

@@ -46,9 +46,8 @@ class IngestObserver(Protocol):
 class Ingests:
     """A store's open ingests (downloads in progress), indexed by id and by digest.
 
-    A committed blob is still listed as partial, at its full size, until the store confirms the commit.
-    containerd renames the file some milliseconds before it lists the blob, and the blob must not appear to be
-    missing during that gap.
+    When a download finishes, containerd takes some milliseconds to list the new blob. The blob must not
+    appear to be missing during that gap, so it is reported as in progress until `finish_commit` is called.
     """
 
     def __init__(
@@ -58,13 +57,14 @@ class Ingests:
         on_commit: Callable[[Digest], None],
         observer: IngestObserver | None = None,
     ) -> None:
-        """Create an empty table.
+        """Create a tracker with no downloads.
 
         Args:
-            prefix: only refs with this prefix are tracked (`<namespace>/` for containerd)
-            inventory: receives every change
-            on_commit: called when an ingest has become a file in `blobs/`
-            observer: notified when data files appear and disappear
+            prefix: a download is tracked only if its name (its ingest ref) starts with this prefix. For
+                containerd, the prefix is `<namespace>/`.
+            inventory: the store's list of blobs, which is updated with each download's progress.
+            on_commit: called with the digest when a finished download has been moved to `blobs/`.
+            observer: notified when a download's data file is created or removed.
         """
         self._prefix = prefix
         self._inventory = inventory
@@ -176,7 +176,8 @@ class Ingests:
     def finish_commit(self, digest: Digest) -> None:
         """Remove a fully downloaded blob from the list of downloads in progress.
 
-        Call this once the store lists the blob, or is no longer expected to list it.
+        The content store reports a new blob shortly after its download ends. Call this when the store has
+        reported the blob, or when giving up waiting for that.
         """
         if self._committing.pop(digest, None) is not None:
             self._publish(digest)
@@ -278,8 +279,8 @@ class GrowingFile(OpenFile):
     ) -> None:
         """Open `path`, the file of a blob that is being downloaded or has just been completed.
 
-        `total` is the blob's size in bytes, or 0 if unknown. `change` waits until the download makes
-        progress.
+        `total` is the blob's size in bytes, or 0 if unknown. `change` is an async callback that returns when
+        the download has made progress.
 
         Raises:
             OSError: the file no longer exists.

@@ -11,6 +11,9 @@ boot number  identifies one run of a member's process; normally its start time i
 tombstone    the table entry of an ex-member, which is a member that died or left
 push-pull    an exchange of membership tables between two members over TCP
 relay        a member that pings a target on behalf of another member, in response to a ping-req
+nack         a relay's reply that the target has not responded
+accuser      the member that reported another member as suspect
+local health a score that rises when a member sees signs that it is slow itself
 
 The implementation deviates from the papers and from memberlist in seven ways:
 

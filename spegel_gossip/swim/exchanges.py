@@ -305,8 +305,8 @@ class Exchanges:
         """Schedule the next membership table exchange early, because the last one found new members.
 
         Members that join in the same second can miss each other, because a small cluster gossips each change
-        only a few times. Each extra exchange doubles the number of known members. This rarely happens in a
-        stable cluster.
+        only a few times. Each early exchange doubles the number of known members. A stable cluster rarely
+        needs early exchanges.
         """
         if self._push_pull_at is not None:
             soon = now + FOLLOW_UP_INTERVAL * (0.5 + self._rng.random())

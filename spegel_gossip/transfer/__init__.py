@@ -1,19 +1,19 @@
 """Transfers blobs and manifests between nodes.
 
-In the order of a pull:
+The modules, in the order that an image pull uses them:
 
-    interface   what the registry endpoint uses
-    fetcher     implements it
-    sources     tries the sources that routing yields
-    holder      one request to one source
-    stream      one response from successive sources
-    watchdog    detects a source that has almost stopped sending
-    manifests   verified and coalesced manifest fetches
+    interface   the download API that the mirror's registry endpoint calls
+    fetcher     implements that API
+    sources     tries each peer that the router suggests
+    holder      sends one request to one peer
+    stream      streams a blob, resuming from another peer after a failure
+    watchdog    detects a peer that has almost stopped sending
+    manifests   fetches and verifies manifests, merging duplicate requests
     server      serves this node's content to peers
     priority    delays background uploads while pulls are served
-    speed_test  the transfers of the swarm's speed tests
-    history     bans and rates, shared by all requests
-    arrivals    where each image's bytes came from
+    speed_test  tests the bandwidth between two nodes
+    history     remembers banned peers and transfer rates across requests
+    arrivals    records where each image's bytes came from
     config      timeouts and upload limits
     metrics     Prometheus metrics
 """

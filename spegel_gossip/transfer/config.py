@@ -29,15 +29,16 @@ class TransferConfig:
     """
 
     slow_timeout: float = 10.0
-    """How many seconds a transfer may stay behind `min_rate` before even the last peer is abandoned.
+    """Seconds that a download may stay slower than `min_rate` before it is aborted.
 
-    This is also the timeout for a peer that is busy with other requests.
+    This applies even if there is no other peer to try. The same timeout limits the wait for a peer that is
+    busy with other requests.
     """
 
     slow_fraction: float = 0.125
     """A peer counts as slow if its rate is below this fraction of the median rate of recent transfers.
 
-    Another peer is tried once the transfer has stayed behind that threshold for `slow_timeout`.
+    If a peer stays slow for `slow_timeout` seconds, another peer is tried.
     """
 
     min_rate: int = 16 << 10
@@ -62,9 +63,10 @@ class TransferConfig:
     """Total upload limit in bytes per second; None for no limit."""
 
     min_upload_rate: int = 64 << 10
-    """The minimum bandwidth per upload, in bytes/s. With `upload_rate`, it limits concurrent uploads.
+    """The minimum bandwidth per upload, in bytes/s.
 
-    The default is four times `min_rate`, so that peers do not mistake a throttled upload for a stall.
+    If `upload_rate` is set, concurrent uploads are limited so that each gets at least this rate. The default
+    is four times `min_rate`, so that peers do not mistake a throttled upload for a stall.
     """
 
     is_background: bool = False
@@ -102,5 +104,5 @@ BACKGROUND_CONFIG = TransferConfig(
 )
 """Settings for low-priority transfers, which a peer may delay while it serves image pulls.
 
-The timeouts are long enough to outlast that delay at two peers in a row.
+The timeouts are long, so that a transfer survives even if the first two peers that it tries both delay it.
 """

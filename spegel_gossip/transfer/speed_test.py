@@ -41,14 +41,14 @@ class PeerSpeedTester:
         find_peer: Callable[[str], Peer | None],
         max_rate: Callable[[], float] = lambda: math.inf,
     ) -> None:
-        """Register the two routes.
+        """Register the speed test's send and receive endpoints on `server`.
 
         Args:
-            client: sends requests to peers
-            server: receives requests from peers
-            find_peer: returns a member by name, if its release supports speed tests
-            max_rate: returns the bytes/s to which the upload limit or containerd restricts this node; a test
-                for a higher rate fails
+            client: sends requests to peers.
+            server: receives requests from peers.
+            find_peer: returns the named peer, or None if it is unknown or does not support speed tests.
+            max_rate: returns this node's maximum rate in bytes/s, given its upload limit and containerd's
+                write speed. A test that requires a higher rate fails.
         """
         self._client = client
         self._find_peer = find_peer

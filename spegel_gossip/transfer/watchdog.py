@@ -1,7 +1,7 @@
 """Decides when to stop downloading from a peer that has almost stopped sending.
 
-It uses only local measurements, so it also works for peers that send no rate reports because they are faulty
-or run 0.2.0.
+The decision uses only this node's measurements. It therefore also works for peers that do not report their
+own transfer rates, such as faulty peers and those that run release 0.2.0.
 """
 
 from __future__ import annotations
@@ -26,10 +26,16 @@ class Action(Enum):
     """Stop reading from the peer, even if only the upstream registry is left."""
 
     REASSIGN = auto()
-    """Request a new source from the blob's ring owner, because a relaying peer slowed down sharply."""
+    """Ask the blob's ring owner for another peer to download from.
+
+    Used when the current peer is still downloading the blob itself and has slowed down sharply.
+    """
 
     YIELD_SLOT = auto()
-    """End the response, so that containerd can use its download slot to fetch a blob from the registry."""
+    """End the response early, to make room for a download from the upstream registry.
+
+    containerd runs only a few downloads at once.
+    """
 
 
 class Watchdog:
@@ -38,9 +44,10 @@ class Watchdog:
     def __init__(
         self, config: TransferConfig, source: str, *, rates: Rates, totals: MutableMapping[str, int]
     ) -> None:
-        """Start monitoring the peer `source`.
+        """Start monitoring a download from the peer named `source`.
 
-        `totals` counts the bytes from each peer over all requests, so that a busy peer does not look slow.
+        `totals` maps each peer to the bytes received from it, and is shared by all downloads. The peer's rate
+        is computed from this total, so that a peer that sends several blobs at once does not look slow.
         """
         self.may_switch = True
         """Whether `update` may return TRY_OTHER. If False, it returns only CONTINUE or ABANDON."""

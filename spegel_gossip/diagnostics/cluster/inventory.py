@@ -67,7 +67,7 @@ class ImageInventory:
         self._targets: dict[Reference, Digest] = {}
         self._contents: dict[Digest, _Contents] = {}
         self.other_versions: Callable[[], Iterable[tuple[Reference, Digest]]] = tuple
-        """Returns additional (name, digest) pairs to list: the image versions stored for `--min-copies`."""
+        """A callback that returns more images to list, as (name, digest): the `--min-copies` replicas."""
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, ImageChanged | ImageRemoved) and event.name in self._targets:

@@ -29,7 +29,7 @@ QUERY_TIMEOUT: Final = 5.0
 
 
 class SrvSeeds:
-    """A seed source that resolves the SRV records of one DNS name."""
+    """Finds seed addresses, through which a node joins the cluster, in the SRV records of a DNS name."""
 
     def __init__(self, name: str, *, rng: random.Random, servers: Sequence[Address] = ()) -> None:
         """`servers` are the name servers to use. By default, /etc/resolv.conf is read for every query."""

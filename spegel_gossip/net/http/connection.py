@@ -289,13 +289,13 @@ class Exchange:
     async def respond(
         self, status: int, headers: Mapping[str, str] = NO_HEADERS, body: bytes = b"", *, reason: str = ""
     ) -> None:
-        """Send a buffered response.
+        """Send a complete response whose body is in memory.
 
         Args:
-            status: the HTTP status
-            headers: include Content-Length only to answer HEAD without having the body
-            body: for HEAD, only its length is sent
-            reason: replaces the standard reason phrase
+            status: the HTTP status code.
+            headers: the response headers. Content-Length defaults to the length of `body`.
+            body: the response body, which is not sent for a HEAD request.
+            reason: replaces the standard reason phrase.
         """
         head = self._head(status, headers, len(body), reason)
         await self._connection.send(head if self.request.method == "HEAD" else head + body)
@@ -316,7 +316,10 @@ class Exchange:
         return self._connection.socket
 
     async def forward(self, piece: bytes, *, is_end: bool) -> None:
-        """Forward a chunk of another server's raw response, including its headers."""
+        """Send the client the next `piece` of a raw HTTP response that another server produced.
+
+        The first piece starts with the status line and headers. `is_end` marks the last piece.
+        """
         if not self.has_sent_headers:
             self._decide_whether_last()
             self.has_sent_headers = True

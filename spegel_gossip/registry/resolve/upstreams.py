@@ -32,13 +32,16 @@ UNREACHABLE_INTERVAL: Final = 5.0
 """Seconds after a connect timeout during which a registry counts as down without another probe."""
 
 FLAPPING_INTERVAL_MS: Final = 60_000
-"""Milliseconds after a successful pull during which 5xx responses to probes do not count as an outage.
+"""Milliseconds after a successful pull during which a registry's 5xx errors do not count as an outage.
 
-This applies only to a registry that probes have reached before.
+This grace period applies only if the registry has responded to a health probe in the past.
 """
 
 REPORT_INTERVAL: Final = 600.0
-"""Seconds for which `doctor` reports a failed probe. The kubelet retries a pull every five minutes."""
+"""Seconds for which the `doctor` command keeps reporting a registry's failed health probe.
+
+Pulls trigger the probes, so this is longer than the five minutes between the kubelet's retries of a pull.
+"""
 
 MAX_PROBES: Final = 256
 """Maximum number of concurrent probes. Beyond it, a registry is assumed to be up."""
@@ -97,9 +100,10 @@ class Upstreams:
                 nursery.start_soon(self._run_probe, probe)
 
     async def refresh(self, registry: str) -> None:
-        """Fetch from the cluster whether probes of `registry` are known to fail even though pulls work.
+        """Ask the cluster whether health probes of `registry` are blocked, and cache the answer.
 
-        Call this before `assess`, so that a firewall that blocks only the mirror is not taken for an outage.
+        A firewall may block the mirror's probes while containerd's pulls still work. Call this before
+        `assess`, so that such a firewall is not mistaken for an outage.
         """
         blocked = await self._facts.lookup(FactKey(FactKind.PROBES_BLOCKED, registry))
         if blocked is None:
@@ -108,13 +112,13 @@ class Upstreams:
             self._blocked[registry] = blocked.version
 
     async def assess(self, name: Reference, *, is_exact: bool) -> Assessment:
-        """Probe the registry of an image, and return the registry's state.
+        """Probe the registry of the image `name`, and return the registry's state.
 
-        Args:
-            name: the image that is being pulled.
-            is_exact: True to learn whether the registry has this particular image. False to learn only
-                whether the registry is up: the call may then share a running probe for the same repository,
-                and returns at once if probes are known to be blocked.
+        With `is_exact`, the probe checks whether the registry has this particular image.
+
+        Without it, the probe only checks whether the registry is up, so a running probe of the same
+        repository can be reused. In this mode, the call returns at once if the mirror is known to be blocked
+        from reaching the registry.
         """
         result = self._recent_timeout(name.registry)
         if result is None:
@@ -138,7 +142,7 @@ class Upstreams:
         return Assessment(state, result.detail, digest=result.digest if is_exact else None)
 
     async def assess_for_import(self, name: Reference) -> Assessment:
-        """Check whether the upstream registry has an image with the same name as a local import.
+        """Check whether the upstream registry also has `name`, an image that was imported on a node.
 
         If the probe is inconclusive but an earlier probe found the image, assume that the image still exists.
         """
@@ -152,9 +156,10 @@ class Upstreams:
         return assessment
 
     def note_pulled_image(self, registry: str) -> None:
-        """Record that the cluster has an image pulled from a registry.
+        """Record that some image in the cluster was pulled from `registry`.
 
-        `doctor` then reports failed probes as an outage, instead of assuming an air-gapped cluster.
+        This shows that the cluster is not air-gapped, so the `doctor` command reports the registry's failed
+        health probe as an outage.
         """
         if (failure := self._failures.get(registry)) is not None:
             failure.has_pulled_images = True
@@ -167,13 +172,16 @@ class Upstreams:
         return Assessment(RegistryState.DOWN, failure.result.detail)
 
     async def is_public(self, name: Reference) -> bool:
-        """Whether the latest anonymous request for the repository, from any node, was granted."""
+        """Return whether the image's repository allowed anonymous access when a node last probed it."""
         public = await self._facts.lookup(FactKey(FactKind.PUBLIC, repository_of(name)))
         private = await self._facts.lookup(FactKey(FactKind.PRIVATE, repository_of(name)))
         return public is not None and (private is None or private.version < public.version)
 
     def pull_succeeded(self, name: Reference, *, failing_since_ms: int) -> None:
-        """Record that containerd pulled an image although the mirror's probe of the registry failed."""
+        """Record that containerd pulled an image although the mirror's health probe of the registry failed.
+
+        The call is ignored if a probe has succeeded since the failure, whose Unix time is `failing_since_ms`.
+        """
         if self._reached_at(name.registry) > failing_since_ms:
             return
         failure = self._failures.get(name.registry)
@@ -240,9 +248,10 @@ class Upstreams:
         return failure.result if trio.current_time() - failure.failed_at < UNREACHABLE_INTERVAL else None
 
     def _blocked_since(self, registry: str) -> int:
-        """Return the Unix time in milliseconds since which probes of a registry have been blocked, or 0.
+        """Return the Unix time in ms since which a registry's health probes have been blocked, or 0.
 
-        A block reported by any node counts, unless a later probe from this node has succeeded.
+        Probes count as blocked if any node reports that they fail while containerd's pulls work. A later
+        successful probe from this node overrides the report.
         """
         since = self._blocked.get(registry, 0)
         return since if since >= self._reached_at(registry) else 0
@@ -283,9 +292,10 @@ class Upstreams:
             self._record_response(probe.name, result)
 
     async def _without_cache_miss(self, registry: str, result: ProbeResult) -> ProbeResult:
-        """Treat a pull-through cache's 404 as an outage if the registry behind the cache is down.
+        """Convert a pull-through cache's 404 into a failed probe if the registry behind the cache is down.
 
-        The 404 is kept if no node has ever reached that registry, because the cache is then the only source.
+        If no node has ever reached the registry itself, the cache is the only source of images. Its 404 is
+        then trusted and returned unchanged.
         """
         server = result.server
         if result.outcome is not Outcome.NOT_FOUND or server is None or not server.outcome.is_failure:

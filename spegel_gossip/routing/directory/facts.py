@@ -1,7 +1,8 @@
-"""Facts: small versioned values about images and registries that nodes share through the directory.
+"""Facts: small versioned values about images and registries that nodes share with each other.
 
-A fact is stored as a tag record, under a key that cannot collide with an image name. Older releases can
-therefore store and serve facts without knowing what they mean.
+The cluster's distributed directory already maps image tags to digests. A fact is stored there as if it were a
+tag, under a key that cannot collide with an image name. Older releases can therefore store and serve facts
+without knowing what they mean.
 """
 
 from __future__ import annotations
@@ -27,23 +28,27 @@ class FactKind(StrEnum):
     HELD = "held"
     """The publishing node has an image with this tag.
 
-    `Fact.version` holds a priority: imported images rank highest, then pulled images, then retagged images.
+    Nodes may have different images under one tag, so `Fact.version` holds a priority for choosing between
+    them: imported images rank highest, then pulled images, then retagged images.
     """
 
     LOCAL = "local"
-    """The image was imported or retagged on a node instead of pulled. `Fact.version` holds its priority."""
+    """The image was imported or retagged on a node instead of pulled.
+
+    `Fact.version` holds a priority for choosing between images: imported ones outrank retagged ones.
+    """
 
     CONFIRMED = "confirmed"
     """The upstream registry resolved this image name to `Fact.digest`, at the Unix time in `Fact.version`."""
 
     PRESUMED = "presumed"
-    """The tag was probably pulled from the upstream registry, but the mirror did not see the pull.
+    """The tag is assumed to point to `Fact.digest`, but the mirror did not see the registry confirm this.
 
-    `Fact.version` holds the estimated pull time, or 0 if the image came from a peer.
+    `Fact.version` holds the estimated time of the image's pull, or 0 if the image came from a peer.
     """
 
     LISTED = "listed"
-    """The registry publicly serves an image with the same name as one that a node has imported."""
+    """An image was imported on a node, and the upstream registry has a public image of the same name."""
 
     PUBLIC = "public"
     """The upstream registry allowed anonymous access to this repository."""
@@ -58,16 +63,16 @@ class FactKind(StrEnum):
     """The upstream registry itself, not just a pull-through cache, responded to a health probe."""
 
     PROBES_BLOCKED = "probes-blocked"
-    """containerd on the publishing node reached this registry, although the mirror's probes fail."""
+    """The mirror's health probes of this registry fail, but containerd on the same node can pull from it."""
 
     PROBES_REJECTED = "probes-rejected"
     """containerd pulled from this registry, although the mirror's probe got a 5xx response."""
 
     USED = "used"
-    """The publishing node pulled or imported this image. Used by `--min-copies`."""
+    """The publishing node pulled or imported this image, so image replication counts the image as in use."""
 
     COMPLETE = "complete"
-    """The publishing node has the whole image for its own use, not as a replica for `--min-copies`."""
+    """The publishing node has the whole image. Replicas made for `--min-copies` use `SPARE` instead."""
 
     SPARE = "spare"
     """The publishing node stores a replica of this image to satisfy `--min-copies`.

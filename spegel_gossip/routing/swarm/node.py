@@ -43,14 +43,15 @@ from spegel_gossip.routing.swarm.stalls import partial_stall_timeout
 from spegel_gossip.routing.swarm.steering import Steering
 
 PROGRESS_OWNERS: Final = 2
-"""How many of a blob's ring owners get progress reports: the deciding owner and its backup."""
+"""Number of a blob's ring owners to which a node reports its download progress: a primary and a backup."""
 
 
 class SwarmNode:
     """Coordinates one node's blob downloads with the rest of the cluster.
 
-    It requests a source for each local download. For the blobs that the hash ring assigns to this node, it
-    also responds to such requests from other nodes.
+    The hash ring assigns each blob to a few nodes, its ring owners, which decide where other nodes download
+    the blob from. This class queries the ring owners for each local download. It also answers such queries
+    for the blobs that this node owns.
     """
 
     def __init__(
@@ -62,14 +63,15 @@ class SwarmNode:
         can_reach: Callable[[str], bool] = lambda _name: True,
         can_test_with: Callable[[str], bool] = lambda _name: False,
     ) -> None:
-        """Create the swarm state of one node.
+        """Create the download coordinator for the local node.
 
         Args:
-            directory: the members and their records
-            first_id: ids and tokens count up from here; it must differ between boots
-            can_yield: whether the client retries an empty response, as containerd does
-            can_reach: whether a member is believed to be reachable
-            can_test_with: whether the driver can run a speed test with a member
+            directory: tracks the cluster's members and which blobs they have.
+            first_id: the starting value for message and lease ids. It must differ after each restart.
+            can_yield: whether a waiting blob request may be ended with an empty response, to make room for
+                another download. This requires a client that then retries, as containerd does.
+            can_reach: returns whether the named member is believed to be reachable.
+            can_test_with: returns whether the named member supports speed tests.
         """
         self._directory = directory
         self._can_reach = can_reach
@@ -96,7 +98,7 @@ class SwarmNode:
         )
         self.owner = Owner(self._blob_record, directory.members, first_id, directory.name_of)
         self.verdicts: Counter[str] = Counter()
-        """Counts of the ring owners' responses to this node's requests for a blob source, by verdict.
+        """How often this node received each answer (verdict) when it asked where to download a blob from.
 
         A request that had to wait counts once under `wait`, and once under its final verdict.
         """
@@ -121,7 +123,7 @@ class SwarmNode:
             self._resume_deferred(now)
 
     def ingest_ended(self, digest: Digest, *, is_done: bool, now: float) -> None:
-        """Record that containerd committed a blob, or abandoned it."""
+        """Record that containerd's download of a blob completed (`is_done`) or was abandoned."""
         download = self.downloads.get(digest)
         if download is not None and download.is_open and not download.is_whole:
             if is_done:
@@ -131,17 +133,18 @@ class SwarmNode:
         self.downloads.ended(digest, is_done=is_done)
 
     def watch_slot(self, request: SwarmRequest, now: float) -> None:
-        """Schedule the first check of whether a waiting request blocks a more urgent download.
+        """Schedule the first `must_yield` check for a blob request.
 
-        containerd runs only a few downloads at once. See `must_yield`.
+        containerd runs only a few downloads at once. The check detects that this request, while waiting for
+        data, blocks a more urgent download.
         """
         request.is_lease_only = self.slots.is_lease_only(request.digest, now)
         request.check_at = now + HOLD_TIMEOUT
 
     def request_source(self, request: SwarmRequest, now: float, unix_ms: int) -> None:
-        """Request a source for a blob from the blob's ring owners.
+        """Start asking a blob's ring owners where to download the blob from.
 
-        `decided` returns the request once its next action is known.
+        Once the answer is known, `request.next_action` is set and the request appears in `decided()`.
         """
         self._set_time(now, unix_ms)
         if request.has_bytes and request.registry and self.slots.must_end_midway(request.digest, now):
@@ -167,13 +170,14 @@ class SwarmNode:
         self._advance(request, lease_request)
 
     def cancel(self, request: SwarmRequest) -> None:
-        """Stop querying the ring owners for a request's source."""
+        """Stop asking the blob's ring owners which peer to download the blob from."""
         self._lease_requests.pop(request, None)
 
     def must_yield(self, request: SwarmRequest, now: float) -> bool:
-        """Return whether a request that has no data yet must end so that a queued download can start.
+        """Return whether to end a blob request that is still waiting for its first byte.
 
-        If not, call this method again at `request.check_at`.
+        containerd runs only a few downloads at once, so a waiting request can block a more urgent download.
+        If the result is False, call this method again at the time `request.check_at`.
         """
         if now < request.check_at:
             return False
@@ -189,21 +193,21 @@ class SwarmNode:
         self.slots.began(request.digest)
 
     def must_end_midway(self, request: SwarmRequest, now: float, *, is_read: bool) -> bool:
-        """Return whether to cut a response short so that containerd can start a queued registry download.
+        """Return whether to end a blob response early, to make room for a download from the registry.
 
-        A resumed download is never cut short, nor is a blob that a peer is downloading from this node
-        (`is_read`).
+        containerd runs only a few downloads at once. The result is always False for a resumed download. It is
+        also False if `is_read` is set, which means that a peer is reading this blob from this node.
         """
         may_end = request.can_serve_partial and not (is_read or request.offset)
         return may_end and self.slots.must_end_midway(request.digest, now)
 
     def decided(self) -> list[SwarmRequest]:
-        """Return and clear the list of requests whose next action has been decided."""
+        """Return the blob requests whose `next_action` has been decided since the last call."""
         decided, self._decided = self._decided, []
         return decided
 
     def waiting(self) -> int:
-        """Return how many of this node's blob requests were told to wait and still have no source."""
+        """Return how many of this node's blob requests are waiting for a ring owner to assign a peer."""
         return sum(lease_request.is_waiting for lease_request in self._lease_requests.values())
 
     # -- messages and time --------------------------------------------------------------------
@@ -237,7 +241,7 @@ class SwarmNode:
         self._send_deferred()
 
     def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
-        """Return which nodes are downloading a blob, and the response that `requester` would get."""
+        """Return which nodes are downloading a blob, and where node `requester` would be told to get it."""
         self._set_time(now, unix_ms)
         return self.owner.describe(key, requester, now, unix_ms)
 
@@ -281,7 +285,10 @@ class SwarmNode:
     # -- responses ------------------------------------------------------------------------------
 
     def _advance(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
-        """Send the request for a blob's source if it is due, or apply the response if it has arrived."""
+        """Advance the query that asks a blob's ring owner where to download the blob from.
+
+        Send the query if it is due, or act on the result if the query has finished.
+        """
         if lease_request.must_send(self._now):
             message = lease_request.message(view_of(self._directory.owners(lease_request.key)))
             if lease_request.owner == self._directory.name:
@@ -302,7 +309,7 @@ class SwarmNode:
                 self._advance(request, lease_request)
 
     def _decide(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
-        """Set a request's next action, or ask again if the response is unusable."""
+        """Set `request.next_action` from the ring owner's response, or ask again if no action results."""
         self._count(lease_request.response)
         request.next_action = self._next_action(request, lease_request.response, lease_request.owner)
         if request.next_action is None:
@@ -345,10 +352,13 @@ class SwarmNode:
         return NextAction.READ
 
     def _defer_lease(self, request: SwarmRequest, *, is_first: bool) -> NextAction | None:
-        """Postpone fetching a blob from the registry until a speed test passes or a delay expires.
+        """Postpone fetching a blob from the registry until this node passes a speed test or a delay ends.
 
-        Returns YIELD_SLOT if waiting would block another registry download in containerd's queue. Otherwise
-        returns None, and the caller repeats the request.
+        One node fetches each blob for the whole cluster, so that node should have a fast link. `is_first` is
+        True if this node was the first to ask for the blob.
+
+        Return YIELD_SLOT if the request must end, because it blocks another registry download in containerd's
+        queue. Return None if the caller should ask the blob's ring owner again.
         """
         digest, now = request.digest, self._now
         pull = self.steering.pulls.of(digest)
@@ -364,7 +374,10 @@ class SwarmNode:
         return NextAction.YIELD_SLOT if blocks_lease and self.slots.must_yield(digest, now) else None
 
     def _resume_deferred(self, now: float) -> None:
-        """Retry the requests that `_defer_lease` postponed, after a passed test or a finished download."""
+        """Retry the postponed requests for permission to fetch a blob from the registry.
+
+        Called when this node passes a speed test or finishes a download.
+        """
         is_untested = now < self._checks.unrestricted_at
         for request, lease_request in self._lease_requests.items():
             if request.is_deferred and lease_request.is_unsent:
@@ -381,7 +394,10 @@ class SwarmNode:
     # -- reports --------------------------------------------------------------------------------
 
     def _report(self) -> None:
-        """Send each download's progress to the blob's ring owners and the node that assigned its source."""
+        """Send each download's progress to the blob's ring owners.
+
+        The member that told this node where to download from gets a report too, even if the ring has changed.
+        """
         report = self.downloads.report(self._now)
         if report is None:
             return
@@ -404,10 +420,11 @@ class SwarmNode:
                     self._outbox.append((owner, progress))
 
     def _is_implied_by_advertisement(self, item: ProgressItem, owner: str) -> bool:
-        """Return whether `owner` needs no completion report, because this node advertised the blob to it.
+        """Return whether the progress report `item` is redundant and need not be sent to `owner`.
 
-        A lost advertisement is harmless, because it is repeated within a second. Downloads from the registry
-        are always reported, because version 0.1.0 would otherwise count their leases as lost.
+        A report that a download finished is redundant if this node has already advertised the blob to that
+        ring owner. A lost advertisement is resent within a second. Downloads from the registry are always
+        reported, because a ring owner that runs release 0.1.0 would otherwise count them as failed.
         """
         is_read = item.state == ProgressState.DONE and not item.token
         return is_read and self._directory.has_advertised(item.key, to=owner)
@@ -419,7 +436,7 @@ class SwarmNode:
         return self.owner.handle_request(requester, request, failed, stalled, self._now, self._unix_ms)
 
     def _send_deferred(self) -> None:
-        """Send the responses that this node, as a ring owner, has queued for waiting requests.
+        """Send the queued responses to the nodes that asked this node where to download a blob from.
 
         Responses to this node's own requests are handled directly, which can queue further responses.
         """

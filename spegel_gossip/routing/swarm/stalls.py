@@ -40,9 +40,10 @@ class Lag:
 
 
 class TrickleDetector:
-    """Detects a relaying peer that still sends bytes, but far below the download's earlier rate.
+    """Detects a sharp slowdown of a peer that forwards a blob while still downloading it.
 
-    The blob's ring owner knows whether another source is better, and may assign the same peer again.
+    After a slowdown, the caller asks the blob's ring owner for a better peer. If there is none, the ring
+    owner may assign the same peer again.
     """
 
     def __init__(self) -> None:
@@ -50,7 +51,7 @@ class TrickleDetector:
         self.source_changed()
 
     def source_changed(self) -> None:
-        """Reset the measurement for a new source, keeping the best rate seen so far."""
+        """Restart the rate measurement after switching to another peer. The best rate so far is kept."""
         self._lag, self._waited, self._received = Lag(), 0.0, 0
 
     def update(self, count: int, *, waited: float, timeout: float) -> bool:

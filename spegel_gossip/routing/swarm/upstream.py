@@ -47,19 +47,21 @@ class Upstream:
         self._rate, self._measured_at = rate, now
 
     def failed(self, now: float) -> None:
-        """Record that a fetch from the registry failed, so that retries use peers even if they are slow."""
+        """Record a failed download from the registry. For a while, even slow peers are then preferred."""
         self._failed_at = now
 
     def known_rate(self, now: float) -> float:
-        """Return the last measured rate, or 0 if there is none."""
+        """Return the registry's download rate in bytes/s, or 0 if it has not been measured recently."""
         return self._rate if now < self._measured_at + MEMORY else 0.0
 
     def expected_rate(self, digest: Digest, now: float, *, link_rate: float = 0.0) -> float:
-        """Return the download rate to expect from the registry for a blob; 0 if it should not be used.
+        """Return the expected bytes/s for downloading a blob from the registry, or 0 to avoid the registry.
 
-        If the registry has not been measured, a rate is assumed for one blob only, as a trial. `link_rate` is
-        this node's rate in a speed test. It raises the assumed rate, but never so far that the registry would
-        replace a peer that delivers `ASSUMED_RATE`.
+        Without a recent measurement, the result is a guess for one blob and 0 for all others. Downloading
+        that one blob provides the measurement.
+
+        The guess is the larger of `ASSUMED_RATE` and `link_rate`, this node's measured network speed. It is
+        capped, so that a guess alone never causes a switch away from a peer that sends at `ASSUMED_RATE`.
         """
         if now < self._failed_at + MEMORY:
             return 0.0
@@ -68,10 +70,13 @@ class Upstream:
         return self.known_rate(now) or (assumed if may_try else 0.0)
 
     def reserve_trial(self, digest: Digest, now: float) -> None:
-        """Choose this blob for the single trial download that measures the registry's unknown rate."""
+        """Choose this blob to be downloaded from the registry in order to measure the registry's speed."""
         self._trial, self._trial_at = digest, now
 
     def release_trial(self, digest: Digest) -> None:
-        """Undo `reserve_trial` for a blob that is read from a peer, so another blob can try the registry."""
+        """Undo `reserve_trial`, so that another blob can be used to measure the registry's speed.
+
+        Call this if the reserved blob is downloaded from a peer after all.
+        """
         if self._trial == digest:
             self._trial, self._trial_at = None, -math.inf

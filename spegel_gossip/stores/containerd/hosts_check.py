@@ -47,7 +47,7 @@ class Configuration:
     """The file and TOML table in which the operator should change the registry settings."""
 
     reported: RegistrySettings | None = None
-    """The registry settings reported by containerd's API. None if unavailable, as in 2.0 to 2.3."""
+    """The registry settings from containerd's API. None if the API omits them (containerd 2.0 to 2.3)."""
 
     written: RegistrySettings | None = None
     """The registry settings in containerd's configuration files, or None if the files are unreadable.
@@ -66,7 +66,7 @@ class Configuration:
         return self.reported or self.written
 
     def with_links(self) -> Configuration:
-        """Return a copy with each `RegistrySettings.is_linked` updated from the file system."""
+        """Return a copy with `is_linked` refreshed: whether `config_path` resolves through a symlink."""
         reported, written = (
             settings and config_toml.with_link(settings) for settings in (self.reported, self.written)
         )
@@ -128,8 +128,9 @@ def check_configuration(
 ) -> Iterator[Finding]:
     """Check that containerd reads `hosts_dirs`, and that layers stay on disk after unpacking.
 
-    Yields nothing if containerd's settings are unknown. `hosts_dirs` is empty if the mirror does not write
-    hosts.toml.
+    Yields nothing if containerd's settings are unknown. `hosts_dirs` are the directories in which the mirror
+    writes hosts.toml, if any. `keeps_layers` is True if the mirror protects layers from deletion by
+    containerd.
     """
     if configuration is None:
         return
@@ -191,7 +192,10 @@ def _check_directories(
 def _config_change(
     configuration: Configuration, hosts_dirs: Sequence[Path], *, is_written: bool
 ) -> tuple[str, str]:
-    """Return instructions and a diff for making containerd read the mirror's hosts directories."""
+    """Return instructions and a diff for making containerd read the mirror's hosts directories.
+
+    `is_written` is True if containerd's configuration file already has the setting, and a restart is pending.
+    """
     target, known = (
         configuration.target,
         configuration.written or configuration.reported or RegistrySettings(),
@@ -247,7 +251,10 @@ def _check_layers(configuration: Configuration, known: RegistrySettings, *, keep
 
 
 def _local_pull(target: PluginTable) -> Edit:
-    """Return the edit that lets containerd 2.1 and later accept several directories in `config_path`."""
+    """Return the configuration edit that enables containerd's `use_local_image_pull` setting.
+
+    containerd 2.1 and later need this setting to accept several directories in `config_path`.
+    """
     return Edit(replace(target, plugin=config_toml.NEW_PLUGIN).images, "use_local_image_pull", value=True)
 
 
@@ -268,7 +275,7 @@ class ConfigurationFollower:
 
     _: KW_ONLY
     keeps_layers: bool = True
-    """Whether the mirror keeps the layers that containerd discards."""
+    """Whether the mirror protects layers that containerd would otherwise delete after unpacking them."""
 
     def __post_init__(self) -> None:
         self._configuration: Configuration | None = None
@@ -306,7 +313,7 @@ class ConfigurationFollower:
         return configuration.has_cri and (configuration.known is None or configuration.known.discards_layers)
 
     def findings(self) -> Iterator[Finding]:
-        """Yield the results of two checks: that containerd reads hosts.toml, and that layers are kept."""
+        """Check that containerd reads hosts.toml, and that layers stay on disk after they are unpacked."""
         configuration = self._configuration and self._configuration.with_links()
         yield from check_configuration(configuration, self.hosts_dirs, keeps_layers=self.keeps_layers)
 

@@ -26,9 +26,10 @@ from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES
 
 
 class LayoutStore(InventoriedStore):
-    """A read-only view of an image layout, available while `index.json` is readable.
+    """A read-only content store backed by an OCI image layout directory.
 
-    If `run` has not been started, blobs are looked up on disk on demand.
+    The store is available while `index.json` is readable. The `run` method watches the directory for changes.
+    Until it is started, each blob lookup reads the disk.
     """
 
     def __init__(self, config: LayoutConfig) -> None:
