@@ -159,7 +159,10 @@ class Explainer:
         )
 
     def _received(self, digests: Sequence[Digest]) -> tuple[int, int, list[str]]:
-        """Return the bytes from the registry, the bytes from peers, and the names of those peers."""
+        """Return how much of these blobs this node has downloaded, and from where.
+
+        The result is (byte count from the registry, byte count from peers, names of those peers).
+        """
         parts, arrivals = self._parts, self._parts.reports.arrivals
         upstream, peers = arrivals.upstream_and_peers(digests)
         senders = [name for digest in digests for name in parts.fetcher.senders(digest)]

@@ -147,7 +147,7 @@ class HostsKeeper:
 
 
 class Watch:
-    """Watches the hosts directories and their registry folders with inotify, falling back to polling."""
+    """Watches the directories that contain hosts.toml files, with inotify or else by polling."""
 
     def __init__(self) -> None:
         self._inotify: Inotify | None = None

@@ -49,7 +49,7 @@ class Proxies:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether `host` is `localhost` or a loopback address. Go never uses a proxy for these."""
+    """Return whether `host` is `localhost` or a loopback address. As in Go's net/http, these skip proxies."""
     address = _address(host)
     return host == "localhost" if address is None else address.is_loopback
 

@@ -14,9 +14,10 @@ from spegel_gossip.registry.resolve.decision import is_runtime
 _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
 
 _SCRIPTS: Final = re.compile(r"curl|wget|python|spegel-gossip", re.IGNORECASE)
-"""Matches the user agents of command-line tools, so that `is_lazy_probe` can exclude them.
+"""Matches the user agents of command-line tools, which must not be mistaken for lazy-loading snapshotters.
 
-Lazy-loading snapshotters cannot be matched directly, because they may send a generic user agent.
+The snapshotters (stargz, SOCI) may send a generic user agent, so they are identified by ruling out these
+tools.
 """
 
 # A repository name cannot contain a colon, so an underscore may separate the port.
@@ -72,7 +73,7 @@ def identify(user_agent: str) -> Client:
 
 
 def split_location(path: str) -> tuple[str, str | None]:
-    """Split `/v2/REGISTRY/NAME/...` into `/v2/NAME/...` and the registry, if the path has that form."""
+    """Split `/v2/REGISTRY/NAME/...` into `/v2/NAME/...` and REGISTRY. Other paths give `(path, None)`."""
     match = _LOCATION.fullmatch(path)
     if match is None or not ("." in match["host"] or match["host"] == "localhost"):
         return path, None

@@ -26,8 +26,8 @@ INGEST_DATA = "data"
 MAX_INGESTS = 1_024
 """The maximum number of ingests (downloads in progress) to track. Each needs one inotify watch.
 
-A node pulls a few dozen blobs at a time. containerd removes abandoned ingests within a day, and `gc` removes
-those of a layout.
+The limit is ample, because a node pulls only a few dozen blobs at a time and abandoned ingests do not pile
+up. containerd removes them within a day. In an OCI image layout, the `gc` command removes them.
 """
 
 MAX_REF_BYTES = 4_096
@@ -214,9 +214,10 @@ class FileReader(OpenFile):
 
 
 def _read(handoff: list[int], offset: int, length: int) -> bytes:
-    """Take ownership of the file descriptor in `handoff`, read from the file and close the descriptor.
+    """Pop a file descriptor from `handoff`, read up to `length` bytes at `offset`, and close the descriptor.
 
-    Returns no bytes if the list is empty, which means that the caller was cancelled.
+    If the caller is cancelled before this function starts, it pops and closes the descriptor itself. The list
+    is then empty, and the result is b"".
     """
     try:
         descriptor = handoff.pop()

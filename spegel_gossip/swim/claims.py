@@ -13,8 +13,8 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 INCARNATION_LIMIT = 1 << 62
 """Exclusive upper bound of a member's incarnation (state version) and boot number (process run ID).
 
-A member refutes a false report by sending a higher number. Without a bound, a report could carry the highest
-number that can be encoded.
+A member refutes a false report of its death by sending a higher number than the report's. Without this bound,
+a report with the highest encodable number could never be refuted.
 """
 
 
@@ -39,14 +39,14 @@ class Claim:
 def supersedes(new: Claim | Member, old: Claim | Member) -> bool:
     """Return whether `new` replaces `old` in the membership table.
 
-    The higher incarnation wins. At equal incarnations, the more severe state wins. Only a member can raise
-    its own incarnation, so no other member can refute a suspicion about it or change its record. The
-    remaining tie-breakers matter only when two processes share a name.
+    The higher incarnation (the version number of a member's state) wins. At equal incarnations, the more
+    severe state wins. Only a member can raise its own incarnation, so no other member can refute a suspicion
+    about it or change its record. Further tie-breakers matter only when two processes share a name.
 
-    In SWIM (section 4.2), a death overrides every incarnation. Here it does not, because a DaemonSet pod
-    restarts under its old name and must be able to rejoin. See deviation 1 in the package docstring.
+    In the SWIM paper (section 4.2), a death is final. Here a higher incarnation overrides it, because a
+    DaemonSet pod restarts under its old name and must be able to rejoin.
 
-    Either argument can be a `Member`, so that a duplicate claim can be compared with the table directly.
+    Either argument can be a gossiped `Claim` or a `Member` from the table, so no conversion is needed.
     """
     if new.incarnation != old.incarnation:
         return new.incarnation > old.incarnation

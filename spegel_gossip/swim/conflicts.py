@@ -12,8 +12,8 @@ MAX_CONFLICTS: Final = 16
 CONFLICT_AGE: Final = 900.0
 """Seconds after which a name conflict expires unless it is seen again.
 
-Each table exchange (push-pull) renews a conflict that still exists. Even with 5,000 members, this node starts
-three exchanges in that time.
+A conflict that still exists is seen again whenever nodes exchange membership tables. This period is long
+enough for three such exchanges, even in a cluster of 5,000 members.
 """
 
 
@@ -30,10 +30,10 @@ class Conflicts:
         return tuple(NameConflict(address, boot) for address, (boot, _) in self._by_address.items())
 
     def hear(self, conflict: NameConflict, now: float) -> bool:
-        """Record a name conflict unless the table is full, and return whether the conflict is new.
+        """Record that another process uses this member's name, and return whether the conflict is new.
 
-        A restarted process at a known address is not a new conflict. Otherwise forged messages could flood
-        the log with warnings.
+        Only a new address counts as a new conflict, so that forged restarts cannot flood the log with
+        warnings. Once `MAX_CONFLICTS` are recorded, new ones are ignored.
         """
         is_known = conflict.address in self._by_address
         if not is_known and len(self._by_address) >= MAX_CONFLICTS:

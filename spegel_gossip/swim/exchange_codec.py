@@ -41,7 +41,7 @@ class ClaimReader:
     """Lazily decodes the membership table entries in a peer's request or response body."""
 
     def __init__(self, body: bytes, unpacker: msgpack.Unpacker) -> None:
-        """Decode the body's header: the sender's name, the hash buckets and the number of entries."""
+        """Decode the body's header: the sender's name, the parts of the table sent, and the entry count."""
         self._body = body
         self._unpacker = unpacker
         self.name = text(unpacker.unpack(), MAX_NAME_BYTES, least=1)
@@ -90,7 +90,11 @@ def encode_push_pull(body: PushPullBody) -> bytes:
 def encode_bucket_claims(
     name: str, bucket_count: int, buckets: Sequence[int], claims: Sequence[bytes]
 ) -> bytes:
-    """Build the body of a membership table exchange from table entries that are already encoded."""
+    """Build the body of a membership table exchange from `claims`, the already encoded table entries.
+
+    The table is split into `bucket_count` hash buckets, and `buckets` lists those being exchanged. `name` is
+    the sender's name.
+    """
     claims = claims[:MAX_PUSH_PULL_CLAIMS]
     head = (PushPullKind.CLAIMS.value, name, bucket_count, list(buckets))
     parts = [array_header(_CLAIMS_BODY_FIELDS), *map(pack, head), array_header(len(claims))]

@@ -47,9 +47,9 @@ class PeerBlobFetcher:
         """Start downloading a blob from a peer, and return the stream once its first byte has arrived.
 
         Raises:
-            RoutingError: there is no holder, no owner could be reached, or every holder failed.
+            RoutingError: no peer has the blob, the lookup got no response, or every peer failed.
             InvalidRangeError: the blob is shorter than `start`.
-            SlotYieldedError: the download slot is needed for another blob, so containerd must retry.
+            SlotYieldedError: containerd should download a more urgent blob first, and then retry.
         """
         history, started_at = self._history, trio.current_time()
         history.arrivals.requested(digest, started_at)
@@ -77,10 +77,11 @@ class PeerBlobFetcher:
 
     @contextmanager
     def _search_deadline(self, sources: Sources, *, may_yield: bool = False) -> Iterator[None]:
-        """Apply `search_timeout` to the search for a source.
+        """Limit the enclosed search for a peer to `search_timeout` seconds.
 
-        A timeout raises `SlotYieldedError` if `may_yield` is set and containerd will retry the request.
-        Otherwise it raises `AllHoldersFailedError`.
+        A timeout normally raises `AllHoldersFailedError`. `may_yield` allows raising `SlotYieldedError`
+        instead, which makes containerd request the blob again. That error is used only if containerd will
+        still retry.
         """
         timeout = self._config.search_timeout
         try:
@@ -128,7 +129,7 @@ class PeerBlobFetcher:
         """Return the size of a blob that another node has.
 
         Raises:
-            RoutingError: as for `open`.
+            RoutingError: no peer with the blob could be found or reached.
         """
         sources = await self._sources(digest, Purpose.READ)
         with self._search_deadline(sources):
@@ -146,7 +147,7 @@ class PeerBlobFetcher:
         """Return a manifest from another node, verified against its digest.
 
         Raises:
-            RoutingError: as for `open`. A digest mismatch counts as a failed holder.
+            RoutingError: no peer was found, or none sent a manifest with the right digest.
         """
         self._history.arrivals.requested(digest, trio.current_time(), is_manifest=True)
         content = await self._manifests.get(digest, may_lease=may_lease)

@@ -1,4 +1,4 @@
-"""The interface for fetching blobs from peers, as sockets that the kernel can splice from."""
+"""The interface for fetching blobs from peers. It exposes raw sockets, so that callers can use splice(2)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ MAX_BACKGROUND_PAUSE: Final = 5.0
 
 
 class SlotYieldedError(SpegelGossipError):
-    """The request must end, because the client limits concurrent downloads and another is more urgent.
+    """A blob request must end early, so that the client can download a more urgent blob first.
 
-    The caller should send the headers and end the response early. The client then retries.
+    Clients run only a few downloads at once. The caller should send the headers and then end the response,
+    which makes the client retry the request.
     """
 
     def __init__(self, digest: Digest, size: int) -> None:
@@ -78,27 +79,27 @@ class BlobStream(Protocol):
 
     @property
     def source(self) -> str:
-        """The name of the current or last source."""
+        """The name of the peer that is sending the blob, or that sent it most recently."""
 
     @property
     def head(self) -> bytes:
         """The body bytes that arrived with the first source's response headers."""
 
     async def next_segment(self, offset: int) -> Segment:
-        """Return the segment that starts at `offset`.
+        """Return a peer's response that carries the blob's bytes from `offset` onwards.
 
-        The first call returns the source that was found when the stream was opened.
-        A later call means that the previous source stopped short at `offset`.
+        The first call returns the response with which the stream was opened. If that response ends early,
+        call this again to resume the download.
 
         Raises:
-            AllHoldersFailedError: no source is left. The caller must truncate the response.
+            AllHoldersFailedError: no peer is left to try. The caller must truncate its own response.
         """
 
     async def aclose(self, *, delivered: int) -> None:
-        """Close the stream. A fully read connection returns to the pool. Idempotent.
+        """Close the stream. It is safe to call this more than once.
 
-        `delivered` is the total number of bytes passed to the client, which shows whether the stream
-        completed.
+        `delivered` is the total number of bytes passed to the client. If the whole response was read, the
+        connection to the peer is kept for reuse.
         """
 
 
@@ -106,28 +107,29 @@ class BlobFetcher(Protocol):
     """Fetches blobs from peers. Implemented by `PeerBlobFetcher`, and by `NoPeers` without a cluster."""
 
     async def open(self, digest: Digest, *, start: int = 0, stop: int | None = None) -> BlobStream:
-        """Open the bytes `[start, stop)` of a blob, and return once the first has arrived.
+        """Start downloading bytes `[start, stop)` of a blob, and return once the first byte has arrived.
 
         Raises:
-            RoutingError: there is no holder, no owner responded, or every holder failed.
+            RoutingError: no peer has the blob, the lookup got no response, or every peer failed.
             InvalidRangeError: the blob is shorter than `start`.
-            SlotYieldedError: the client must retry.
+            SlotYieldedError: the client should download a more urgent blob first, and then retry.
         """
 
     async def size(self, digest: Digest) -> int:
-        """Return the size of a blob that another node has (HEAD).
+        """Return a blob's size in bytes, without downloading the blob from the peer that has it.
 
         Raises:
-            RoutingError: as for `open`.
+            RoutingError: no peer with the blob could be found or reached.
         """
 
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
         """Return a manifest from another node, verified against its digest.
 
-        With `may_lease`, this node may be chosen to fetch the manifest from the registry for the cluster. Set
-        it only if the client would then do so, as after a GET by digest. Do not set it for a HEAD request or
-        a request by tag.
+        If no node has the manifest, one node gets a lease: permission to fetch it from the upstream registry.
+        `may_lease` says whether this node may get that lease. Set it only if the client will then download
+        the manifest from the registry. That is true for a GET by digest, but not for a HEAD request or a
+        request by tag.
 
         Raises:
-            RoutingError: as for `open`. A digest mismatch counts as a failed holder.
+            RoutingError: no peer was found, or none sent a manifest with the right digest.
         """

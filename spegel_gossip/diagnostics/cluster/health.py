@@ -25,13 +25,16 @@ class SeedCheck:
     """The result of checking that each seed (an address for joining the cluster) is a live member."""
 
     absent: Mapping[str, str] = field(default_factory=dict)
-    """Maps each seed that is not a live member to the reason.
+    """For each seed (an address for joining the cluster) that is not a live member, the reason why not.
 
     Keys are node names if known, else addresses.
     """
 
     lists_all_nodes: bool = False
-    """Whether the seeds come from DNS or Kubernetes, rather than from a static list that may be outdated."""
+    """Whether the seed addresses are an up-to-date list of all nodes.
+
+    This is true for DNS and Kubernetes discovery, and false for a static list, which may be outdated.
+    """
 
     is_complete: bool = True
 

@@ -25,7 +25,7 @@ Such a transfer is too short for a meaningful rate.
 """
 
 RATE_TOLERANCE: Final = 1.25
-"""Transfers whose rate is within this factor of the lowest rate are tied for slowest."""
+"""When looking for the slowest transfer, rates up to this multiple of the lowest count as equally slow."""
 
 _Links = Mapping[str, list[Link]]
 """Maps each node's name to its incoming transfers."""

@@ -19,7 +19,7 @@ def check(hosts_dirs: Sequence[Path], *, has_images: bool, daemon_file: Path = D
     """Return a failure if Docker's configuration makes it bypass the mirror. This does blocking I/O.
 
     Args:
-        hosts_dirs: where the mirror writes hosts.toml; empty if it does not
+        hosts_dirs: the directories in which the mirror writes hosts.toml files, if any
         has_images: whether containerd holds any of Docker's images
         daemon_file: dockerd's configuration
     """

@@ -97,7 +97,7 @@ def _over_udp(live: Sequence[MemberDetail]) -> Finding:
 
 
 def died(details: Sequence[MemberDetail]) -> list[MemberDetail]:
-    """Return the dead members, except those whose address a live member now uses."""
+    """Return the dead members, except those that were replaced by a live member at the same address."""
     in_use = {detail.address for detail in details if detail.member.is_live}
     return [
         detail

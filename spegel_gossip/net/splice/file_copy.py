@@ -21,7 +21,10 @@ from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pip
 from spegel_gossip.stores.content import PartialBlob
 
 FIRST_BYTES: Final = 64 << 10
-"""Maximum number of body bytes to send in the same write as the response headers, if they are cached."""
+"""Maximum number of body bytes to send together with the response headers.
+
+Only data that is already in the page cache is sent this way.
+"""
 
 
 def read_first(fd: int, offset: int, count: int) -> bytes:
@@ -44,15 +47,16 @@ With more transfers than threads, the time slices shrink so that every transfer 
 """
 
 FAST_CLIENT_BYTES: Final = 256 << 10
-"""Bytes that a client must read within one time slice of a worker thread to count as fast.
+"""A client counts as fast once a worker thread has sent it this many bytes in one turn.
 
-If a fast client's socket is full, the thread waits briefly for it. For a slow client, the thread is released.
+When a fast client's socket is full, the thread waits briefly for room. When a slow client's socket is full,
+the thread moves on to another transfer.
 """
 
 FAST_CLIENT_TIMEOUT: Final = 0.002
 """Seconds that a worker thread waits for a fast client's full socket to become writable.
 
-A client that reads 1 GB/s needs half of this time.
+This is twice the time that a client reading at 1 GB/s needs to make room in the socket buffer.
 """
 
 MAX_SENDFILE_BYTES: Final = 1 << 20

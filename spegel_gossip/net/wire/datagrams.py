@@ -4,7 +4,9 @@
     inner   cluster hash u64, target name hash u64 (0: any recipient), kind u8, body
 
 The inner part is sealed with AES-256-GCM, using the header as associated data, the counter as nonce and a key
-derived for the sender's boot. Numbers are big-endian. The target is named because addresses are reused: a pod
+derived for each run of the sender's process (`boot`). Numbers are big-endian.
+
+A datagram identifies its recipient (the target) by name, because IP addresses are reused. A pod
 must not answer a ping meant for the previous holder of its address.
 """
 
@@ -88,7 +90,8 @@ class ReplayGuard:
     def accept(self, name: str, boot: int, counter: int) -> bool:
         """Record a datagram's counter, and return whether to accept the datagram.
 
-        Replays are rejected, and so are datagrams that predate the sender's last two restarts.
+        Replays are rejected. `boot` identifies one run of the sender's process, and only datagrams from the
+        two latest runs are accepted.
         """
         # Reinsert the entry, so that the least recently heard sender is evicted first.
         windows = self._boots[name] = self._boots.get(name, {})
@@ -117,9 +120,9 @@ MAX_DATAGRAM = 1200
 PLAINTEXT = 0
 SEALED = 1
 ANY_RECIPIENT = 0
-"""The recipient hash that every node accepts in a gossip datagram.
+"""A wildcard recipient for gossip datagrams, used when the recipient's name is unknown.
 
-Used if the recipient's name is unknown.
+A datagram normally carries a hash of its recipient's name, and any other node drops it.
 """
 
 TAG_BYTES = 16

@@ -1,4 +1,4 @@
-"""Handles a container runtime's requests to resolve image names, and tracks the images that it stores."""
+"""Resolves image names for the container runtime, and tracks which images are stored on this node."""
 
 from __future__ import annotations
 
@@ -118,7 +118,9 @@ class Resolver:
         return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
 
     async def resolve(self, name: Reference, manifests: Manifests) -> tuple[VerifiedManifest, str]:
-        """Resolve an image name in the cluster, and return the manifest and the reason for serving it.
+        """Resolve an image name to a manifest that is stored in the cluster.
+
+        Return the manifest, and a message that says why the cluster answered instead of the registry.
 
         Raises:
             DeferredToRegistryError: the upstream registry must resolve the name.
@@ -154,8 +156,9 @@ class Resolver:
     ) -> tuple[VerifiedManifest, str]:
         """Resolve an image name for a client, such as podman, that pulls the whole image from one host.
 
-        The client never contacts the registry, so the mirror checks that the image is public with an
-        anonymous request of its own.
+        Once the mirror serves the manifest, the registry never gets to check this client's credentials. The
+        mirror therefore serves only public images, which it identifies with an anonymous request to the
+        registry.
 
         Raises:
             DeferredToRegistryError: the image is not known to be public.
@@ -188,7 +191,8 @@ class Resolver:
     async def preview(self, name: Reference) -> tuple[Candidate | None, bool, str]:
         """Predict the result of `resolve` without contacting the registry.
 
-        Return the cluster's image for the name, whether the mirror would serve it, and the reason.
+        Return a tuple: the matching image that the cluster has (or None), whether the mirror would serve that
+        image, and the reason for the decision.
         """
         candidate = await self.catalog.find(name)
         if effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
@@ -222,6 +226,8 @@ class Resolver:
     async def admit_blob(self, name: Reference, digest: Digest, *, is_head: bool) -> None:
         """Check that a `/blobs/` request does not bypass the access rules for manifests.
 
+        Manifests are stored as blobs, so a client could also request one through `/blobs/`.
+
         Raises:
             DeferredToRegistryError: the request is a `HEAD`, which containerd can use to resolve an image
                 name.
@@ -235,9 +241,10 @@ class Resolver:
         self._confirmed_blobs[digest] = name.registry if is_confirmed else None
 
     def confirming_registry(self, digest: Digest) -> str | None:
-        """Return the upstream registry to fall back to if a blob's peers are slow.
+        """Return the upstream registry that confirmed it has this blob's image, or None if none did.
 
-        Return None if the pull was not resolved by that registry, which may then be down or lack the blob.
+        A slow download from peers may fall back to that registry. Without a confirmation, the registry might
+        be down or lack the blob.
         """
         return self._confirmed_blobs.get(digest)
 
@@ -297,7 +304,8 @@ class Resolver:
     async def _update(self, name: Reference) -> None:
         """Publish the current state of a local image to the cluster.
 
-        Images that existed at startup are queued, so that they do not delay the store's other events.
+        Images that already existed at startup are published in the background, so that they do not delay the
+        handling of new changes.
         """
         if (image := self._images.get(name)) is None:
             return

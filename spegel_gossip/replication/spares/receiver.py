@@ -41,7 +41,8 @@ COPIED_BYTES = Counter(
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 """The number of bytes per range request when replicating a blob.
 
-Replication can pause between requests without using up one of the peer's concurrent uploads.
+A peer serves only a few uploads at once. With separate requests, replication can pause between chunks without
+blocking one of those uploads.
 """
 
 QUIET_INTERVAL: Final = 1.0
@@ -67,7 +68,11 @@ class Receiver:
     """Seconds for which requests to replicate an image are declined after an attempt to copy it failed."""
 
     prepare: Callable[[Image], Awaitable[None]]
-    """Called before an image is copied, to republish the image's origin and pull time from this node."""
+    """A hook that runs before an image is copied to this node.
+
+    It makes this node advertise the same metadata as the original: whether the image was pulled or imported,
+    and when.
+    """
 
     on_wrong_blob: Callable[[Digest], None]
 

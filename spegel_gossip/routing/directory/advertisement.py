@@ -44,16 +44,20 @@ SPREAD_INTERVAL: Final = 2.0
 """Maximum random delay in seconds before sending records to a new ring owner, to avoid a burst."""
 
 REPEAT_END_INTERVAL: Final = 10.0
-"""Seconds after a member joins during which each ring change sends it another `EndOfSync` marker.
+"""Seconds after a member joins during which `EndOfSync` is resent to it on every ring change.
 
-A marker counts only if both nodes have the same ring, which is unlikely just after a join.
+`EndOfSync` tells the member that it has been sent all records. The member can verify that only if both nodes
+have the same hash ring, which is unlikely just after a join.
 """
 
 ACK_TIMEOUT: Final = 0.5
 """Seconds to wait for an acknowledgement of a datagram."""
 
 BATCH_TIMEOUT: Final = 20.0
-"""Seconds to wait for the acknowledgement of records sent over TCP. The HTTP timeout is shorter."""
+"""Seconds to wait for the acknowledgement of records sent over TCP.
+
+This is only a backstop: the HTTP request that carries the records times out sooner.
+"""
 
 RETRY_INTERVAL: Final = 0.5
 """Initial retry delay in seconds, doubled after each failure."""
@@ -119,7 +123,7 @@ class Advertisement:
         return None if record is None or record.is_withdrawn else record
 
     def delivers_promptly(self, owner: str, key: PackedKey) -> bool:
-        """Return whether the node `owner` has the local record for `key`, or is about to receive it."""
+        """Return whether `owner` has received this node's advertisement of `key`, or is about to."""
         is_advertised = self.held_record(key) is not None and owner in self._ring.preference_list(
             token_of(key)
         )
@@ -146,14 +150,15 @@ class Advertisement:
     def repeat(self, key: PackedKey, now: float) -> None:
         """Advertise a key again with a new sequence number.
 
-        This makes the record visible again on ring owners that hid it after a peer reported a 404.
+        When a peer reports that this node answered 404 for a blob, the ring owners stop listing this node for
+        that blob. The new sequence number makes them list it again.
         """
         old = self._own.get(key)
         if old is not None and not old.is_withdrawn:
             self._publish(replace(old, sequence=self._sequence + 1), now)
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Resend all records under a new boot ID, as if this process had restarted."""
+        """Switch to a new boot number (process run ID), and resend all records as after a restart."""
         self._boot = boot
         for name in self._deliveries:
             self._timers.clear(name)
@@ -253,10 +258,10 @@ class Advertisement:
         return outgoing
 
     def notes(self) -> list[tuple[str, bytes]]:
-        """Return the changed payloads to piggyback on SWIM pings, as (member, payload) pairs.
+        """Return (member, checksum) pairs for the checksums that may have changed since the last call.
 
-        Each payload is a checksum of the records that this node has sent to that member. It is empty while
-        records are still in transit, to avoid a false mismatch.
+        Each SWIM ping to a member carries a checksum of the records sent to it, so that the member can detect
+        missing records. The checksum is empty while records are in transit, to avoid a false mismatch.
         """
         stale, self._stale_notes = self._stale_notes, {}
         epoch = self._ring.epoch
@@ -323,7 +328,10 @@ class Advertisement:
                 del self._own[key]
 
     def _schedule_with_jitter(self, owner: str, now: float) -> None:
-        """Schedule sending the queued records and an `EndOfSync` marker to `owner` after a random delay."""
+        """Schedule sending the queued records to `owner` after a random delay.
+
+        The last message will carry `EndOfSync`, which tells `owner` that all records have been sent.
+        """
         delivery = self._deliveries[owner]
         delivery.must_end_sync = True
         if delivery.in_flight is None:
@@ -333,8 +341,8 @@ class Advertisement:
     def _schedule_soon(self, owner: str, now: float) -> None:
         """Send the queued records to `owner` soon, unless an acknowledgement or retry is pending.
 
-        This overrides the random delay after a ring change. This node may have the only copy of a blob that
-        it just pulled, and until the record arrives the owner would report that no node has the blob.
+        After a ring change, records normally wait for a random delay. This call skips that delay, because
+        peers cannot find a newly pulled blob on this node until its record reaches `owner`.
         """
         delivery = self._deliveries[owner]
         # A retry that found nothing to send leaves failures above 0 but no timer.
@@ -375,12 +383,15 @@ class OwnerDelivery:
     must_end_sync: bool = False
     """Whether the recipient still has to be told, with `EndOfSync`, that all records have been sent."""
     repeat_end_until: float = 0.0
-    """The monotonic time until which every ring change sends the recipient another `EndOfSync` marker."""
+    """The monotonic time until which `EndOfSync` ("all records sent") is resent after each ring change."""
     in_flight: InFlightMessage | None = None
     failures: int = 0
     round: int = 0
     round_sequence: int = 0
-    """This node's highest record sequence number at the time when the latest full resend began."""
+    """This node's highest record sequence number when it last began to resend all of its records.
+
+    After the resend, the recipient deletes the records up to this number that were not resent.
+    """
     resync_at: float = 0.0
     """The earliest monotonic time, in seconds, at which all records may be resent to this member again."""
     resync_interval: float = RESYNC_INTERVAL
@@ -416,7 +427,7 @@ class OwnerDelivery:
     def next_batch(self, id_: int, own: Mapping[PackedKey, Record]) -> list[PackedKey]:
         """Move as many queued keys as fit in one message to `in_flight`, and return them.
 
-        The batch that empties the queue also carries the `EndOfSync` marker, if one is due.
+        If this empties the queue and `must_end_sync` is set, the message is marked as the last of the sync.
         """
         keys: dict[PackedKey, None] = {}
         size = 0
@@ -433,7 +444,7 @@ class OwnerDelivery:
         return list(keys)
 
     def requeue(self, own: Mapping[PackedKey, Record]) -> None:
-        """Requeue the keys of a message that was not delivered."""
+        """Requeue the keys of an undelivered message, if they are still in `own` (this node's records)."""
         sent = self.in_flight
         if sent is not None:
             self.in_flight = None

@@ -83,7 +83,7 @@ class SwarmSessions(HolderSessions):
         return await super().open(query)
 
     async def _ingest_of(self, digest: Digest) -> tuple[PartialStatus | None, bool]:
-        """Return the progress of containerd's download of a blob, and whether its file is readable."""
+        """Return containerd's download progress for a blob, and whether the partial file can be read."""
         try:
             ingest = await self.store.open_partial(digest)
         except ContentNotFoundError:
@@ -175,8 +175,8 @@ class HolderSession:
 class SwarmSession(HolderSession):
     """A `SourceSession` that asks the blob's ring owner which peer to download from.
 
-    containerd limits its concurrent downloads, so the session may end its request early to let a more urgent
-    download start.
+    containerd runs only a few downloads at once. The session may therefore end the response to containerd
+    early, so that containerd can start downloading a more urgent blob.
     """
 
     def __init__(self, router: Router, query: BlobQuery, swarm: SwarmSessions, request: SwarmRequest) -> None:

@@ -2,29 +2,29 @@
 
 This package does no I/O: messages, events and the time go in, and messages come out. See docs/swarm.md.
 
-    node           the engine of one member, driven by the node and by the simulator
+    node           one member's state machine, used both in production and in the simulator
     messages       what members send each other; `codec` encodes it
 
-As a reader:
+On a node that downloads a blob:
 
     request        one request from containerd
-    lease_request  asks the blob's owners for a source or a lease
+    lease_request  asks for a peer to download from, or for a lease (permission to use the registry)
     downloads      progress reports, and when a lease is released
     stalls         when a source counts as stalled
     pulls          groups blobs by image
-    slots          when a request yields containerd's download slot
+    slots          when to end a request early, so that containerd can start a more urgent one
 
-As an owner:
+On a blob's ring owner, which coordinates the downloads:
 
     owner          leases and pending requests
-    rollout        the state of one blob's tree
-    placement      which source a node gets
+    rollout        which nodes are downloading a blob, and from where
+    placement      selects the peer that a node downloads from
 
-Rates:
+Detecting slow links:
 
     uplink         finds saturated links, using the meters in `rates`
     bottleneck     decides which end of a link is slow
     speed_tests    short transfers that measure a link; `link_checks` decides when they run
     upstream       the registry as a source
-    steering       acts on these conclusions
+    steering       moves downloads away from slow nodes
 """

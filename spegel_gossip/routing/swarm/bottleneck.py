@@ -32,20 +32,20 @@ Shorter downloads are left alone, because their measured rates are too noisy.
 MIN_SHORTFALL: Final = 10e6
 """How many bytes a transfer must fall behind its expected progress before it counts as slow.
 
-A low-bandwidth link takes longer to reach this threshold. That is intended, because packet loss can throttle
-a connection on such a link for seconds.
+The threshold is in bytes so that low-bandwidth links get more time. On those links, ordinary packet loss can
+slow a connection for several seconds.
 """
 
 ASSUMED_RATE: Final = 25e6
 """The default download rate, in bytes/s, expected from a registry or peer that has not been measured."""
 
 RECHECK_INTERVAL: Final = 30.0
-"""Seconds for which a finding that this node's own link is slow is trusted without checking again."""
+"""Seconds for which this node, after finding its own link slow, does not blame peers for slow downloads."""
 
 MAX_SUSPECTS: Final = 2
-"""After slow downloads from this many other peers, this node concludes that its own link is slow.
+"""If downloads from more than this many peers are slow, this node concludes that its own link is the cause.
 
-One more peer is required if this node's link used to be fast.
+The threshold is one higher if this node has recently reached a high download rate.
 """
 
 
@@ -55,9 +55,9 @@ class Bottleneck(Enum):
     READER = auto()
     SOURCE = auto()
     UNKNOWN = auto()
-    """The cause is unclear. The downloading node tries another peer, without telling this one it is slow.
+    """Either end may be the slow one. The downloading node switches to another peer to find out.
 
-    The result of that attempt shows which end was slow.
+    The previous peer is not notified, because it may not be at fault.
     """
 
 
@@ -72,14 +72,14 @@ class ReaderState:
     is_from_holder: bool
     """Whether the sending peer has the whole blob."""
     is_blocked: bool
-    """Whether this node spends more time waiting for its own containerd than for the sending peer."""
+    """Whether the download waits longer for the local containerd to read than for the peer to send."""
     is_relaying: bool
     upload_capacity: float
     """The downloading node's highest measured upload rate, in bytes/s; 0 if unknown."""
     write_rate: float = 0.0
     """The rate, in bytes/s, at which the local containerd writes blobs to disk; 0 if not measured yet."""
     is_remote: bool = False
-    """Whether the source is in another zone."""
+    """Whether the sending peer is in a different topology zone from this node."""
     can_test_speed: bool = False
     """Whether the downloading node can run a speed test with a peer other than the sender."""
 
@@ -95,19 +95,19 @@ class Bottlenecks:
         self._slow_sources: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
         """For each slow peer: the time of detection, and its upload rate in bytes/s (infinity if unknown)."""
         self._slow_spells: BoundedTable[str, tuple[float, float]] = BoundedTable(MAX_FAILED_SOURCES)
-        """For each peer: the times of the first and the latest report in its current period of slowness.
+        """For each peer: when the download from it was first and last measured as slow.
 
-        A gap between reports starts a new period.
+        Both times are reset if more than `RATE_WINDOW` seconds pass between two slow measurements.
         """
         self._slow_download = self._slow_upload = (-math.inf, 0.0)
-        """The time at which this node's downloads (or uploads) were found slow, and their bytes/s."""
+        """For each direction: (time, rate in bytes/s) when this node's own link was last found slow."""
         self._proven_slow_until = -math.inf
 
     def received(self, count: int, now: float, *, buffered_bytes: int = 0) -> None:
         """Update this node's download rates after containerd wrote `count` more bytes to disk.
 
-        containerd buffers data, so up to `buffered_bytes` may have arrived before the measurement window.
-        They are subtracted to avoid overestimating the peak rate.
+        containerd buffers data before writing it, so up to `buffered_bytes` of the written data may have been
+        downloaded earlier. That amount is left out of the peak rate, which would otherwise be too high.
         """
         for meter in (self.download, self._sustained_download):
             meter.add(count, now)
@@ -121,14 +121,14 @@ class Bottlenecks:
             self._slow_download, self._proven_slow_until = (-math.inf, 0.0), -math.inf
 
     def sent(self, rate: float) -> None:
-        """Record this node's total upload rate, and stop treating its uploads as slow if the rate is high."""
+        """Clear this node's "slow uploads" status if `rate`, its total upload rate, has recovered enough."""
         if rate > SLOW_RATIO * self._slow_upload[1]:
             self._slow_upload = (-math.inf, 0.0)
 
     def judge(self, source: str, link: LinkReport, reader: ReaderState, now: float) -> Bottleneck | None:
-        """Decide which end of a slow link is the bottleneck, and record the result.
+        """Decide whether this node or the peer `source` is slowing a download, and record the result.
 
-        Returns None if the link is fast enough, or if a change of source is not known to help.
+        Return None if the download is fast enough, or if nothing suggests that another peer would be faster.
         """
         slow_since, reported_at = self._slow_spells.pop(source, (now, -math.inf))
         keeps_up = not reader.is_from_holder and 0 < link.download_rate <= SIMILAR_RATIO * link.rate
@@ -164,7 +164,7 @@ class Bottlenecks:
         return max(written, delivered, 1.0)
 
     def _expected_rate(self, link: LinkReport, reader: ReaderState, now: float) -> float:
-        """Return the rate that a link should reach, judging by what its two ends have reached before."""
+        """Return the expected download rate from a peer, in bytes/s, based on both nodes' earlier rates."""
         is_from_root = reader.is_from_holder or link.registry_rate
         # When many nodes pull at once, a needless change of source delays the other nodes. The reader then
         # waits for a speed test instead of assuming a rate.
@@ -213,9 +213,10 @@ class Bottlenecks:
         return Bottleneck.UNKNOWN if can_do_better else None
 
     def can_do_better(self, rate: float, upload_capacity: float, now: float) -> bool:
-        """Return whether this node's own link may be much faster than `rate`.
+        """Return whether this node might be able to download much faster than `rate` bytes/s.
 
-        If it is not, all links may be equally slow, and a change of source would not help.
+        False means that this node's own link seems about as slow, so switching peers would not help.
+        `upload_capacity` is this node's highest measured upload rate, or 0 if unknown.
         """
         return not upload_capacity or max(upload_capacity, self._best_download.rate(now)) > SLOW_RATIO * rate
 
@@ -224,12 +225,15 @@ class Bottlenecks:
         self._slow_upload = (now, upload_rate)
 
     def mark_source_slow(self, source: str, upload_rate: float, now: float) -> None:
-        """Record that a peer is slow. `upload_rate` is in bytes/s, or 0 if only its downloads are slow."""
+        """Record that the peer `source` is slow, so that this node avoids downloading from it.
+
+        `upload_rate` is the peer's measured upload rate in bytes/s, or 0 if there is no measurement.
+        """
         if upload_rate or self.measured_rate(source, now) == math.inf:
             self._slow_sources[source] = (now, upload_rate or math.inf)
 
     def slow_upload_rate(self, now: float) -> float:
-        """Return the upload rate, in bytes/s, at which a peer recently reported this node as slow, or 0."""
+        """Return this node's upload rate in bytes/s if a peer recently reported it as slow, or else 0."""
         at, rate = self._slow_upload
         return rate if now < at + RECENT else 0.0
 
@@ -238,10 +242,11 @@ class Bottlenecks:
         return now < max(self._slow_download[0], self._slow_upload[0]) + MEMORY
 
     def slow_sources(self, now: float) -> list[str]:
-        """Return the names of the peers that were recently found slow, and should be avoided as sources.
+        """Return the names of the peers to avoid downloading from, because they were recently found slow.
 
-        Entries without a measured rate expire sooner. Those peers declared themselves slow, and tell the
-        blobs' ring owners directly.
+        A peer is listed for `MEMORY` seconds if its upload rate was measured. A peer that merely declared
+        itself slow is listed for `RECENT` seconds. That is enough, because such a peer also notifies the
+        nodes that coordinate downloads.
         """
         return [
             name
@@ -250,6 +255,6 @@ class Bottlenecks:
         ]
 
     def measured_rate(self, source: str, now: float, *, max_age: float = RECENT) -> float:
-        """Return a slow source's rate if it was measured within `max_age` seconds, else infinity."""
+        """Return a slow peer's upload rate if measured in the last `max_age` seconds, or else infinity."""
         at, rate = self._slow_sources.get(source, (-math.inf, 0.0))
         return rate if now < at + max_age else math.inf

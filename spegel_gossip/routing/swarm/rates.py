@@ -9,7 +9,10 @@ from typing import Final
 from spegel_gossip.routing.swarm.downloads import STEP_BYTES
 
 RATE_WINDOW: Final = 0.6
-"""Seconds over which a rate is averaged: three times TCP's shortest retransmission timeout."""
+"""Seconds over which a transfer rate is averaged.
+
+This is three times TCP's shortest retransmission timeout, so one such pause does not dominate the average.
+"""
 
 RECENT: Final = 5.0
 """Seconds for which a measured rate is treated as current."""

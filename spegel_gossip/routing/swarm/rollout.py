@@ -16,7 +16,7 @@ SILENCE_TIMEOUT: Final = 3.0
 """Seconds without a progress report after which a downloading node is assumed to be gone."""
 
 NOBODY: Final = ""
-"""A placeholder for no node, used for example as the parent of a node whose source is gone."""
+"""A placeholder for a node name that means "no node"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,14 +24,14 @@ class BlobRecord:
     """A blob's entry in the cluster's content directory: its size and the nodes that have it."""
 
     holders: tuple[str, ...] = ()
-    """Live members with a complete copy, excluding the requester."""
+    """The live members that have the whole blob, except the node that is asking where to download it."""
     size: int = 0
     is_young: bool = False
     """Whether `holders` may be incomplete, because some nodes may not have announced their copies yet."""
     is_first: bool = True
-    """Whether this node is first among the live nodes that own the blob's key on the hash ring."""
+    """Whether this node is the blob's primary owner: the first live node for its key on the hash ring."""
     is_former: bool = False
-    """Whether this node was the blob's first owner before a recent ring change."""
+    """Whether this node coordinated the blob's downloads until a recent change of the hash ring."""
 
 
 @dataclass(slots=True)
@@ -43,12 +43,13 @@ class ReceivingNode:
 
     name: str
     stamp: int
-    """A tie-breaker: of two nodes with equal progress, the one with the lower number may serve the other.
+    """A sequence number that the node gets each time it is assigned a peer to download from.
 
-    The number is renewed whenever the node is assigned a peer.
+    If two nodes have equal progress, only the one with the lower number may serve the other. This prevents
+    cycles.
     """
     rank: int
-    """A number that orders otherwise equally good source nodes. It differs from blob to blob."""
+    """A tie-breaker for choosing among equally good nodes to download from. It differs from blob to blob."""
     heard_at: float
     asked_at: float = -math.inf
     offset: int = 0
@@ -75,10 +76,10 @@ class ReceivingNode:
     failed: dict[str, None] = field(default_factory=dict)
     """The names of the peers that failed to send the blob to this node. They are not assigned again."""
     slow: frozenset[str] = frozenset()
-    """Sources that are assigned to this node only as a last resort."""
+    """Peers that are known to be slow. This node is told to download from them only as a last resort."""
     slower_than_registry: frozenset[str] = frozenset()
     pending_id: int | None = None
-    """The id of the node's request that is waiting for a decision, if any."""
+    """The ID of the node's pending request for a peer to download from, or None if it is not waiting."""
 
 
 @dataclass(slots=True)
@@ -90,33 +91,39 @@ class Rollout:
     served: Counter[str] = field(default_factory=Counter)
     """For each source node, how many times a peer has been told to download the blob from it."""
     missing_bytes: int = 0
-    """The largest number of bytes of the image that any requester was missing."""
+    """The most bytes that any node still needed for its whole image pull when it requested this blob."""
     last_stamp: int = 0
     bypasser: str = NOBODY
-    """The one node that was allowed to fetch the blob from upstream because its peers were slow."""
+    """The node that may fetch the blob from the registry to bypass slow peers. Only one node may do so."""
     first_tester: str = NOBODY
-    """The first node that was told to run a speed test."""
+    """The first node that was told to test its link speed before fetching the blob from the registry."""
     others_test_at: float = 0.0
     others_fail_at: float = math.inf
-    """The time by which the second node that was told to run a speed test has passed or failed it."""
+    """The time after which `first_tester` may fetch the blob from the registry without a speed test.
+
+    Nodes normally must pass a speed test first. If no other node has passed by this time, they are assumed to
+    be slow too.
+    """
     failures: int = 0
     """How many registry fetches in a row failed without receiving a byte."""
     paused_until: float = 0.0
     turn_at: float = math.inf
-    """The time of the next attempt to assign sources to the nodes that are waiting for this blob."""
+    """The time of the next attempt to tell the waiting nodes where to download this blob from."""
     next_turn_at: float = 0.0
-    """The earliest time at which the rate limit allows pending requests to be reconsidered."""
+    """The earliest time at which waiting nodes may be matched with peers again. This limits CPU use."""
 
     @property
     def waiting(self) -> list[ReceivingNode]:
-        """The nodes with a pending request, in order of arrival."""
+        """The nodes that are waiting to be told where to download the blob from, in order of arrival."""
         return [node for node in self.receivers.values() if node.pending_id is not None]
 
     def connected(self, holders: Collection[str], now: float, *, without: Collection[str] = ()) -> set[str]:
-        """Return the nodes whose chain of sources leads to the registry or a complete copy.
+        """Return the nodes that get the blob, directly or via peers, from the registry or a complete copy.
 
-        Chains through the nodes in `without` do not count. A node that is requesting a source has no parent,
-        so its descendants are not returned. This prevents cycles.
+        `holders` are the nodes with a complete copy. Paths through the nodes in `without` do not count.
+
+        A node that is looking for a new peer is cut off, and so are the nodes that download from it. Leaving
+        them out prevents a cycle in which nodes download from each other.
         """
         readers: dict[str, list[str]] = {}
         frontier = list(holders)
@@ -137,7 +144,7 @@ class Rollout:
         return connected
 
     def has_untracked_source(self, node: ReceivingNode, now: float) -> bool:
-        """Return whether `node` is receiving data from a peer that has sent no recent progress report."""
+        """Return whether `node` is downloading from a peer that the local node has not heard from lately."""
         parent = self.receivers.get(node.parent or NOBODY)
         is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now
         return bool(node.parent) and is_unheard and node.grew_at + SILENCE_TIMEOUT > now

@@ -23,9 +23,10 @@ def encode_spare(name: Reference, root: Descriptor, updated_at: float) -> str:
 
 
 def decode_spare(record_name: str, label: str) -> ImageRecord | None:
-    """Decode the label of an image copy made for `--min-copies` into a record of the original image.
+    """Parse the label of a spare, an extra copy of an image that is kept for `--min-copies`.
 
-    Returns None if `record_name` is not the name of such a copy, or if the label is invalid.
+    The label holds the original image's name, descriptor and update time. Return None if the label is
+    invalid, or if `record_name` (the image's name in containerd) does not start with `SPARE_PREFIX`.
     """
     # `ctr images tag` copies labels, so the label alone is not enough.
     if not record_name.startswith(SPARE_PREFIX):

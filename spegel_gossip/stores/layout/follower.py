@@ -77,7 +77,8 @@ class LayoutFollower:
         self._unverified: dict[Digest, object] = {}
         """Blobs that are waiting for a digest check.
 
-        Each value is a unique object that is replaced when the file changes, to detect an outdated result.
+        Each value is a sentinel that is replaced whenever the blob's file changes. If that happens during a
+        check, the check's result is discarded.
         """
 
         self._corrupt: dict[Digest, Signature] = {}
@@ -107,9 +108,9 @@ class LayoutFollower:
         self._has_unverified.set()
 
     async def size(self, digest: Digest) -> int | None:
-        """Return the size of a blob not yet in the inventory, or None if it is missing or corrupt.
+        """Return the size of a blob that is not indexed yet, or None if its file is missing or corrupt.
 
-        An unverified blob is hashed immediately. Concurrent callers share that work.
+        If the file's digest still needs checking, the check runs now. Concurrent callers share one check.
         """
         if self._nursery is None:
             return await in_thread(lambda: self._layout.valid_size(digest))
@@ -172,7 +173,7 @@ class LayoutFollower:
         self.remove_blobs([digest for digest in missing if not self.may_exist(digest)])
 
     def _scan_blobs(self) -> tuple[dict[Digest, int], dict[Digest, int]]:
-        """Return two maps of blob sizes: trusted blobs, and blobs that need verification."""
+        """List the blob files as two digest-to-size maps: those assumed intact, and those to be hashed."""
         read_only: dict[Digest, int] = {}
         unverified: dict[Digest, int] = {}
         corrupt = {digest for digest in list(self._corrupt) if self._is_known_corrupt(digest)}
