@@ -100,7 +100,8 @@ class Endpoints:
     ) -> _Result:
         """Run `attempt` against one endpoint, with retries.
 
-        A mirror is retried only if the failed attempt transferred at least `config.stall_bytes`.
+        If the endpoint is a mirror, the caller can fall back to the next one. A mirror is therefore retried
+        only if the failed attempt made progress, by transferring at least `config.stall_bytes`.
         """
         budget = Patience(self.config, self.rng)
         is_mismatch_fatal = not is_last

@@ -155,7 +155,10 @@ class Snapshots:
         return shape
 
     async def leases(self, _query: Mapping[str, str]) -> LeasesShape:
-        """Return the registry fetch leases that this node has granted or holds, with lease statistics."""
+        """Return the leases that this node has granted or holds, and statistics about them.
+
+        A lease permits one node to fetch a blob from the upstream registry for the whole cluster.
+        """
         fetches = self._parts.lookup.fetches
         leases = fetches.node.owner
         return {

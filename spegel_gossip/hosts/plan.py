@@ -33,7 +33,7 @@ SPEGEL_BACKUP: Final = "_backup"
 """The folder in which Spegel backs up the original hosts.toml files. containerd ignores this folder."""
 
 MAX_FILE_BYTES: Final = 256 * 1024
-"""The size of the largest hosts.toml to which the mirror is added. Existing entries are still updated."""
+"""Size limit for hosts.toml. A larger file is edited only if it already lists the mirror."""
 
 TOO_LARGE: Final = f"hosts.toml is larger than {MAX_FILE_BYTES // 1024} KiB: shorten the file"
 
@@ -100,22 +100,23 @@ class HostsEntry:
 
     note: str
     directory: str
-    """The parent directory of the folder, which is one of those in containerd's `config_path`."""
+    """The entry of containerd's `config_path` under which this registry's hosts.toml is located."""
 
 
 def wanted_folders(
     mirror: str, registries: Sequence[RegistryUrl], directories: Sequence[Path], seen: Mapping[Path, Folder]
 ) -> dict[Path, WantedMirror]:
-    """Return the folders whose hosts.toml should list the mirror.
+    """Return the directories whose hosts.toml should list the mirror.
 
-    containerd uses the first directory that has a folder for the registry, or a `_default`. The mirror goes
-    into that folder. If there is none, a new folder is placed where it overrides no other.
+    containerd searches the entries of `config_path` for a subdirectory named after the registry or named
+    `_default`, and uses the first match. If there is none, a new subdirectory is chosen so that it overrides
+    no existing one.
 
     Args:
         mirror: the mirror's URL
         registries: the registries to mirror; empty for all
         directories: the entries of `config_path`, in order
-        seen: the folders that exist in those directories
+        seen: the existing subdirectories of those entries
     """
     existing = [path for path, folder in seen.items() if is_preexisting(folder)]
     if not registries:
@@ -128,15 +129,16 @@ def wanted_folders(
 
 
 def is_preexisting(folder: Folder) -> bool:
-    """Return whether a folder was created by another program, or has content that the mirror did not add."""
+    """Return whether another program created a hosts.toml folder, or added settings or certificates."""
     return bool(folder.certificates) or folder.content is None or not is_created_by_mirror(folder.content)
 
 
 def _effective_folders(directories: Sequence[Path], existing: Sequence[Path]) -> list[Path]:
-    """Return the hosts.toml folders that must list the mirror for all registries to be mirrored.
+    """Return the subdirectories of `directories` whose hosts.toml must be edited to mirror all registries.
 
-    These are `_default`, which may not exist yet, and each registry folder that is not shadowed by a folder
-    in an earlier directory.
+    These are `_default`, which may not exist yet, and each registry's own subdirectory. If several of
+    `directories` have a subdirectory for the same registry, only the first is returned, as containerd ignores
+    the others.
     """
     named = [path for path in existing if is_registry_folder(path.name)]
     for_all = [directory for directory in directories if directory / DEFAULT_FOLDER in existing]
@@ -152,9 +154,10 @@ def _effective_folders(directories: Sequence[Path], existing: Sequence[Path]) ->
 
 
 def effective_folder(registry: str, directories: Sequence[Path], existing: Container[Path]) -> Path:
-    """Return the folder from which containerd reads a registry's hosts.toml, or the path for a new folder.
+    """Return the directory from which containerd reads a registry's hosts.toml.
 
-    containerd tries the name `host_port_` before `host:port`, because some file systems forbid colons.
+    If there is none, return the path at which to create it. containerd tries the directory name `host_port_`
+    before `host:port`, because some file systems forbid colons.
     """
     host, colon, port = registry.rpartition(":")
     names = [*([f"{host}_{port}_"] if colon else []), registry, DEFAULT_FOLDER]
@@ -226,7 +229,10 @@ def unremovable_folders(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, 
 def describe(
     mirror: str, wanted: Mapping[Path, WantedMirror], directories: Sequence[Path], seen: Mapping[Path, Folder]
 ) -> list[HostsEntry]:
-    """Return the hosts.toml state of each registry folder, with the mirrored registries first."""
+    """Return the rows of `hosts show`, which say whether each registry's hosts.toml is up to date.
+
+    The mirrored registries come first.
+    """
     states = {path: (True, *_describe_wanted(desired, seen.get(path))) for path, desired in wanted.items()}
     for path, folder in seen.items():
         if path in wanted:

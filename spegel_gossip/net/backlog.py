@@ -20,17 +20,23 @@ LISTEN_STATE: Final = "0A"
 
 
 class ReceiveBacklog:
-    """Samples the TCP receive queues of the other processes in this network namespace."""
+    """Measures how much received TCP data other processes have not read, to detect a slow containerd."""
 
     def __init__(self) -> None:
         self.unread_bytes = 0
-        """The bytes that stayed queued over the last two samples; 0 while nothing is sampled."""
+        """The number of bytes that other processes left unread in their TCP receive queues.
+
+        Each queue contributes the smaller of its last two measurements. The value is 0 while sampling is off.
+        """
         self._is_sampling = False
         self._queues: dict[str, int] = {}
         self._active: set[str] = set()
 
     async def sample_while(self, is_needed: Callable[[], bool]) -> None:
-        """Keep `unread_bytes` current until `is_needed` returns False. Concurrent calls return at once."""
+        """Update `unread_bytes` periodically until `is_needed` returns False.
+
+        Return immediately if another task is already doing so.
+        """
         if self._is_sampling:
             return
         self._is_sampling = True
@@ -44,9 +50,9 @@ class ReceiveBacklog:
             self._is_sampling = False
 
     def add_sample(self, queues: dict[str, int]) -> None:
-        """Update `unread_bytes` from the current length of each non-empty receive queue.
+        """Update `unread_bytes` from `queues`, which maps each socket to its number of unread bytes.
 
-        A queue counts only once its length has changed, which excludes stuck, unrelated processes.
+        A socket is ignored until its number changes, because it may belong to an unrelated, stuck process.
         """
         before, self._queues = self._queues, queues
         standing = before.keys() & queues.keys()
@@ -55,7 +61,10 @@ class ReceiveBacklog:
 
 
 def receive_queues() -> dict[str, int]:
-    """Return the unread bytes of each outgoing TCP connection of another process, by socket name."""
+    """Return the number of unread bytes in each outgoing TCP connection of other processes.
+
+    The keys have the form `socket:[inode]`. Connections without unread data are omitted.
+    """
     queues = {}
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(OSError, ValueError):  # IPv6 may be disabled, and sandboxes emulate the table

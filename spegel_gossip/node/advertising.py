@@ -66,10 +66,10 @@ class AddressSelector:
         members: Callable[[], Sequence[Address]] = tuple,
         source_towards: Callable[[str], str | None] = source_address,
     ) -> None:
-        """Set up the selection of this node's advertised addresses from its routes to the seeds.
+        """Create a selector that derives this node's addresses from its network routes to the seeds.
 
-        A cluster's first node has no seeds, so it uses the routes to `members` instead. After `start`,
-        `on_change` is called whenever the addresses change.
+        A cluster's first node has no seeds. It uses its routes to the other members, whose addresses
+        `members` returns. After `start`, `on_change` is called whenever this node's addresses change.
         """
         self._configured = config.advertise_address
         self._bound_host = config.peer_listen.host
@@ -106,7 +106,11 @@ class AddressSelector:
             )
 
     async def find_seeds(self) -> Sequence[Address]:
-        """Look up the seeds, and call `on_change` if this node's own addresses have changed."""
+        """Look up and return the addresses of the seed nodes.
+
+        This node's advertised addresses depend on its routes to the seeds, so they are recomputed too.
+        `on_change` is called if they have changed.
+        """
         seeds = await self._seeds()
         try:
             addresses = self._choose(seeds or self._members())
@@ -243,7 +247,10 @@ def own_addresses(
 
 
 def check_reachable(host: str, seeds: Sequence[Address], *, why: str) -> None:
-    """Raise `ConfigError` if `host` is a loopback address but a seed is not. `why` starts the message."""
+    """Raise `ConfigError` if this node's address, `host`, is loopback but a seed is on another machine.
+
+    `why` explains where `host` came from, and becomes the first part of the error message.
+    """
     if ipaddress.ip_address(host).is_loopback and any(
         not ipaddress.ip_address(seed.host).is_loopback for seed in seeds
     ):

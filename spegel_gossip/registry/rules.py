@@ -22,12 +22,15 @@ class ExcludedError(SpegelGossipError):
 
 
 class FilteredError(ExcludedError):
-    """A registry or image filter excludes this name."""
+    """Raised when a configured registry or image filter excludes the requested image from mirroring."""
 
     remedy = "to share the image, change the filter setting on all nodes"
 
     def __init__(self, name: str, obstacle: str) -> None:
-        """`name` is `registry/repository[:tag]`, and `obstacle` says which filter excludes it."""
+        """Create the error for the image `name`, given as `registry/repository[:tag]`.
+
+        `obstacle` is a message that says which filter excludes the image.
+        """
         self.name = name
         super().__init__(f"{obstacle}: {name}")
 
@@ -51,9 +54,10 @@ def check_name(
     filters: ContentFilter,
     scope: Reach | None,
 ) -> None:
-    """Check a request against the filters, and against `scope` if `--repository-scope` is set.
+    """Raise an error if the configuration forbids serving the requested tag or digest.
 
-    `registry` must be normalized.
+    `registry` must be normalized. `scope` tracks the digests that each repository's local images use. It is
+    None unless `--repository-scope` is set.
 
     Raises:
         FilteredError: a filter excludes the name.
@@ -82,7 +86,7 @@ class RegistryConfig:
     resolve_policies: ResolvePolicies = field(default_factory=ResolvePolicies)
 
     repository_scope: bool = False
-    """Whether a digest is served only under repositories with a local image that references it."""
+    """Whether to serve a digest only if a local image from the requested repository references it."""
 
     def __post_init__(self) -> None:
         """Normalize the default registry.

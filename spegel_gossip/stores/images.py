@@ -81,7 +81,10 @@ class Images:
         return list(self._unloaded)
 
     def affected_by(self, digests: Iterable[Digest]) -> list[str]:
-        """Return the names of the images that use any of these blobs, and evict the blobs from the cache."""
+        """Return the names of the images that use any of these blobs.
+
+        Any manifests among the blobs are also removed from the manifest cache.
+        """
         names: dict[str, None] = {}
         for digest in digests:
             self._manifests.forget(digest)
@@ -89,7 +92,7 @@ class Images:
         return list(names)
 
     def check(self, name: str) -> bool:
-        """Check whether all of an image's blobs are present, and update its tag in the inventory.
+        """Publish an image's tag if all of the image's blobs are stored, and withdraw the tag otherwise.
 
         Returns False if the check must be repeated because the image's manifests are not loaded yet.
         """
@@ -230,7 +233,10 @@ class ManifestCache:
         return found
 
     def forget(self, digest: Digest) -> None:
-        """Drop a cache entry, since a new pull may have repaired a corrupt manifest."""
+        """Remove a manifest from the cache.
+
+        Parse failures are cached too, and must be removed because a new pull may repair the manifest.
+        """
         with self._lock:
             self._parsed.pop(digest, None)
 

@@ -9,7 +9,7 @@ A single task, the driver, owns the engine:
         process engine.datagrams_to_send(), engine.streams_to_open() and engine.events()
 
 A call from another task can queue output or move `next_timer_at` earlier, so the caller must then wake the
-driver. Such methods are marked.
+driver. This applies to commands such as `join` and `leave`, and to the membership table exchanges.
 """
 
 from __future__ import annotations
@@ -98,8 +98,8 @@ class Swim:
     def set_note(self, name: str, note: bytes) -> None:
         """Set the application data that is attached to pings and acks sent to the member `name`.
 
-        An empty `note` clears the data. The call is ignored if the member is unknown, dead or has left. It
-        queues no output and changes no timer.
+        An empty `note` clears the data. The call is ignored if the member is unknown, dead or has left. The
+        call itself sends nothing and does not affect `next_timer_at`.
         """
         if len(note) > MAX_NOTE_BYTES:
             raise ValueError(
@@ -112,8 +112,8 @@ class Swim:
     def set_clock(self, unix_time: float, now: float) -> None:
         """Set the current wall-clock time, which is used to measure clock skew with peers.
 
-        Until the first call, acks carry no time and clock skew is not measured. The call queues no output and
-        changes no timer.
+        Until the first call, acks carry no timestamp and clock skew is not measured. The call itself sends
+        nothing and does not affect `next_timer_at`.
         """
         self._courier.clock_ahead = unix_time - now
 
@@ -156,10 +156,10 @@ class Swim:
         return self._exchanges.hashes(now)
 
     def answer_push_pull(self, body: bytes, sender_name: str, now: float) -> bytes:
-        """Merge or compare the membership table data in a peer's request, and return the response body.
+        """Handle a peer's request in a membership table exchange (push-pull), and return the response body.
 
-        A table exchange (push-pull) has two requests, and this method serves both. Afterwards, wake the task
-        that sends the queued output.
+        The peer first sends hashes of its table to compare, and then the entries that this member lacks. This
+        method handles both requests. It may queue outgoing messages, so wake the sending task afterwards.
 
         Raises:
             DecodeError: the body is malformed.
@@ -167,9 +167,9 @@ class Swim:
         return at_once(self.answer_push_pull_in_turns(body, sender_name), now)
 
     def answer_push_pull_in_turns(self, body: bytes, sender_name: str) -> Turns[bytes]:
-        """Return a generator that runs `answer_push_pull` in steps of about 1 ms.
+        """Like `answer_push_pull`, but return a generator that does the work in steps of about 1 ms.
 
-        After each step, wake the task that sends the queued output.
+        Any step may queue outgoing messages, so the caller must wake the sending task after each one.
         """
         return self._gossip_after(self._exchanges.answer(body, sender_name))
 
@@ -185,9 +185,9 @@ class Swim:
         return at_once(self.push_pull_claims_in_turns(answer, exchange), now)
 
     def push_pull_claims_in_turns(self, answer: bytes, exchange: PushPull) -> Turns[bytes | None]:
-        """Return a generator that runs `push_pull_claims` in steps of about 1 ms.
+        """Like `push_pull_claims`, but return a generator that does the work in steps of about 1 ms.
 
-        After each step, wake the task that sends the queued output.
+        Any step may queue outgoing messages, so the caller must wake the sending task after each one.
         """
         return self._gossip_after(self._exchanges.claims(answer, exchange))
 
@@ -310,7 +310,7 @@ class Swim:
         return [self._detail(entry, now) for entry in self._view.table]
 
     def _gossip_after(self, turns: Turns[T]) -> Turns[T]:
-        """Wrap a step-by-step generator so that a gossip round is scheduled after each step, if needed."""
+        """Wrap the generator `turns`, and schedule gossip for any pending updates after each of its steps."""
         next(turns)
         while True:
             now = yield

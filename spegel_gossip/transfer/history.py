@@ -1,4 +1,4 @@
-"""State shared by all transfers: bans, empty responses and typical rates."""
+"""State shared by all blob transfers, such as banned peers and recent transfer rates."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class SenderBans:
         self._sources[digest] = {**self._sources.get(digest, {}), holder: None}
 
     def senders(self, digest: Digest) -> Iterable[str]:
-        """Return the senders of a recent blob."""
+        """Return the names of the peers that sent parts of a recently downloaded blob."""
         return self._sources.get(digest, {})
 
     def ban_senders(self, digest: Digest) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 STALL_GRACE: Final = 1.0
-"""Seconds that a request may be blocked on its client before a full server may evict the connection."""
+"""Seconds that a client may stall a request before its connection may be closed to make room for another."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +64,7 @@ class Permit:
 
     @contextmanager
     def stalling(self) -> Iterator[None]:
-        """Mark the connection as blocked on its client in the middle of a request."""
+        """Mark the connection as stalled while the `with` block waits for the client to send or read data."""
         self._waiting = self._limiter.stalled
         self._waiting[self] = trio.current_time()
         try:
@@ -76,7 +76,9 @@ class Permit:
 class ConnectionLimiter:
     """Enforces a server's connection limit and idle timeouts.
 
-    `unused`, `idle` and `stalled` map each waiting connection to the time it started waiting, oldest first.
+    Waiting connections are in one of three tables: `unused` (no request yet), `idle` (between requests) or
+    `stalled` (waiting for the client during a request). Each table maps a connection to the time at which it
+    started waiting, oldest first.
     """
 
     def __init__(self, limits: Limits) -> None:

@@ -16,7 +16,10 @@ class PageCacheEvictor:
     """Evicts a file's pages from the page cache once they have been sent."""
 
     def __init__(self, fd: int, *, start: int, threshold: int | None) -> None:
-        """Enable eviction from offset `start` if the file has at least `threshold` bytes (None: never)."""
+        """Prepare to evict the file `fd` from the page cache as it is sent, beginning at offset `start`.
+
+        Nothing is evicted if `threshold` is None or the file is smaller than `threshold` bytes.
+        """
         self._fd = fd
         self._dropped_until = start
         self._is_enabled = threshold is not None and os.fstat(fd).st_size >= threshold
@@ -27,7 +30,7 @@ class PageCacheEvictor:
             self._drop(offset - EVICTION_BYTES)
 
     def finish(self, offset: int) -> None:
-        """Evict the remaining pages before `offset`."""
+        """At the end of a transfer, evict the file's data up to `offset` from the page cache."""
         if self._is_enabled and offset > self._dropped_until:
             self._drop(offset)
 

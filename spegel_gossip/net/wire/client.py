@@ -110,9 +110,9 @@ class Signer:
         return self._credentials.seals_for(request.peer)
 
     def learn_mode(self, request: OutgoingRequest, *, was_signed: bool) -> bool:
-        """Switch between signed and unsigned requests to a peer that responded with 401.
+        """Handle a peer's 401 response by turning request signing off for that peer, or on if it was off.
 
-        Return False, and change nothing, if this node's configuration allows only one of the two modes.
+        Return False, and change nothing, unless this node allows both signed and unsigned requests.
         """
         credentials = self._credentials
         if credentials.keyring is None or not credentials.accepts_plaintext:
@@ -183,7 +183,7 @@ class PeerClient:
     def __init__(
         self, credentials: Credentials, *, clock: Callable[[], float], tls: PeerTls | None = None
     ) -> None:
-        """`clock` returns the current Unix time in seconds."""
+        """Create a client with an empty connection pool. `clock` returns the Unix time in seconds."""
         self._sealer = BodySealer(credentials)
         self._signer = Signer(credentials, self._sealer, clock)
         self._pool = ConnectionPool()

@@ -1,7 +1,8 @@
 """Infers from containerd's requests which digest the upstream registry returned for a pull.
 
-The mirror never sees the registry's response. It sees the resolve request, which it leaves to the registry,
-then the manifest requests that follow, and finally the image in the store. This module does no I/O.
+When the mirror declines to resolve an image name, containerd asks the registry directly, and the mirror never
+sees the response. It does see the manifest requests that follow, and finally the image in the store. This
+module matches those events to the pull, and does no I/O.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_PULL_MS: Final = 2 * 3_600_000
-"""Maximum time between a pull's first request and the image appearing in the store."""
+"""The longest that an image pull is assumed to take, from its first request until the image is stored."""
 
 MAX_UNCHANGED_PULL_MS: Final = 30_000
-"""Maximum duration of a pull that downloads nothing because the node already has the image."""
+"""The longest that a pull is assumed to take if the node already has the image and downloads nothing."""
 
 MAX_REPOSITORIES: Final = 1_024
 
@@ -30,7 +31,7 @@ def repository_of(name: Reference) -> str:
 
 
 def pinned(name: Reference, digest: Digest) -> Reference:
-    """Return `repository@digest` in the repository of `name`."""
+    """Return a reference to `digest` with the registry and repository of `name`, and no tag."""
     return Reference(name.registry, name.repository, None, digest)
 
 
@@ -56,10 +57,10 @@ class DeferredPull:
 class _Repository:
     pulls: list[DeferredPull] = field(default_factory=list)
     is_deferred: bool = False
-    """Whether the latest resolve request was left to the registry."""
+    """Whether the mirror let the upstream registry resolve the image name in the repository's latest pull."""
 
     fallbacks: BoundedTable[Reference, int] = field(default_factory=lambda: BoundedTable(MAX_PULLS))
-    """The unfinished pulls that the cluster resolved, each with its start time in Unix milliseconds."""
+    """The start times (Unix ms) of running pulls that got their digest from the cluster, not the registry."""
 
 
 class PullTracker:
@@ -78,9 +79,10 @@ class PullTracker:
         repository.is_deferred = False
 
     def are_all_confirmed(self, name: Reference, now_ms: int) -> bool:
-        """Return whether every running pull from a repository was resolved by the upstream registry.
+        """Return whether all running pulls from `name`'s repository got their digest from the registry.
 
-        All pulls are checked because a blob request does not say which pull it belongs to.
+        A pull can get its image's digest from either the upstream registry or the cluster. All pulls are
+        checked because a blob request does not say which pull it belongs to.
         """
         repository = self._get(name)
         return repository.is_deferred and all(
@@ -94,9 +96,10 @@ class PullTracker:
                     pull.fetched.add(digest)
 
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
-        """Find the pull that produced a newly stored image, and stop tracking it and earlier attempts.
+        """Return the tracked pull that produced a newly stored image, or None if no pull matches.
 
-        Return None if no pull that the upstream registry resolved matches the image.
+        Only pulls that got their digest from the upstream registry can match. The matching pull and all
+        earlier pulls of `name` are no longer tracked afterwards.
         """
         repository = self._get(name)
         repository.fallbacks.pop(name, None)

@@ -39,8 +39,8 @@ class Census:
     async def count(self, image: Image, is_passive: Callable[[str], bool]) -> Copies:
         """Look up which nodes have a copy of an image.
 
-        `is_passive` identifies nodes that run without `--min-copies`. These nodes advertise only blobs, so
-        they count as having a copy if they advertise every blob of the image.
+        Nodes that run with `--min-copies` advertise whole images. Other nodes, for which `is_passive` returns
+        True, advertise only blobs. They count as having a copy if they advertise every blob of the image.
         """
         own, spare, users = [
             await self.advertisers(FactKey(kind, image.key).packed())
@@ -62,10 +62,11 @@ class Census:
         return True
 
     async def unused_for(self, image: Image, copies: Copies) -> float:
-        """Return the seconds since the last pulled or imported copy of an image left the cluster.
+        """Return for how many seconds an image has been unused in the cluster, or 0 if it is in use.
 
-        Returns 0 while such a copy exists. Every node with a replica publishes the start of the period to the
-        cluster, so that the time survives the restart or replacement of a node.
+        An image is in use while any node has a pulled or imported copy, as opposed to an automatic replica.
+        Each node with a replica publishes the time at which the image became unused, so that this time
+        survives the restart or replacement of a node.
         """
         key, now_ms = FactKey(FactKind.SPARE, image.key), int(self.wall_clock() * 1000)
         since_ms = 0

@@ -36,15 +36,15 @@ DROPPED = Counter(
 TICK_INTERVAL: Final = 1.0
 
 MAX_REVIEWS: Final = 16
-"""Maximum number of images whose copies are looked up concurrently."""
+"""Maximum number of images that are checked concurrently for missing or surplus replicas."""
 
 MAX_TARGETS: Final = 4
 """Maximum number of peers that copy images at this node's request at the same time."""
 
 PROBE_INTERVAL: Final = 600.0
-"""Seconds between probes of an upstream registry that is down.
+"""Seconds between checks of whether an unavailable upstream registry has recovered.
 
-Expired copies made for `--min-copies` are kept until their registry is back.
+An expired image replica is deleted only while its registry is up, so that the image can be pulled again.
 """
 
 
@@ -77,7 +77,10 @@ class Replicator:
     is_registry_up: Callable[[Reference], Awaitable[bool]]
 
     adopt_name: Callable[[Image], Awaitable[None]]
-    """Publishes a replicated image's name-to-digest mapping, so that it outlives the node that pulled it."""
+    """Advertises from this node which digest a replicated image's name points to.
+
+    The name can then still be resolved after the node that originally pulled the image is gone.
+    """
 
     def __post_init__(self) -> None:
         self._tracked: dict[str, _Tracked] = {}

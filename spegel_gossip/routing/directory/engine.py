@@ -40,9 +40,10 @@ from spegel_gossip.routing.directory.purges import OWNER_DELAY, Purges
 from spegel_gossip.swim.names import name_hash
 
 MAX_RECHECKS: Final = 1_024
-"""Maximum number of blobs queued for an existence check after peers got a 404 for them from this node.
+"""Maximum number of blobs queued for a check that they are still in the local store.
 
-Further blobs are not checked, and reappear in lookup results after `HIDDEN_INTERVAL`.
+When a peer gets a 404 for a blob from this node, lookups stop listing this node for that blob until the check
+finds it. If the queue is full, the check is skipped, and the node is listed again after `HIDDEN_INTERVAL`.
 """
 
 
@@ -90,7 +91,10 @@ class Directory:
         self._ring_changed_at = now - RING_CHANGE_INTERVAL
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Adopt a higher boot ID and resend all records, because peers treat the new ID as a restart."""
+        """Handle an increase of this node's boot ID by advertising all local content again.
+
+        Peers take a higher boot ID to mean that the node restarted, and discard its earlier advertisements.
+        """
         self._roster.raise_boot(boot)
         self._shard.member_alive(self.name, boot, self.members[self.name], now)
         self._advertisement.boot_raised(boot, now)
@@ -137,7 +141,10 @@ class Directory:
         return RingChange(self._ring, ring, keys)
 
     def apply(self, change: RingChange, now: float) -> None:
-        """Switch to the new hash ring, and schedule another rebuild if it is already out of date."""
+        """Switch to the new hash ring in `change`.
+
+        If the membership changed while that ring was being built, schedule another rebuild.
+        """
         before = change.before.zones
         self._rings.replaced(change.before, now)
         self._ring = change.after
@@ -179,7 +186,10 @@ class Directory:
         self._advertisement.withdraw(key, now)
 
     def rechecked(self, key: PackedKey, *, is_present: bool, now: float) -> None:
-        """Advertise a key again if the local store has it, or else withdraw it. See `keys_to_recheck`."""
+        """Handle the result of checking the local store for a key that a peer reported missing.
+
+        The key, which comes from `keys_to_recheck`, is advertised again if present, and withdrawn otherwise.
+        """
         if is_present:
             self._advertisement.repeat(key, now)
         else:
@@ -194,13 +204,16 @@ class Directory:
             self._broadcast_purge(key, now, delay=0.0)
 
     def restore_purge(self, key: PackedKey, at_ms: int, now: float, unix_ms: int) -> None:
-        """Restore a tag purge that was saved before a restart."""
+        """Reapply a purge (an operator's invalidation of a tag) that was saved before a restart.
+
+        `at_ms` is the Unix time of the purge, and `unix_ms` is the current Unix time.
+        """
         self._apply_purge(PurgeItem(key, at_ms), now, unix_ms)
 
     def has_advertised(self, key: PackedKey, *, to: str = "") -> bool:
-        """Return whether this node advertises a key.
+        """Return whether this node advertises that it has the blob or tag `key`.
 
-        With `to`, also require that the named ring owner has the record or is about to receive it.
+        If `to` names a member, that member must also have received the advertisement, or be about to.
         """
         return (
             self._advertisement.delivers_promptly(to, key)
@@ -224,7 +237,10 @@ class Directory:
         return tuple(name for name in self.owners(key) if name in self.members)
 
     def former_owner(self, key: PackedKey, now: float) -> str | None:
-        """Return the key's primary owner on the hash ring of a minute ago, skipping dead members."""
+        """Return the member that owned `key` on the hash ring a minute ago, skipping dead members.
+
+        Nodes agree on this member even while a membership change makes them disagree on the current owner.
+        """
         return next(
             (name for name in self._rings.owners_a_minute_ago(key, now) if name in self.members), None
         )
@@ -243,7 +259,10 @@ class Directory:
         return self._answer_key(queried, purpose, self.name, now, unix_ms)
 
     def attach_swarm(self, describe: DescribeSwarm, on_holder: OnHolder) -> None:
-        """Register callbacks that list a blob's running downloads and are notified of new copies."""
+        """Register the two callbacks that connect the directory to the coordination of blob downloads.
+
+        `describe` returns a blob's running downloads. `on_holder` is called when a node advertises a blob.
+        """
         self._key_owner.describe_swarm, self._key_owner.on_holder = describe, on_holder
 
     def name_of(self, hashed: int) -> str | None:
@@ -294,9 +313,10 @@ class Directory:
         return None
 
     def receive_note(self, sender: str, data: bytes) -> bool:
-        """Check that a member's records on this node match the checksum piggybacked on its SWIM ping.
+        """Check that this node has an up-to-date list of the content that `sender` advertised to it.
 
-        On a mismatch, queue a request for the member to resend its records, and return True.
+        `data` holds a checksum of that list, and was piggybacked on a SWIM ping. On a mismatch, queue a
+        request for `sender` to resend the list, and return True.
         """
         note = Note.decode_untrusted(data)
         boot = self._roster.boot_of(sender)
@@ -357,7 +377,10 @@ class Directory:
         return rechecks
 
     def notes_to_set(self) -> list[tuple[str, bytes]]:
-        """Return the changed payloads to piggyback on SWIM pings, as (member, payload) pairs."""
+        """Return the changed payloads to piggyback on SWIM pings, as (member, payload) pairs.
+
+        A payload is a checksum of the advertisements sent to that member, which lets it detect lost ones.
+        """
         return self._advertisement.notes()
 
     def _answer(self, request: LookupRequest, requester: str, now: float, unix_ms: int) -> bytes:

@@ -80,8 +80,9 @@ class FetchDriver:
             has: returns whether the local content store has a blob
             set_note: sets the payload that is piggybacked on SWIM pings to a member
             on_purged: called when an operator has purged a tag on any node
-            first_id: the initial value of the swarm's message ID counter
-            can_yield: whether the container runtime retries after an empty response
+            first_id: the first ID to use for messages that coordinate downloads
+            can_yield: whether the mirror may end a blob request with an empty response, so that a more
+                urgent download can start. The container runtime must retry such requests.
         """
         self._directory = directory
         self._transport = transport
@@ -186,7 +187,10 @@ class FetchDriver:
             uplink.closed(upload, delivered=upload.poll()[0])
 
     def ingest_limit(self) -> float:
-        """Return containerd's write rate if that limits a slow download from the registry, else infinity."""
+        """Return the rate at which containerd stores data, in bytes/s, if containerd is the bottleneck.
+
+        Otherwise return infinity. Only slow downloads from the registry are considered.
+        """
         return self.node.steering.ingest_limit(self._backlog.unread_bytes)
 
     def can_reach(self, name: str) -> bool:
@@ -353,7 +357,6 @@ class FetchDriver:
         self.wake()
 
     def _schedule_metrics(self) -> None:
-        """Schedule a metric update."""
         self._metrics_due_at = min(self._metrics_due_at, trio.current_time() + METRICS_INTERVAL)
 
     def _update_metrics(self) -> None:

@@ -24,7 +24,7 @@ class OwnerView:
     name: str
     has_answered: bool
     is_young: bool
-    """Whether the responder's records may be incomplete after a recent membership change."""
+    """Whether the responding node may still lack records for the key, because membership just changed."""
     has_same_view: bool
     """Whether the responder's hash ring and the local ring assign the key to the same nodes."""
     holders: tuple[str, ...]
@@ -47,7 +47,10 @@ class AdviceView:
 
     sources: tuple[str, ...]
     must_wait: bool
-    """Whether the pull would wait for a peer. If False and `sources` is empty, it would use the registry."""
+    """Whether the download would have to wait until a peer can serve the blob.
+
+    If this is False and `sources` is empty, the blob would be downloaded from the registry.
+    """
     why: str
 
 
@@ -86,7 +89,7 @@ class PurgeView:
 
     name: TagName
     at: float
-    """The Unix time of the purge. Digests that the tag resolved to up to this time are discarded."""
+    """The Unix time of the purge. Nodes discard the tag's digests that were resolved at or before then."""
     members: int
     """The number of members, including this node."""
     told: int
@@ -142,7 +145,8 @@ async def preview(
 ) -> AdviceView:
     """Return where this node would fetch a blob from, without starting a fetch.
 
-    The ring owner's `advice` is used if its sources are reachable. Otherwise the holders are looked up.
+    `advice` is the recommendation of the node that coordinates the blob's downloads. It is returned if all
+    peers in it are reachable. Otherwise, the peers that have the blob are looked up through `router`.
 
     Raises:
         RoutingError: no holder is available.
@@ -197,7 +201,10 @@ def _tag_versions(answers: Iterable[KeyResult]) -> tuple[TagVersion, ...]:
 def _merge_downloads(
     swarm_states: Iterable[SwarmState], directory: Directory, complete: Container[str]
 ) -> tuple[DownloadProgress, ...]:
-    """Merge several reports of a blob's running downloads into one entry per downloading node."""
+    """Merge several reports of a blob's running downloads into one entry per downloading node.
+
+    The nodes in `complete` already have the whole blob, and are omitted.
+    """
     merged: dict[int, DownloadProgress] = {}
     for arrival in (arrival for state in swarm_states for arrival in state.arrivals):
         name = directory.name_of(arrival.holder)

@@ -22,9 +22,10 @@ MAX_PROGRESS_ITEMS: Final = 16
 
 
 class FetchKind(IntEnum):
-    """The message type, sent as the first field.
+    """The type of a message that coordinates blob downloads. It is the first field on the wire.
 
-    The numbers are above those of `DirectoryKind`. Existing numbers must not change.
+    The values start above those of `DirectoryKind`, because both kinds of message share a transport. Existing
+    values must not change.
     """
 
     REQUEST = 32
@@ -36,7 +37,10 @@ class FetchKind(IntEnum):
 
 
 class Verdict(IntEnum):
-    """A ring owner's instruction to a node that needs a blob. The numbers are sent, and must not change."""
+    """The instruction that a node receives when it asks a blob's ring owner where to download the blob.
+
+    The values are part of the wire format and must not change.
+    """
 
     READ = 1
     """Download the blob from a peer that has all of it."""
@@ -51,7 +55,7 @@ class Verdict(IntEnum):
     """No source is available yet. The final response follows later, with the same message id."""
 
     REFUSED = 5
-    """Fetch the blob from the upstream registry independently, without coordinating with other nodes."""
+    """The ring owner refuses to coordinate this download, so fetch the blob from the registry directly."""
 
     YOUNG = 6
     """Query another ring owner, because this owner may not know all of the blob's holders yet."""
@@ -76,9 +80,10 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class FetchNeed:
-    """A node's download progress and constraints, sent when it asks where to get a blob.
+    """The details that a node sends when it asks where to download a blob from.
 
-    Peers are identified by the hashes of their names.
+    They include how many bytes it already has and which peers to avoid. Peers are identified by the hashes of
+    their names.
     """
 
     offset: int
@@ -91,7 +96,10 @@ class FetchNeed:
     """The name hashes of the peers from which the requesting node failed to download the blob."""
 
     stalled: tuple[int, ...] = ()
-    """The name hashes of the peers that stopped sending the blob. They may be waiting for data too."""
+    """Peers (as name hashes) that stopped sending the blob to the requesting node.
+
+    Such a peer is not necessarily faulty: its own download of the blob may have stalled.
+    """
 
     can_serve_partial: bool = True
     """Whether the requesting node can serve the blob to peers while it is still downloading.
@@ -100,20 +108,20 @@ class FetchNeed:
     """
 
     missing_bytes: int = 0
-    """Bytes of the whole image that were missing when the pull started; 0 if unknown."""
+    """How many bytes of the whole image the requesting node lacked when its pull started; 0 if unknown."""
 
     is_lease_only: bool = False
-    """Whether the requester only offers to fetch the blob from the registry, and wants no peer assigned.
+    """Whether the requesting node asks only for a lease (permission to fetch the blob from the registry).
 
-    containerd limits concurrent downloads, and this is set when reading from a peer would block a more urgent
-    one. An owner that runs 0.1.0 may still assign a peer.
+    containerd runs only a few downloads at once. The node sets this flag when downloading the blob from a
+    peer would delay a more urgent download. A recipient that runs release 0.1.0 may still assign a peer.
     """
 
     slow: tuple[int, ...] = ()
-    """The name hashes of the peers that the requester found slow. They are assigned as a last resort."""
+    """Peers (as name hashes) that the requesting node found slow, and will use only as a last resort."""
 
     slower_than_registry: tuple[int, ...] = ()
-    """Sources so slow that the requester would rather fetch the blob from the registry."""
+    """Peers (as name hashes) so slow that the requesting node would rather download from the registry."""
 
     is_slow: bool = False
     """Whether the requester is slow itself, and so should not relay the blob to other nodes."""
@@ -121,15 +129,16 @@ class FetchNeed:
     role: Role = Role.ANY
 
     is_untested: bool = False
-    """Whether the requester wants a speed test before it is chosen to fetch the blob from upstream.
+    """Whether the requesting node has yet to test its network speed.
 
-    Releases before 0.3.0 ignore this field.
+    Such a node may be told to run the test before it is chosen to fetch the blob from the registry. Releases
+    before 0.3.0 ignore this field.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class FetchRequest:
-    """A node's request to a blob's ring owner for a source to download the blob from."""
+    """A message that asks where to download a blob from. It is sent to the blob's owner on the hash ring."""
 
     id: int
     key: PackedKey
@@ -137,9 +146,9 @@ class FetchRequest:
     """A hash of the ordered list of the blob's ring owners, as the requesting node sees it."""
     need: FetchNeed
     must_decide: bool = False
-    """Whether the recipient must choose a source even if it may not know all nodes that have the blob.
+    """Whether the recipient must say where to download the blob, even if its records may be incomplete.
 
-    It is set when the ring owners that were queried earlier timed out or declined to choose.
+    The requesting node sets this after the nodes that it asked earlier timed out or declined to decide.
     """
 
 
@@ -154,16 +163,23 @@ class FetchResponse:
     """The name hashes of the peers to read from, best first."""
     size: int = 0
     token: int = 0
-    """The id of the granted lease (permission to fetch from upstream), repeated in progress reports."""
-    stamp: int = 0
-    """A sequence number that orders the nodes downloading the blob. Earlier nodes have lower numbers.
+    """The ID of the lease that permits the requesting node to fetch the blob from the registry, or 0.
 
-    With `Verdict.TEST`, it is 0 for the first node that was told to run a speed test.
+    The node includes this ID in its progress reports.
+    """
+    stamp: int = 0
+    """The requesting node's sequence number among the nodes that download the blob. Lower means earlier.
+
+    In a response that orders a speed test (`Verdict.TEST`), 0 means that the node is the first to be tested.
     """
     depth: int = 0
-    """The number of hops from the registry to the requester; 0 if the assigned peer has the whole blob."""
+    """The requesting node's position in the chain of nodes that relay the blob from the registry.
+
+    The node that fetches from the registry is at position 1. The value is 0 if the requesting node is told to
+    download from a peer that has the whole blob.
+    """
     why: str = ""
-    """The reason for the verdict, shown by the `explain` command. It is not encoded in this message."""
+    """The reason for the verdict, for the `explain` command. It is omitted when the message is serialized."""
 
 
 class ProgressState(IntEnum):
@@ -176,7 +192,7 @@ class ProgressState(IntEnum):
     IDLE = 3
     """The download is paused: containerd's request ended, or the fetch from upstream stalled.
 
-    The node has no source for the blob until it requests one again.
+    To resume, the node must ask again where to download the blob from.
     """
 
 
@@ -191,22 +207,26 @@ class ProgressItem:
     total: int
     state: int = ProgressState.ARRIVING
     parent: int = 0
-    """The name hash of the peer that the blob is read from; 0 for none.
+    """The name hash of the peer from which the sender is downloading the blob; 0 if there is none.
 
-    It informs the ring owners that did not assign this peer themselves.
+    Several ring owners receive the report. Without this field, only the one that chose the peer would know
+    it.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A node's report of its download progress to the blobs' ring owner.
+    """A message that reports a node's download progress to the node that coordinates those downloads.
 
-    Only version 0.1.0 reads `sharing` and `is_growing`.
+    The fields `sharing` and `is_growing` are sent only for compatibility with release 0.1.0.
     """
 
     id: int
     sharing: int
-    """How many of the sender's downloads come from the registry or have not received any bytes yet."""
+    """The number of the sender's downloads that either use the registry or have received no data yet.
+
+    Only release 0.1.0 reads this field.
+    """
     is_growing: bool
     """Whether any of the sender's downloads has received bytes since the last periodic report."""
     items: tuple[ProgressItem, ...]
@@ -214,9 +234,9 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class LinkReport:
-    """Transfer rates, in bytes/s, that an uploading node sends to a peer when data for that peer backs up.
+    """A message with a node's transfer rates, sent to a peer when an upload to that peer is congested.
 
-    The peer uses them to decide which of the two nodes is the bottleneck.
+    The peer uses the rates, in bytes/s, to decide which of the two nodes is the bottleneck.
     """
 
     id: int
@@ -229,32 +249,43 @@ class LinkReport:
     fair_rate: int = 0
     """The bytes/s that the recipient would get if `peak_upload_rate` were split evenly among uploads."""
     saturated_readers: int = 1
-    """How many peers the sender recently had a send backlog for, not counting much faster transfers."""
+    """The number of peers to which the sender's uploads were recently congested.
+
+    A peer is not counted if its rate at that time was far above the sender's current total upload rate.
+    """
     download_rate: int = 0
     """The sender's highest download rate in the last few seconds, in bytes/s."""
     registry_rate: int = 0
-    """The sender's download rate from the registry in bytes/s; 1 if unmeasured, 0 if it is not fetching."""
+    """The sender's download rate from the registry, in bytes/s.
+
+    Two values are special: 0 means that the sender is not downloading from the registry, and 1 means that the
+    rate is not known yet.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class SlowNotice:
     """A message saying that a node is too slow to forward blobs to peers.
 
-    A downloading peer sends it to the slow node. The slow node sends it to all peers that download from it.
+    A peer that detects the slowness sends this message to the slow node. The slow node then sends it to all
+    peers that download from it, so that they can switch to another node.
     """
 
     id: int
     node: int
     """The slow node's name hash."""
     upload_rate: int = 0
-    """The slow node's upload rate in bytes per second; 0 if only its downloads are slow."""
+    """The upload rate that a peer measured for the slow node, in bytes per second.
+
+    It is 0 if there is no recent measurement, for example when the node is slow at downloading instead.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadReport:
-    """A node's report of its download rate to the peers that read from it.
+    """A message in which a node reports its own download rate to the peers that download from it.
 
-    Only nodes that download directly from the registry or from a complete copy send it.
+    A node sends it only while downloading from the registry or from a peer that has the whole blob.
     """
 
     id: int

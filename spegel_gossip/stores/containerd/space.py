@@ -1,4 +1,4 @@
-"""Limits on the disk space used by the extra layers and images that the mirror stores in containerd."""
+"""Limits the disk space that `--keep-layers` and `--min-copies` use in containerd's content store."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class FreeSpaceFloor:
 
 @dataclass(frozen=True, slots=True)
 class SpaceLimits:
-    """Limits on extra layers and images that the mirror stores: minimum free space and an optional cap."""
+    """Disk limits for `--keep-layers` or `--min-copies`: a minimum of free space and an optional quota."""
 
     floor: FreeSpaceFloor
     budget: int | None = None
@@ -40,7 +40,8 @@ class SpaceLimits:
     def headroom(self, disk: DiskSpace | None, *, used: int) -> int:
         """Return how many more bytes the mirror may store, or a negative number if a limit is exceeded.
 
-        `used` is the number of bytes already stored. If `disk` is None (unknown), the result is at most 0.
+        `used` is the number of bytes that the mirror already stores. `disk` is None if the free space could
+        not be measured. In that case nothing more may be stored, so the result is at most 0.
         """
         above_floor = 0 if disk is None else self.floor.headroom(disk)
         return above_floor if self.budget is None else min(above_floor, self.budget - used)

@@ -1,12 +1,13 @@
 """Detects downloads whose content does not match their digest, and aborts them.
 
-containerd verifies a blob on commit. After a mismatch, the ingest is deleted together with the client's
-lease. If the lease is not deleted, the ingest stays at full size and every later pull fails until it is
-aborted. In both cases the mirror must learn of the mismatch, or it would use the same peer again.
+containerd verifies a blob when it commits the finished download. A corrupt download is normally deleted when
+the client releases its containerd lease. Otherwise it stays on disk, and every later pull of the blob fails
+until the download is aborted. In both cases the mirror must detect the corruption, or it would use the same
+peer again.
 
-An uncommitted ingest is not necessarily corrupt: a commit may be slow, a client may disconnect, and one bad
-layer aborts the others. Each ingest's file is therefore kept open, so that it can be hashed even after
-containerd deletes it.
+An uncommitted download is not necessarily corrupt: a commit may be slow, a client may disconnect, and one bad
+layer aborts the others. The mirror therefore hashes the data itself. It keeps each download's file open, so
+that it can do so even after containerd deletes the file.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ The oldest file, whose download was probably abandoned, is closed first.
 """
 
 MAX_WAITING: Final = 64
-"""The maximum number of downloads queued for a digest check after containerd deleted them uncommitted.
+"""Maximum number of downloads that containerd discarded and that are queued to be checked for corruption.
 
 Downloads that do not fit in the queue are not checked.
 """
@@ -78,7 +79,10 @@ class IngestVerifier:
     """Verifies the digest of fully downloaded blobs that containerd does not commit."""
 
     def __init__(self, link: Link, on_wrong_blob: Callable[[Digest], None]) -> None:
-        """Create a verifier that calls `on_wrong_blob` for each corrupt download before aborting it."""
+        """Create the verifier. `on_wrong_blob` is called with a corrupt download's expected digest.
+
+        The call is made before the download is aborted.
+        """
         self._link = link
         self._on_wrong_blob = on_wrong_blob
         self._watched: dict[str, _WatchedDownload] = {}

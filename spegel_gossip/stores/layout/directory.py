@@ -43,7 +43,7 @@ HASH_CHUNK_BYTES = 4 * 1024 * 1024
 """The number of bytes to read at a time when hashing a file."""
 
 MAX_INDEX_ATTEMPTS = 10
-"""The number of attempts to update `index.json` without overwriting another program's concurrent change."""
+"""Maximum number of attempts to update `index.json` while other programs keep changing the file."""
 
 Signature = tuple[int, int, int]
 """A file's inode number, size and modification time."""
@@ -223,8 +223,9 @@ class LayoutDirectory:
     def valid_size(self, digest: Digest, total: int = 0) -> int | None:
         """Return a stored blob's size, or None if the blob is missing or corrupt.
 
-        Read-only files count as verified, and other files are hashed. A read-only file is hashed too if its
-        size is not `total` (0 if unknown), because an interrupted copy of a layout leaves truncated files.
+        Verified files are made read-only, so a read-only file is normally not hashed again. However, an
+        interrupted copy of a layout can leave it truncated. It is therefore hashed if its size differs from
+        the expected size, `total` (0 if unknown).
         """
         read_only = self.read_only_size(digest)
         is_trusted = read_only is not None and total in {0, read_only}
