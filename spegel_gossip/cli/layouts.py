@@ -138,9 +138,9 @@ def _path_of(tag: TagName | None) -> tuple[str, str] | None:
 
 
 def short_tag_of(name: str) -> TagName | None:
-    """Parse an image name by Docker's rules, under which `busybox:1.36` is on Docker Hub.
+    """Parse a possibly abbreviated image name, such as `busybox:1.36`, into a fully qualified tag.
 
-    Return None if the name is invalid or contains a digest.
+    The registry defaults to Docker Hub. Return None if the name is invalid or contains a digest.
     """
     if "@" in name:
         return None
@@ -151,7 +151,10 @@ def short_tag_of(name: str) -> TagName | None:
 
 
 def mount_candidates(layout: Path, entry: NamedEntry, reference: Reference) -> list[str]:
-    """Return other repositories of the destination registry that may already have the image's blobs."""
+    """Return repositories from which `push` may be able to mount blobs instead of uploading them.
+
+    They are taken from the image's other names in the layout, and are on the same registry as `reference`.
+    """
     entries = LayoutDirectory(layout).read_index().entries
     tags = [other.tag for other in entries if other.target.digest == entry.target.digest]
     found = [

@@ -34,7 +34,7 @@ class Endpoint:
     """
 
     is_chosen: bool = True
-    """True if the user specified this server, and False if its URL came from a redirect or a manifest."""
+    """Whether the user chose this server. False if its URL came from a redirect or a manifest."""
 
     @property
     def host(self) -> str:

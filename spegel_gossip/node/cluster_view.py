@@ -15,7 +15,10 @@ from spegel_gossip.stores.content import ContentEvent
 from spegel_gossip.util.findings import Finding, Level
 
 REFRESH_TIMEOUT = 2.2
-"""Seconds allowed for rerunning health checks, so that the peer's request for a report does not time out."""
+"""Seconds allowed for rerunning this node's health checks when another node asks for fresh results.
+
+The limit keeps the other node's request from timing out.
+"""
 
 
 class Reporter:

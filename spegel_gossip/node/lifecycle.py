@@ -83,7 +83,7 @@ async def run_node(config: NodeConfig) -> None:
 
 
 async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> list[HttpServer]:
-    """Start all components and return the status servers."""
+    """Start all of the node's components, and return the HTTP servers that serve the status page."""
     config = parts.config
     checks = NodeChecks(config, parts.store, lambda: parts.gossip.status().local_health)
     parts.diagnosis.add(checks.findings)
@@ -197,9 +197,10 @@ def _withdraw_if_port_taken(config: NodeConfig) -> None:
 async def _keep_hosts(
     keeper: HostsKeeper, stopping: trio.Event, *, task_status: trio.TaskStatus[None]
 ) -> None:
-    """Keep the mirror listed in hosts.toml until shutdown begins.
+    """Keep the mirror listed in containerd's hosts.toml until shutdown begins.
 
-    Stopping this early lets an uninstall remove the entry while the node is still finishing its transfers.
+    An uninstall may remove the entry while the node is still finishing its transfers. This task has ended by
+    then, so it does not put the entry back.
     """
     async with trio.open_nursery() as nursery:
         await nursery.start(keeper.run)

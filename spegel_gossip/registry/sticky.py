@@ -30,7 +30,10 @@ CHECK_TIMEOUT: Final = 3.0
 CONCURRENT_CHECKS: Final = 8
 
 PROMISE_INTERVAL: Final = 60.0
-"""Seconds after serving an image index during which its manifests need no further upstream check."""
+"""Seconds for which serving an image index commits the mirror to serving the manifests listed in it.
+
+During this time, the mirror serves those manifests without consulting the upstream registry again.
+"""
 
 RETRY_INTERVAL: Final = 60.0
 """Seconds for which the mirror declines an image after a pull of it from the cluster failed."""

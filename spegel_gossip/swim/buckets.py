@@ -49,9 +49,9 @@ def bucket_hashes(claims: Iterable[tuple[int, int]], count: int) -> tuple[int, .
 def hash_of_claim(claim: Claim) -> int:
     """Return a 64-bit hash of a member's state, which peers compare to find outdated table entries.
 
-    The hash covers the name, incarnation, state and boot number. Any other change to the member's record
-    raises the incarnation, so the other fields are left out. This keeps the hash the same in releases that
-    add fields.
+    The hash covers the member's name, state, boot ID and incarnation (SWIM's version number). A change to any
+    other field increases the incarnation, so those fields need no hashing. New releases can therefore add
+    fields without changing the hash.
     """
     return _hash(claim.name, claim.incarnation, claim.state.value, claim.record.boot)
 

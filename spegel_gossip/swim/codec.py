@@ -72,7 +72,7 @@ def encode(message: Message) -> bytes:
 def encode_packed_claim(claim: PackedClaim, age: float) -> bytes:
     """Build a datagram message from a pre-encoded membership update.
 
-    `age` is the number of seconds since the member died or left.
+    If the update says that a member died or left, `age` is the number of seconds since that happened.
     """
     return array_header(1 + claim.count) + _CLAIM_KIND + claim.fields(age)
 

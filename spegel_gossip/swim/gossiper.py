@@ -11,7 +11,7 @@ from spegel_gossip.swim.members import Entry
 from spegel_gossip.swim.view import View
 
 RECENTLY_DEAD = 16
-"""Number of most recently dead or departed members that are examined when choosing gossip targets.
+"""Maximum number of former members, most recent first, to consider as recipients of gossip.
 
 A member that was just declared dead still receives gossip, so that it can object if it is alive.
 """
@@ -83,8 +83,8 @@ class Gossiper:
     def _next_live(self, count: int) -> list[Entry]:
         """Return the next `count` live members in a shuffled round-robin order.
 
-        Round robin spreads the packets evenly. If every member sent an update to m random targets instead, a
-        member would miss the update with probability e^-m. That is 2 % in a cluster of eight, where m is 4.
+        Round robin spreads gossip evenly. With independent random choices, some members would be missed: in a
+        cluster of eight, each member would miss about 2 % of the updates.
         """
         table = self._view.table
         chosen: dict[str, Entry] = {}

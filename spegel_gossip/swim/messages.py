@@ -28,7 +28,10 @@ class Ping:
 
     seq: int
     incarnation: int
-    """The version number of the sender's state. If the receiver knows another version, it resynchronises."""
+    """The sender's SWIM incarnation number, which is the version of its membership entry.
+
+    If the recipient has a different version of that entry, the two synchronise their membership tables.
+    """
 
     note: bytes = b""
 
@@ -76,22 +79,30 @@ class PushPullKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class BucketHashes:
-    """The first request of a membership table exchange: one hash for each bucket of the sender's table."""
+    """The first message when two members synchronise their membership tables.
+
+    The sender splits its table into buckets and sends one hash per bucket, so that the recipient can find the
+    buckets that differ.
+    """
 
     hashes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class BucketClaims:
-    """A message with the sender's membership table entries, limited to the hash buckets that differ."""
+    """A message with membership table entries, sent while two members synchronise their tables.
+
+    Each table is split into hash buckets. Only the buckets that differ between the two tables are sent.
+    """
 
     name: str
     """The sender's name. A joining member needs it, because it knows only the address that it contacted."""
 
     bucket_count: int
-    """Number of hash buckets into which the member that started the exchange split its membership table.
+    """Number of hash buckets into which both members split their membership tables to compare them.
 
-    The value is 0 in the second request of the exchange.
+    The member that starts the comparison chooses the number. When that member later sends its own entries
+    back, the field is not needed and is 0.
     """
 
     buckets: tuple[int, ...]

@@ -1,8 +1,8 @@
-"""Accounts for the source of each downloaded byte, and logs one line per pulled image.
+"""Counts the bytes downloaded from peers and from registries, and logs one line per pulled image.
 
-The mirror does not see what containerd fetches from the registry. That share is the remainder: the size of a
-blob that was requested from the mirror, minus what peers sent. Blobs that were never requested, such as
-imports, are not counted.
+containerd downloads from the registry directly, so the mirror cannot measure that traffic. It is calculated
+as the blob's size minus the bytes that peers sent. Only blobs that containerd requested from the mirror are
+counted, which excludes imported images.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ class Origin(StrEnum):
 
     UPSTREAM = "upstream"
     COMPLETE = "complete"
-    """A node that had the whole blob."""
+    """The bytes came from a peer that had the whole blob."""
 
     PARTIAL = "partial"
-    """A node that was still downloading the blob."""
+    """The bytes came from a peer that was itself still downloading the blob."""
 
 
 PEERS: Final = (Origin.COMPLETE, Origin.PARTIAL)
@@ -81,7 +81,7 @@ class Reports:
         self._read_manifest = read
         self._is_stored = is_stored
         self._images: BoundedTable[str, _Image] = BoundedTable(MAX_IMAGES)
-        """Images not logged yet, by tag or digest."""
+        """The images whose pull summary has not been logged yet, keyed by tag or digest."""
 
         self._wakeup = trio.Event()
 
@@ -182,7 +182,7 @@ def _megabytes(count: int) -> str:
 
 @dataclass(slots=True)
 class _Image:
-    """An image that has not been logged yet."""
+    """An image whose pull is being tracked, so that a summary can be logged when the pull finishes."""
 
     parts: tuple[Digest, ...]
     layers: frozenset[Digest]
@@ -201,7 +201,7 @@ class Arrivals:
 
     @property
     def has_unreported(self) -> bool:
-        """Whether any requested blob has not yet been included in an image pull's summary (see `take`)."""
+        """Whether any tracked blob download has yet to be counted in an "image pulled" log line."""
         return not all(arrival.is_reported for arrival in self._arrivals.values())
 
     def is_manifest(self, digest: Digest) -> bool:
@@ -210,26 +210,27 @@ class Arrivals:
         return arrival is not None and arrival.is_manifest
 
     def requested(self, digest: Digest, now: float, *, is_manifest: bool = False) -> None:
-        """Record a request for a missing blob."""
+        """Start tracking the download of a blob that containerd requested and this node does not have."""
         arrival = self._arrivals.get(digest)
         if arrival is None or arrival.is_settled:
             # A finished blob that is requested again was garbage-collected in between.
             self._arrivals[digest] = _Arrival(now, is_manifest)
 
     def opened(self, digest: Digest) -> None:
-        """Record the start of a stream from peers."""
+        """Record that a transfer of this blob from peers has started."""
         if (arrival := self._arrivals.get(digest)) is not None:
             arrival.streams += 1
 
     def reading_from(self, digest: Digest, peer: str) -> None:
-        """Record which peer a stream reads from now."""
+        """Record the name of the peer that is now sending this blob."""
         if (arrival := self._arrivals.get(digest)) is not None:
             arrival.latest_peer = peer
 
     def sender_at(self, digest: Digest, offset: int) -> str | None:
-        """Return the peer that most recently sent part of a blob, or None if the registry did.
+        """Return the name of the peer that sent a blob's latest bytes, or None if the registry sent them.
 
-        `offset` is the number of bytes of the blob that are stored so far.
+        `offset` is the number of bytes stored so far. If peers sent fewer bytes than that and no peer is
+        sending now, the latest bytes came from the registry.
         """
         arrival = self._arrivals.get(digest)
         # The store may report the last bytes after their stream has ended.
@@ -238,19 +239,22 @@ class Arrivals:
         return None
 
     def received(self, digest: Digest, count: int, origin: Origin) -> None:
-        """Count bytes from a peer."""
+        """Record that `count` more bytes of this blob were received from a peer."""
         arrival = self._arrivals.get(digest)
         if arrival is not None and not arrival.is_settled:
             arrival.received[origin] += count
 
     def attribute_to_peers(self, digest: Digest, size: int) -> None:
-        """Attribute the whole blob to peers, including any part that was served from memory."""
+        """Count all `size` bytes of a blob as received from peers.
+
+        This is used for manifests, which may be served from memory without a transfer that would be counted.
+        """
         arrival = self._arrivals.get(digest)
         if arrival is not None and not arrival.is_settled:
             arrival.received[Origin.COMPLETE] += max(0, size - arrival.received.total())
 
     def closed(self, digest: Digest) -> None:
-        """Record the end of a stream from peers."""
+        """Record that a transfer of this blob from peers has ended."""
         if (arrival := self._arrivals.get(digest)) is not None:
             arrival.streams = max(0, arrival.streams - 1)
             self._settle(arrival)
@@ -273,7 +277,10 @@ class Arrivals:
             arrival.unpacked_at = now
 
     def unpacked_at(self, root: Digest, now: float) -> float:
-        """Return the time at which an image was unpacked: `now` if still pending, 0 if it is not tracked."""
+        """Return the time at which containerd finished unpacking the image with the digest `root`.
+
+        Return `now` if unpacking has not finished yet, or 0 if no download of the image was recorded.
+        """
         arrival = self._arrivals.get(root)
         if arrival is None:
             return 0.0
@@ -284,10 +291,10 @@ class Arrivals:
         self._arrivals.pop(digest, None)
 
     def last_pull(self, digests: Iterable[Digest], now: float) -> Pull | None:
-        """Return the most recent pull that requested any of these blobs, or None if none was requested.
+        """Return the most recent pull that requested any of these blobs, or None if there was none.
 
-        Blobs that finished over `MAX_PULL_GAP` seconds before that pull are left out. They were downloaded
-        for another image that shares them.
+        Images can share blobs. A blob that finished downloading more than `MAX_PULL_GAP` seconds before the
+        pull began is assumed to belong to an earlier pull, and is left out of the result.
         """
         known = {digest: self._arrivals[digest] for digest in digests if digest in self._arrivals}
         if not known:
@@ -305,7 +312,7 @@ class Arrivals:
         return Pull(tuple(found), started_at, ends[found[0]])
 
     def so_far(self, digests: Iterable[Digest]) -> dict[Origin, int]:
-        """Return the bytes received for these blobs, by origin.
+        """Return how many bytes of these blobs have been received so far, by origin.
 
         Bytes from the registry are counted only once a blob is complete.
         """
@@ -319,7 +326,10 @@ class Arrivals:
         return sums
 
     def upstream_and_peers(self, digests: Iterable[Digest] | None = None) -> tuple[int, int]:
-        """Return the bytes from the registry and from peers, for these blobs or for all since startup."""
+        """Return two byte counts: (downloaded from registries, downloaded from peers).
+
+        The counts cover the blobs in `digests`, or all downloads since startup if `digests` is None.
+        """
         sums = self.totals if digests is None else self.so_far(digests)
         return sums[Origin.UPSTREAM], sum(sums[origin] for origin in PEERS)
 

@@ -28,7 +28,10 @@ class FindingShape(TypedDict):
     """Seconds since the condition began, if known."""
 
     cause: NotRequired[str]
-    """`summary` without node-specific details, for grouping across nodes. Empty if it has no such details."""
+    """A generic version of `summary`, used to group the same problem across nodes.
+
+    Empty if `summary` itself contains no node-specific details.
+    """
 
     diff: NotRequired[str]
     """The suggested configuration change as a unified diff, or empty if there is none."""
@@ -121,7 +124,7 @@ class MembersShape(TypedDict):
 
 
 class KeyShape(TypedDict):
-    """A cluster key, identified by its fingerprint."""
+    """One of the shared secret keys that protect traffic between nodes, identified by its fingerprint."""
 
     fingerprint: str
     encrypts: bool
@@ -203,7 +206,10 @@ class ExplainedLeaseShape(TypedDict):
     offset: int
     total: int
     age: float
-    """Seconds since the ring owner granted the fetch lease or first learned of it."""
+    """Seconds since the lease (the right to fetch the blob from the registry) was granted.
+
+    If the reporting node did not grant the lease itself, it counts from when it first heard of the lease.
+    """
 
 
 class LeaseShape(ExplainedLeaseShape):
@@ -223,18 +229,25 @@ class LeaseCountsShape(TypedDict):
     granted: int
     bypassed: int
     stood_in: int
-    """Number of fetch leases that this node granted as a backup for an unresponsive primary ring owner."""
+    """Number of leases that this node granted in place of another node that did not respond.
+
+    A lease lets one node fetch a blob from the upstream registry for the whole cluster.
+    """
 
     attached: int
-    """Number of lease requests that were directed to a peer with a partial or complete copy."""
+    """Number of times this node told a requester to download a blob from a peer instead of the registry."""
 
     refused: int
     lost: dict[str, int]
-    """Number of leases that ended before the blob was complete, by reason: `stalled`, `silent` or `ended`."""
+    """Number of leases that ended before the blob was fully downloaded, by reason.
+
+    A lease lets one node fetch a blob from the registry. The reasons are `stalled` (the download made no
+    progress), `silent` (the node stopped reporting) and `ended` (the node gave up the download).
+    """
 
 
 class HeldShape(TypedDict):
-    """Counts of containerd's requests that had to wait for a download source to be assigned."""
+    """Counts of blob requests that the mirror held open while it waited to learn where to download from."""
 
     now: int
     total: int
@@ -251,7 +264,7 @@ class ArrivedShape(TypedDict):
     """Bytes received from peers that were still downloading the blob."""
 
     saved: int
-    """Registry traffic saved: `complete` plus `partial`."""
+    """Number of bytes that came from peers instead of a registry: `complete` plus `partial`."""
 
 
 class LeasesShape(TypedDict):
@@ -262,12 +275,15 @@ class LeasesShape(TypedDict):
     """Digests that this node fetches from the registry itself."""
 
     waiting: int
-    """Number of nodes that are waiting for this node to assign them a download source."""
+    """Number of nodes that asked this node where to download a blob from, and still await the response."""
 
     counts: LeaseCountsShape
     held: HeldShape
     yields: int
-    """Number of responses that the mirror ended early so that containerd could start another download."""
+    """Number of times the mirror ended a blob response early to make room for another download.
+
+    containerd runs only a few downloads at once.
+    """
 
     bytes: ArrivedShape
 
@@ -403,9 +419,10 @@ class StatusShape(TypedDict):
     """Member counts by state."""
 
     records: dict[str, int]
-    """Counts of the content-location records on this node, by kind.
+    """Number of directory records stored on this node, by kind, such as `complete` or `withdrawn`.
 
-    The `advertised` entry counts the blobs and tags that this node itself offers to the cluster.
+    A record says whether some node has a blob or tag. The extra key `advertised` is the number of blobs and
+    tags that this node itself offers to the cluster.
     """
 
     listen: dict[str, str]
@@ -486,7 +503,7 @@ class ExplainedArrivalShape(TypedDict):
 
 
 class DecisionShape(TypedDict):
-    """The source that a pull on this node would now use for a blob or an image name, and the reason."""
+    """Where this node would download a blob or resolve an image name if it pulled now, and why."""
 
     source: str
     """`local` (this node), `peer`, `upstream` (the registry), or `wait` if no source is available yet."""
@@ -499,9 +516,9 @@ class DecisionShape(TypedDict):
     """What the operator can change so that the pull uses the cluster. Absent if nothing would help."""
 
     unanswered: NotRequired[float]
-    """Seconds for which containerd has been waiting to resolve the tag.
+    """Seconds for which containerd has been waiting for the tag to be resolved to a digest.
 
-    Absent once it requests the manifest.
+    This key is absent once containerd has requested the image's manifest.
     """
 
 
@@ -538,10 +555,13 @@ class ExplainedPartShape(TypedDict):
     holders: list[ExplainedHolderShape]
     leases: list[ExplainedLeaseShape]
     partials: list[ExplainedArrivalShape]
-    """The downloads of this blob in progress: first those from the registry, then the most advanced."""
+    """The nodes that are still downloading this blob.
+
+    Nodes that download from the registry are listed first, followed by those with the most bytes.
+    """
 
     waiting: int
-    """Number of nodes that are waiting for a download source."""
+    """Number of nodes that are waiting to be told where to download this blob from."""
 
     decision: DecisionShape
 
@@ -566,7 +586,7 @@ class PullShape(TypedDict):
 
     peers: int
     registry_bound: NotRequired[bool]
-    """Whether the registry limited the pull's speed, because no node had a complete copy of a blob."""
+    """Whether the pull had to wait for the registry, because no node had one of the blobs in full."""
 
     senders: list[str]
     """The peers that sent data for this pull."""
@@ -585,7 +605,10 @@ class ExplainShape(TypedDict):
     """Seconds since the latest pull began. Present only if that pull is still running or has failed."""
 
     resolution: NotRequired[DecisionShape]
-    """For an image named by digest, whether the registry or the cluster would resolve the name."""
+    """Whether the registry or the cluster would answer containerd's first request for the image's manifest.
+
+    Present only for an image given as `name@digest`. For a tagged image, see `tag`.
+    """
 
     tag: NotRequired[ExplainedTagShape]
     parts: list[ExplainedPartShape]

@@ -23,13 +23,16 @@ from spegel_gossip.util.bounded import BoundedTable
 MAX_REQUESTED: Final = 4_096
 
 COMMIT_TIMEOUT: Final = 60.0
-"""Seconds for which a manifest request is remembered while containerd downloads the manifest.
+"""Seconds for which to remember the repository from which containerd requested a manifest.
 
-A manifest that is stored within this time is attributed to the repository in the request.
+If containerd stores the manifest within this time, the manifest is recorded as belonging to that repository.
 """
 
 RETRY_DELAYS: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
-"""Seconds between retries while waiting for a peer to publish a newly fetched manifest's repository."""
+"""Seconds between attempts to look up whether a manifest belongs to a repository.
+
+A peer that has just downloaded the manifest needs a moment to announce which repository it came from.
+"""
 
 RETRY_TIMEOUT: Final = 3.0
 """Seconds after which to stop retrying the lookup of whether a manifest belongs to a repository.
@@ -38,10 +41,17 @@ A single lookup takes over a second if the nodes that store the answer are unrea
 """
 
 SETTLED_DELAY: Final = 0.1
-"""The longest retry delay, in seconds, for a manifest that is already known under another repository."""
+"""The retry delay, in seconds, above which a check of a manifest's repository may give up early.
+
+The check of whether a manifest belongs to the requested repository is retried with growing delays. Past this
+delay, it gives up if the manifest is known to belong to a different repository.
+"""
 
 BLOB_LOOKUP_TIMEOUT: Final = 0.25
-"""Seconds that a `/blobs/` request waits to learn from the cluster whether its digest is a manifest."""
+"""Timeout in seconds for asking the cluster whether the digest in a `/blobs/` request is a manifest.
+
+Unlike a layer, a manifest may be served only for the repositories that it belongs to.
+"""
 
 BLOB_CACHE_INTERVAL: Final = 1.0
 
@@ -54,7 +64,11 @@ class _BlobLookup:
 
 class ManifestScope:
     def __init__(self, facts: Facts, router: Router, is_legacy: Callable[[str], bool]) -> None:
-        """`is_legacy(name)` returns whether a member runs an old release that publishes no repositories."""
+        """Set up the check of which repositories a manifest may be served from.
+
+        Nodes tell the cluster which repository each of their manifests came from, but old releases do not.
+        `is_legacy(name)` returns whether the named node runs such a release.
+        """
         self._facts = facts
         self._router = router
         self._is_legacy = is_legacy
@@ -63,7 +77,10 @@ class ManifestScope:
         self._requested: BoundedTable[Digest, tuple[Reference, float]] = BoundedTable(MAX_REQUESTED)
 
     def add(self, name: Reference, digest: Digest) -> None:
-        """Publish that this node holds a manifest for the repository of `name`."""
+        """Tell the cluster that this node has the manifest `digest`, and that it belongs to a repository.
+
+        The repository is taken from the image reference `name`.
+        """
         for key in (_key(pinned(name, digest)), _key(digest)):
             self._published.setdefault(digest, set()).add(key)
             self._facts.publish(key, Fact(0))
@@ -72,10 +89,11 @@ class ManifestScope:
         self._requested[digest] = name, trio.current_time()
 
     def blob_added(self, digest: Digest) -> None:
-        """Publish the repository of a newly stored manifest, taking it from the last request for `digest`.
+        """If the newly stored blob is a manifest, tell the cluster which repository it came from.
 
-        Concurrent pulls on other nodes need this before the image is complete. containerd locks a digest
-        while fetching it, so the last request is the one that succeeded.
+        This is done before the rest of the image arrives, because concurrent pulls on other nodes need to
+        know. The repository is taken from containerd's last request for `digest`. containerd fetches a digest
+        only once at a time, so its last request is the one that succeeded.
         """
         if (request := self._requested.pop(digest, None)) is not None:
             name, requested_at = request
@@ -93,9 +111,10 @@ class ManifestScope:
         return not await self._is_published(digest) and await self._has_legacy_holder(digest)
 
     async def allows_soon(self, name: Reference, digest: Digest) -> bool:
-        """Return whether a manifest may be served under the repository of `name`, retrying briefly.
+        """Return whether a manifest may be served for the repository of image `name`, retrying briefly.
 
-        The manifest can arrive from a peer before that peer has published its repository in the directory.
+        Some node must have announced that the manifest belongs to that repository. The retries are needed
+        because a peer can send the manifest before its announcement is visible.
         """
         deadline = trio.current_time() + RETRY_TIMEOUT
         for delay in RETRY_DELAYS:
@@ -109,10 +128,10 @@ class ManifestScope:
         return await self._is_published(pinned(name, digest))
 
     async def allows_as_blob(self, name: Reference, digest: Digest) -> bool:
-        """Return whether a digest may be served as a blob under the repository of `name`.
+        """Return whether a `/blobs/` request for `digest` may be served in the repository of image `name`.
 
-        Layers and configs are shared across repositories. A manifest is allowed only under a repository for
-        which some node holds it.
+        Layers and configs are always allowed. The digest may also be that of a manifest, which is allowed
+        only if some node has stored it for the same repository.
         """
         is_manifest = self._facts.own(_key(digest)) is not None
         # Parallel ranges and resumed downloads share one lookup, which keeps them in their order.

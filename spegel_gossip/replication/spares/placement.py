@@ -17,10 +17,10 @@ Zones = Mapping[str, str]
 """Maps each member's name to its zone, or to an empty string if the zone is unknown."""
 
 MAX_COUNTED_COPIES: Final = 64
-"""The number of pulled copies at which an image is no longer replicated, even to zones that seem to lack it.
+"""Once this many nodes have pulled an image, no extra copies of it are made.
 
-A lookup returns at most this many holders and prefers the caller's zone, so holders in other zones could be
-missing from the result.
+A lookup lists at most this many nodes, starting with the caller's zone. Beyond the limit, other zones could
+wrongly appear to have no copy.
 """
 
 _MIXER: Final = 0x9E3779B97F4A7C15
@@ -37,10 +37,13 @@ class Copies:
     spare: frozenset[str] = frozenset()
 
     users: frozenset[str] = frozenset()
-    """Nodes that pulled or imported the image, even if they lack layers."""
+    """Nodes that pulled or imported the image for their own use, whether or not they have all its layers."""
 
     related: frozenset[str] = frozenset()
-    """Nodes that store the image's manifest under any name, so copying the image to them costs little."""
+    """Nodes that already have the image's manifest, possibly under a different image name.
+
+    They probably have its layers too, so they are the cheapest places for a new copy.
+    """
 
     passive: frozenset[str] = frozenset()
     """Nodes that have the complete image but do not replicate it, because they run without `--min-copies`."""
@@ -78,7 +81,8 @@ def choose(wanted: int, holders: Zones, candidates: Sequence[str], zones: Zones)
 class Placement:
     """Decides when this node should request or delete an extra copy of one image for `--min-copies`.
 
-    A copy must be missing or surplus for `delay` seconds first, so a brief restart changes nothing.
+    The node acts only after there have been too few or too many copies for `delay` seconds. A brief restart
+    of another node therefore causes no copying.
     """
 
     node: str
@@ -89,7 +93,10 @@ class Placement:
 
     copies: Copies = field(default_factory=Copies, init=False)
     _holders: dict[str, str] = field(default_factory=dict, init=False)
-    """Maps each node that has the image, or lost it less than `delay` seconds ago, to the node's zone."""
+    """Maps each node that has the image to the node's zone.
+
+    A node whose copy disappears stays listed for a grace period of `self.delay` seconds.
+    """
 
     _missing_since: dict[str, float] = field(default_factory=dict, init=False)
     _surplus_since: float | None = field(default=None, init=False)
@@ -124,10 +131,11 @@ class Placement:
         return self._surplus_since is not None and now - self._surplus_since >= self.delay
 
     def is_coordinator(self, now: float) -> bool:
-        """Return whether this node is the one that asks peers to store the image's missing copies.
+        """Return whether this node is responsible for asking peers to store more copies of the image.
 
-        Nodes that pulled the image are preferred over nodes with a replica. Otherwise a node could take over
-        as soon as it receives a replica, and request copies that are already in progress.
+        The role goes to a node that pulled the image itself, if possible. If nodes with a replica were
+        equally eligible, each new replica could move the role. The new coordinator would then request copies
+        that are already being made.
         """
         copies = self.copies
         eligible = (copies.own - copies.passive) or copies.spare or (copies.users - copies.passive)
@@ -142,13 +150,13 @@ class Placement:
         pending: Collection[str] = (),
         is_excluded: Callable[[str], bool] = lambda _name: False,
     ) -> list[str]:
-        """Return the members that this node should ask to store a spare (an extra copy of the image).
+        """Return the members that this node should ask to store an extra copy of the image.
 
         Args:
-            zones: the live members
+            zones: maps each live member to its zone
             now: the current time
-            pending: members that have already accepted, and are preferred
-            is_excluded: whether a member cannot take a spare
+            pending: members that have already agreed to store a copy; they are chosen first
+            is_excluded: returns True for a member that cannot store a copy
         """
         if len(self.copies.own) >= MAX_COUNTED_COPIES or not self.is_coordinator(now):
             return []

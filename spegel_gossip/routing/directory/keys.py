@@ -15,7 +15,7 @@ from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 
 Key = Digest | TagName
-"""A directory key: a digest or a fully qualified tag."""
+"""A digest or a fully qualified tag, used as the key to look up which nodes have that content."""
 
 PackedKey = NewType("PackedKey", bytes)
 
@@ -40,7 +40,10 @@ def pack_key(key: Key) -> PackedKey:
 
 
 def pack_private_tag(name: bytes) -> PackedKey:
-    """Return a key that the directory handles like a tag, but that cannot collide with a real tag."""
+    """Return a key for storing internal metadata in the cluster's directory of blobs and tags.
+
+    The key is encoded as a tag that starts with a zero byte, so it cannot collide with a real image tag.
+    """
     return PackedKey(bytes((_TAG, 0)) + name)
 
 
@@ -70,7 +73,7 @@ def is_tag(packed: PackedKey) -> bool:
 
 
 def is_valid_tag(packed: PackedKey) -> bool:
-    """Return whether a key parses as a tag name. `is_tag` checks only the kind byte."""
+    """Return whether an encoded key contains a valid tag name. `is_tag` only checks the key's type prefix."""
     try:
         return isinstance(unpack_key_untrusted(packed), TagName)
     except DecodeError:
@@ -78,9 +81,10 @@ def is_valid_tag(packed: PackedKey) -> bool:
 
 
 def token_of(packed: PackedKey) -> int:
-    """Return a key's position on the hash ring.
+    """Return a key's position (token) on the hash ring.
 
-    The position of a digest is its first 8 bytes. All other keys are hashed, without their type byte.
+    A digest is already a hash, so its first 8 bytes are used directly. Any other key is hashed, after
+    removing the one-byte prefix that gives the key's type.
     """
     if packed[0] in _DIGEST_BYTES:
         return int.from_bytes(packed[1 : 1 + _TOKEN_BYTES], "big")

@@ -54,7 +54,11 @@ _HASHED = struct.Struct(">QQQ")
 
 
 def record_hash(record: Record, boot: int) -> int:
-    """Return a 64-bit hash of a record's key, kind and version, for use in a `Summary` checksum."""
+    """Return a 64-bit hash of a record's key, kind and version, for use in a `Summary` checksum.
+
+    The version is the record's sequence number together with `boot`, an ID that increases when the node
+    restarts.
+    """
     numbers = _HASHED.pack(record.kind, boot, record.sequence)
     return int.from_bytes(hashlib.blake2b(numbers + record.key, digest_size=8).digest(), "big")
 
@@ -68,7 +72,10 @@ class Summary:
 
     @classmethod
     def of(cls, records: Iterable[Record], boot: int) -> Self:
-        """Compute the checksum of one node's records, ignoring withdrawn ones."""
+        """Compute the checksum of one node's records, ignoring withdrawn ones.
+
+        `boot` is the boot ID of the node that wrote the records. The ID increases when that node restarts.
+        """
         count, xor = 0, 0
         for record in records:
             if not record.is_withdrawn:
@@ -77,7 +84,10 @@ class Summary:
         return cls(count, xor)
 
     def with_change(self, *, old: Record | None, new: Record | None, boot: int) -> Summary:
-        """Return the checksum after replacing the record `old` with `new`."""
+        """Return the checksum after replacing the record `old` with `new`.
+
+        `boot` is the boot ID of the node that wrote the records. The ID increases when that node restarts.
+        """
         count, xor = self.count, self.xor
         if old is not None and not old.is_withdrawn:
             count, xor = count - 1, xor ^ record_hash(old, boot)
@@ -92,9 +102,10 @@ _LOW_EPOCH = 0xFFFFFFFF
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A checksum of all records that the sender advertises to the recipient, piggybacked on SWIM pings.
+    """A checksum of the directory records that the sender has sent to the recipient.
 
-    It reveals lost records without any extra packets.
+    The recipient compares it with its own copy to detect lost records. The checksum is attached to SWIM
+    pings, so it needs no extra packets.
     """
 
     epoch_low: int
@@ -107,7 +118,7 @@ class Note:
 
     @classmethod
     def decode_untrusted(cls, data: bytes) -> Self | None:
-        """Parse a ping's payload. Return None if it is too short to contain a checksum."""
+        """Parse a `Note` from the payload of a SWIM ping. Return None if the payload is too short."""
         if len(data) < _NOTE.size:
             return None
         epoch_low, count, xor = _NOTE.unpack_from(data)
@@ -117,7 +128,8 @@ class Note:
 def encode_note(epoch: int, summary: Summary) -> bytes:
     """Encode the fields of a `Note` as the 16-byte payload of a SWIM ping.
 
-    For speed, no `Note` object is created: every ring change calls this once per member.
+    Each member gets its own payload, and all of them are rebuilt when the hash ring changes. To keep that
+    fast, no `Note` object is created.
     """
     return _NOTE.pack(epoch & _LOW_EPOCH, min(summary.count, _LOW_EPOCH), summary.xor)
 
@@ -175,9 +187,10 @@ class EndOfSync:
     """The version of the sender's hash ring. The recipient verifies `summary` only if its ring matches."""
     summary: Summary
     last_sequence: int
-    """The sender's highest record sequence number when it began to resend all of its records.
+    """The sequence number of the sender's newest record at the start of the sync.
 
-    The recipient deletes the records up to this number that were not resent.
+    In a sync, the sender resends all of its records. Any record up to this number that was not resent is
+    obsolete, so the recipient deletes it.
     """
 
 
@@ -189,7 +202,10 @@ class Advertise:
     boot: int
     """The sender's boot ID, which increases on restart. A higher ID invalidates its earlier records."""
     round: int
-    """How many times the sender has started to resend all of its records to this recipient."""
+    """A counter that increases each time the sender starts to resend all of its records to this recipient.
+
+    When the resend ends, the recipient uses the counter to find and delete records that were not resent.
+    """
     records: tuple[Record, ...]
     end_of_sync: EndOfSync | None = None
 
@@ -217,7 +233,10 @@ class Resync:
 
     id: int
     boot: int
-    """The recipient's expected boot ID. A recipient that has restarted since ignores the request."""
+    """The recipient's boot ID, as last seen by the sender.
+
+    The ID changes on every restart. The recipient ignores the request if the ID is out of date.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,12 +286,15 @@ class DownloadProgress:
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """The sources that a blob's ring owner would assign if the requester pulled the blob now."""
+    """A prediction of where the requesting node would download a blob from, for the `explain` command."""
 
     sources: tuple[int, ...]
-    """Name hashes of the peers to read from."""
+    """The peers that the requesting node would download the blob from, as hashes of their names."""
     must_wait: bool
-    """Whether the pull would wait for a peer. If False and `sources` is empty, it would use the registry."""
+    """Whether the requesting node would have to wait before it could download the blob from a peer.
+
+    If this is False and `sources` is empty, the node would download from the upstream registry.
+    """
     why: str
 
 
@@ -285,7 +307,7 @@ class SwarmState:
     receivers: int = 0
     """Total number of downloading nodes, including those omitted from `arrivals`."""
     waiting: int = 0
-    """Number of nodes that are waiting to be assigned a download source."""
+    """Number of nodes that are waiting to be told where to download the blob from."""
     advice: Advice | None = None
     """Where the requester would download the blob from. None if the responder runs an older release."""
 
@@ -307,7 +329,10 @@ class KeyResult:
     versions: tuple[TagVersion, ...] = ()
     """All digests that nodes advertise for the tag, newest first. Set only for `explain`."""
     hidden: tuple[int, ...] = ()
-    """Name hashes of nodes omitted from `holders` because they returned a 404. Set only for `explain`."""
+    """The nodes that are left out of `holders` because they responded 404 when asked for the content.
+
+    Each node is identified by the hash of its name. Set only in lookups for the `explain` command.
+    """
     purged_at_ms: int = 0
     """The Unix time in ms at which an operator purged the tag, or 0. Set only for `explain`."""
     swarm: SwarmState | None = None
@@ -320,7 +345,10 @@ class KeyResult:
 
     @property
     def is_authoritative(self) -> bool:
-        """Whether a "not found" result is reliable, so that no other node needs to be queried."""
+        """Whether the responding node's records for this key can be assumed to be complete.
+
+        If so, a "not found" result is final, and no other node needs to be queried.
+        """
         return self.has_same_view and not self.is_young
 
 
@@ -335,7 +363,10 @@ class LookupResponse:
 
 @dataclass(frozen=True, slots=True)
 class Miss:
-    """Reports to a key's ring owner that a node returned 404 for a key that it advertises."""
+    """Reports that a node responded 404 for a blob or tag that it claims to have.
+
+    The recipient is a ring owner: a node that tracks which nodes have that blob or tag.
+    """
 
     id: int
     key: PackedKey
@@ -352,7 +383,10 @@ class Recheck:
 
 @dataclass(frozen=True, slots=True)
 class PurgeItem:
-    """Invalidates all digests that the tag `key` resolved to up to the Unix time `at_ms`."""
+    """One tag (`key`) to purge from the cluster's cache of tag-to-digest mappings.
+
+    Mappings that were recorded up to `at_ms`, a Unix time in milliseconds, are discarded.
+    """
 
     key: PackedKey
     at_ms: int
@@ -401,7 +435,7 @@ class EngineCounts:
     """Number of records queued for new ring owners because the hash ring changed."""
 
     refused: int
-    """Records not stored or not advertised because a table was full."""
+    """Number of records that this node could not store or advertise because it had reached a size limit."""
 
     resyncs: int
     """Number of times this node asked a peer to resend its records after a checksum mismatch."""

@@ -1,4 +1,4 @@
-"""One blob request from containerd: its progress, its failed sources and its next action."""
+"""The state of one blob request from containerd: its progress, the peers that failed, and the next step."""
 
 from __future__ import annotations
 
@@ -28,19 +28,28 @@ class NextAction(Enum):
     """Respond 404, so that containerd fetches the blob from upstream on behalf of the whole cluster."""
 
     FETCH_UNLEASED = "fetch unleased"
-    """Respond 404, so that containerd fetches the blob from upstream, uncoordinated with other nodes."""
+    """Respond 404, so that containerd fetches the blob from the upstream registry.
+
+    This node has no lease (the right to fetch a blob for the cluster), so other nodes may fetch it too.
+    """
 
     YIELD_SLOT = "yield slot"
-    """End the response early, so that containerd frees the download slot and retries."""
+    """End the response early, so that containerd can start another download and retry this one later.
+
+    containerd has a fixed number of slots for concurrent downloads, and each open response occupies one.
+    """
 
     SEARCH = "search"
-    """Look for peers with a complete copy, because no ring owner responded."""
+    """Search for a peer that has the whole blob.
+
+    This is the fallback when none of the nodes that coordinate the blob's downloads responds.
+    """
 
 
 class Fault(Enum):
-    """Why a request stopped reading from a source.
+    """Why a download from a peer stopped.
 
-    After UNREACHABLE, MISSING or USELESS, the source is not used again for this blob.
+    After UNREACHABLE, MISSING or USELESS, the download does not use that peer again.
     """
 
     UNREACHABLE = "unreachable"
@@ -48,7 +57,10 @@ class Fault(Enum):
     USELESS = "useless"
 
     SILENT = "silent"
-    """The peer sent little or no data. It may be used again if it was itself waiting for data."""
+    """The peer sent little or no data.
+
+    The peer may still be downloading the blob and be waiting for data itself, so it can be tried again.
+    """
 
     NONE = "none"
     """The peer did not fail: it was busy, or this node chose to switch. It may be used again."""
@@ -56,15 +68,21 @@ class Fault(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The node that a request reads from."""
+    """The peer from which this node downloads a blob."""
 
     name: str
     size: int
     """The blob's size; 0 if unknown."""
     stamp: int
-    """This node's sequence number among the blob's downloaders, used to decide which node is ahead."""
+    """A sequence number that this node was given for its download of the blob, used as a tie-breaker.
+
+    If two nodes have equally many bytes, only the one with the lower number may serve the other.
+    """
     stall_timeout: float | None
-    """Seconds without data before the peer counts as stalled; None if the peer has the whole blob."""
+    """Seconds without data after which a peer that is still downloading the blob counts as stalled.
+
+    None if the peer has the whole blob, because this timeout does not apply to such peers.
+    """
 
 
 class SwarmRequest:
@@ -81,25 +99,39 @@ class SwarmRequest:
         self.is_lease_only = False
 
         self.next_action: NextAction | None = None
-        """What the mirror does next; None while a ring owner's response is pending."""
+        """What the mirror does next; None while it waits to be told where to download the blob from."""
 
         self.source: Source | None = None
         self.lease_request: LeaseRequest | None = None
-        """The current or most recent request to the blob's ring owners."""
+        """The latest query that asked the cluster where to download this blob from.
+
+        The response may name a peer, or grant a lease (the right to fetch the blob from the registry).
+        """
 
         self.may_ask_at = -math.inf
-        """The earliest time to request another source. It prevents a busy loop if sources keep failing."""
+        """The earliest time to ask the cluster again which peer to download from.
+
+        The delay prevents a busy loop when one peer after another fails.
+        """
 
         self.check_at = math.inf
-        """The time of the next check of whether this request blocks a more urgent containerd download."""
+        """The time at which to check whether this request should end to make room for another download.
+
+        containerd runs only a few downloads at once. A request that is waiting for data can therefore block a
+        more urgent one.
+        """
 
         self.is_deferred = False
-        """Whether fetching the blob from the registry is postponed until this node passes a speed test."""
+        """Whether this node is waiting to pass a network speed test before it fetches from the registry.
+
+        The node that fetches a blob passes it on to the other nodes, so a slow node would delay them all.
+        """
 
         self.may_lease = False
-        """Whether the wait for a speed test has expired, so this node may fetch from the registry anyway.
+        """Whether this node may fetch the blob from the registry without having passed a network speed test.
 
-        See `is_deferred`.
+        A node can be told to pass such a test before it gets the lease (the right to fetch the blob for the
+        cluster). This becomes True when the wait for the test times out.
         """
 
         self.has_bytes = False
@@ -107,12 +139,15 @@ class SwarmRequest:
         """The upstream registry to fall back to if peers are slow; None if falling back is not allowed."""
 
         self.interrupt: Callable[[], None] = lambda: None
-        """A callback, set by the I/O layer, that stops reading from the source and requests another."""
+        """A callback that aborts the transfer from the current peer, so that the download can switch peers.
+
+        The code that performs the transfer sets this callback.
+        """
 
         self.retries = 0
-        """How many times the request has retried getting a replacement for a slow peer. Used for backoff.
+        """Number of repeated attempts to switch this download from a slow peer to a faster one.
 
-        The first attempt for each peer is not counted.
+        The delay between attempts grows with this number. The first attempt to leave a peer is not counted.
         """
 
         self.attached_at = -math.inf
@@ -121,19 +156,23 @@ class SwarmRequest:
 
         self.trickle_detector = TrickleDetector()
         self.failed: dict[int, None] = {}
-        """Name hashes of the sources that the request cannot use."""
+        """The peers that failed to serve this blob and must not be tried again, as hashes of their names."""
 
         self._stalled: dict[int, None] = {}
 
     def source_failed(self, source: str, fault: Fault) -> None:
-        """Record why a source was abandoned."""
+        """Record why the download from the peer named `source` stopped."""
         if fault is Fault.SILENT:
             self._stalled[name_hash(source)] = None
         elif fault is not Fault.NONE:
             self.failed[name_hash(source)] = None
 
     def need(self, *, missing_bytes: int = 0) -> FetchNeed:
-        """Return the download state to send to the ring owner, and clear the list of stalled sources."""
+        """Return this download's progress and failed peers, to send when asking where to download from.
+
+        Each stall of a peer is reported only once, so this call clears the list of stalled peers.
+        `missing_bytes` is how much of the whole image this node lacked when the pull began, or 0 if unknown.
+        """
         stalled, self._stalled = tuple(self._stalled), {}
         return FetchNeed(
             self.offset,

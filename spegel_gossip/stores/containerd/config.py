@@ -34,7 +34,10 @@ class ContainerdConfig:
     """Timeout in seconds for listings, garbage collection and reads over gRPC."""
 
     ping_interval: float = 10.0
-    """Seconds between health checks of containerd, which keeps its connections open when it hangs."""
+    """Seconds between health checks of containerd.
+
+    The checks are needed because a hung containerd does not close its connections.
+    """
 
     reconcile_interval: float = 300.0
     """Seconds between full listings of containerd's content, which catch changes that produced no event."""

@@ -520,12 +520,13 @@ class Link:
         return await self.run(function, self._service)
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
-        """Run a blocking function in the bounded thread pool.
+        """Run a blocking function in a worker thread. The number of threads is limited.
 
-        On cancellation the caller returns immediately, and the thread ends at the call's deadline.
+        If the calling task is cancelled, it stops waiting at once. The thread keeps running until the
+        function returns or times out.
 
         Raises:
-            ContentStoreUnavailableError: the disk failed, or there are no descriptors left.
+            ContentStoreUnavailableError: the disk failed, or the process ran out of file descriptors.
         """
         try:
             return await trio.to_thread.run_sync(
