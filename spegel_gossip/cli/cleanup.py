@@ -118,9 +118,9 @@ def cleanup_node(
 def remove_hosts_until_stable(config: HostsConfig) -> None:
     """Remove the mirror from hosts.toml, and repeat the removal if a running mirror adds itself again.
 
-    In a large cluster it takes a minute to stop every mirror. Until then a mirror restores its entry with
-    exponential backoff, so each wait here must be longer than that backoff. Once the backoff reaches its
-    maximum, the mirror is assumed to have been reinstalled, and is left alone.
+    During an uninstall, mirrors in a large cluster can keep running for a minute. A running mirror restores
+    its entry after a delay that grows with each removal. This function waits longer than that delay before it
+    checks again. It gives up when the delay reaches its maximum, assuming that the mirror was reinstalled.
     """
     remove_and_report(config)
     repairs = 0

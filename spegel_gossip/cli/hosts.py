@@ -111,7 +111,10 @@ def hosts_config(flags: Mapping[str, object]) -> HostsConfig:
 
 
 def _link(address: Path, config: HostsConfig) -> None:
-    """Create the symlink that makes containerd read the hosts.toml directory, if containerd needs it."""
+    """Create the symlink that containerd 2.x needs in order to find hosts.toml with its default settings.
+
+    `address` is containerd's socket. Nothing is created if its configuration does not call for the link.
+    """
     # Imported here because grpc is slow to import.
     from spegel_gossip.stores.containerd.hosts_check import read_configuration
     from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket

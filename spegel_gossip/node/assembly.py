@@ -276,14 +276,17 @@ def _discovers_all_nodes(config: NodeConfig) -> bool:
 
 
 def _needs_seed(config: NodeConfig, gossip: Gossip, selector: AddressSelector) -> bool:
-    """Return whether this node must contact a seed to join. False if it has no seed other than itself."""
+    """Return whether this node must contact another node (a seed) to join the cluster.
+
+    The result is False if no seeds are configured, or if this node is the only seed.
+    """
     if gossip.is_only_seed and not selector.seed_failures():
         return False
     return _discovers_all_nodes(config) or bool(config.seeds)
 
 
 async def _has(store: ContentStore, digest: Digest) -> bool:
-    """Return whether the store has a blob. If the store is unavailable, assume that it still does."""
+    """Return whether the store has a blob. Also return True if the store is unavailable."""
     try:
         await store.size(digest)
     except ContentNotFoundError:

@@ -23,7 +23,7 @@ class ResolvePolicy(StrEnum):
     """Resolve image names only at the upstream registry, which therefore authorises every pull."""
 
     CLUSTER = "cluster"
-    """Resolve the names of images stored in the cluster without contacting the upstream registry.
+    """If the cluster has the image, resolve its name to a digest without contacting the upstream registry.
 
     `--tag-policy` still limits how long a resolved tag is reused.
     """

@@ -87,7 +87,7 @@ def requests_by_outcome() -> dict[str, int]:
 
 
 class Counts(NamedTuple):
-    """The per-request metrics, bound to their labels."""
+    """The Prometheus metrics to update for one kind of request, with their label values already set."""
 
     requests: Counter
     first_byte_seconds: Histogram

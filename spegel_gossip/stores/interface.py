@@ -15,7 +15,7 @@ ReadChunk = Callable[[Descriptor, int], Awaitable[bytes]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Image:
-    """One platform of a named image, which is the unit of replication between nodes."""
+    """An image for a single platform, such as linux/amd64. Each platform is replicated separately."""
 
     name: Reference
 
@@ -53,9 +53,9 @@ class LocalImage:
     is_spare: bool
 
     is_used: bool
-    """Whether the image was pulled or imported on this node, rather than only replicated to it.
+    """Whether the image was pulled or imported on this node, rather than only copied for `--min-copies`.
 
-    `is_spare` can be true as well, if a replica preserves layers that containerd discarded after the pull.
+    A pulled image can have such a copy too (`is_spare`), to keep layers that containerd would discard.
     """
 
 
@@ -70,7 +70,7 @@ class SpareStore(Protocol):
         """The locally stored images by `Image.key`, as of the last `refresh`."""
 
     def headroom(self, *added: Image) -> int:
-        """Return how many bytes would remain available for replicas after storing the `added` images.
+        """Return how many bytes would remain for extra image copies after storing the `added` images.
 
         The result is negative if a disk limit would be exceeded.
         """

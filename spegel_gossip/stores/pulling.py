@@ -33,7 +33,7 @@ class PullProblem(IntEnum):
     """The node's content store is unavailable."""
 
     FILTERED = 6
-    """An image filter excludes the image from mirroring, so every node would download it from upstream."""
+    """The node's filters exclude the image from mirroring, so peers could not download it from this node."""
 
     BUSY = 7
     """The node's pull queue is full."""

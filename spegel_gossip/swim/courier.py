@@ -84,13 +84,14 @@ class Courier:
         return b"" if entry is None else entry.note
 
     def _priority_claim(self, target: str, now: float) -> bytes | None:
-        """Return the encoded membership update to put first in a datagram to `target`, if any.
+        """Return the encoded membership update to put first in a datagram to `target`, or None.
 
-        If the target is listed as suspect, dead or departed, this is the target's own entry, so that it can
-        refute the entry at once (Lifeguard's buddy system). The entry is sent even after gossip about it has
-        ended, so that the two sides of a healed partition merge.
+        If this node lists `target` as suspect, dead or departed, the update tells `target` so. It can then
+        announce at once that it is alive (Lifeguard's buddy system). The update is sent however old it is, so
+        that the cluster merges again after a network partition.
 
-        If the local member has left the cluster and finished gossiping that, its departure is sent instead.
+        If this node has left the cluster, the update announces that instead, unless the announcement is still
+        in the gossip queue.
         """
         own = self._view.own
         if own.state is MemberState.LEFT and own.name not in self._view.queue:

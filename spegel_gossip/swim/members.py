@@ -15,9 +15,9 @@ from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 from spegel_gossip.swim.names import name_hash
 
 OTHER_FAMILY_AFTER = 2
-"""Number of consecutive missed acks before a member is pinged over an IP version that this node lacks.
+"""Number of consecutive missed acks after which both the IPv4 and IPv6 addresses of a member are tried.
 
-The node's IP versions (IPv4, IPv6) are those of its advertised addresses.
+Until then, this node prefers addresses with the same IP version as one of its own advertised addresses.
 """
 
 _ROUND_TRIP_WEIGHT = 0.125  # weight of a new sample in the moving average, as in TCP (RFC 6298)
@@ -47,7 +47,10 @@ class Entry:
     """The hash of the entry's state, which peers compare to find differences between their tables."""
 
     name_hash: int
-    """The hash of the member's name, which assigns the entry to a bucket when peers compare their tables."""
+    """The hash of the member's name.
+
+    Peers compare their membership tables in groups of entries, and this hash selects the entry's group.
+    """
 
     accuser: str = ""
     note: bytes = b""

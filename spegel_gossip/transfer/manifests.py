@@ -28,17 +28,23 @@ class _Flight:
 class SingleFlight:
     """Lets concurrent requests for the same manifest share one fetch.
 
-    Only requests with the same `may_lease` value share a fetch. Otherwise a GET could inherit a HEAD's "not
-    found", and go to the registry without coordinating with other nodes.
+    If no peer has the manifest, a GET asks the cluster to choose one node to download it (`may_lease`), while
+    a HEAD just gets "not found". The two kinds of request therefore never share a fetch. Otherwise a GET
+    could get that "not found", and go to the registry without coordinating with other nodes.
     """
 
     def __init__(self, fetch: Callable[[Digest, bool], Awaitable[bytes]]) -> None:
-        """Wrap `fetch(digest, may_lease)`, which returns a verified manifest or raises `RoutingError`."""
+        """Wrap `fetch`, which returns a verified manifest or raises `RoutingError`.
+
+        `fetch` is called with the two arguments that were passed to `get`.
+        """
         self._fetch = fetch
         self._flights: dict[tuple[Digest, bool], _Flight] = {}
 
     async def get(self, digest: Digest, *, may_lease: bool) -> bytes:
         """Return a manifest, joining a fetch in progress if there is one.
+
+        If `may_lease` is set, the cluster may choose this node to download the manifest from the registry.
 
         Raises:
             RoutingError: the fetch failed. Every waiter gets the error.

@@ -1,4 +1,4 @@
-"""Tries the sources of one blob in turn, with timeouts, and reports each outcome to the routing session."""
+"""Requests a blob from one peer after another, and tells the router which peers succeeded or failed."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from spegel_gossip.transfer.holder import (
 log = structlog.get_logger(__name__)
 
 MIN_TIMEOUT_FRACTION: Final = 0.125
-"""The lower bound of the first-byte timeout, as a fraction of its configured value.
+"""The shortest timeout for a peer's first byte, as a fraction of the configured `first_byte_timeout`.
 
-The timeout shrinks each time that a peer fails to respond.
+A request tries peers one after another, and each failure shortens the timeout for the next peer.
 """
 
 BUSY_RETRY_INTERVAL: Final = 0.25
@@ -45,7 +45,10 @@ class Candidate(Assignment):
     stall_timeout: float
 
     def tail_request(self, offset: int) -> TailRequest | None:
-        """Return the download position to send to the source, or None if the source has the whole blob."""
+        """Return this node's download progress, to send to a peer that is still downloading the blob too.
+
+        The peer uses it to check that it is ahead of this node. Returns None if the peer has the whole blob.
+        """
         return None if self.partial is None else TailRequest(offset, self.partial.stamp)
 
 
@@ -67,7 +70,7 @@ class Sources:
         self.session = session
         self.digest = query.digest
         self.attempts: list[str] = []
-        """Why each source was abandoned, for `AllHoldersFailedError`."""
+        """One error message for each failed peer. They are reported together if every peer fails."""
 
         self._is_banned = query.is_banned
         self._config = config
@@ -81,12 +84,12 @@ class Sources:
     async def first(
         self, request: Callable[[Candidate], Awaitable[T]], *, offset: int = 0
     ) -> tuple[Candidate, T]:
-        """Call `request` with one peer after another, and return the first successful peer and result.
+        """Call `request` with one peer after another until it succeeds, and return that peer and the result.
 
         `request` signals a failure by raising `HolderFailedError`.
 
         Raises:
-            RoutingError: no node has the blob, no owner responded, or every source failed.
+            RoutingError: no peer has the blob, the lookup for peers got no response, or every peer failed.
         """
         while True:
             holder = await self._next(offset)
@@ -102,7 +105,7 @@ class Sources:
                 return holder, result
 
     def received_from(self, holder: Candidate) -> None:
-        """Record that a source is sending."""
+        """Record that data has just arrived from the peer `holder`."""
         self._active_at[holder.peer.name] = self._received_at = trio.current_time()
 
     def ended(
@@ -143,7 +146,10 @@ class Sources:
         self.session.failed(holder, fault_of(reason, is_growing=holder.partial is not None))
 
     def _serves_others(self, name: str) -> bool:
-        """Return whether a peer recently sent bytes to another request, which shows that it is only busy."""
+        """Return whether the peer `name` recently sent data for another of this node's requests.
+
+        If it did, a timeout means that the peer is busy rather than down.
+        """
         window = min(self._config.first_byte_timeout, self._config.stall_timeout) / 2
         return self._active_at.get(name, -math.inf) > max(self._received_at, trio.current_time() - window)
 

@@ -1,12 +1,12 @@
 """The state of the whole cluster, collected from its members on request.
 
 reports     what a member reports about itself, and the wire format
-inventory   this node's images, for its report
-progress    this node's pulls, for its report
+inventory   lists this node's images for its report
+progress    lists this node's pulls for its report
 collector   serves this node's reports and requests those of other members
-health      merges findings into a verdict
-catalog     merges inventories into one list of images
-rollouts    merges pulls into one tree per image
-view        the snapshots behind `doctor --cluster`, `images` and the page
-shapes      their JSON
+health      merges the members' health checks into one result
+catalog     merges the members' image lists
+rollouts    shows which node downloads from which, for each image being pulled
+view        builds the data for `doctor --cluster`, `images` and the status page
+shapes      the JSON types of that data
 """

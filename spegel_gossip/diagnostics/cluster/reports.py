@@ -13,11 +13,13 @@ import msgpack
 from spegel_gossip.errors import DecodeError
 
 REGISTRY: Final = ""
-"""The value of `Link.source` for the upstream registry. It cannot clash with a node name."""
+"""The value of `Link.source` that stands for the upstream registry. Node names are never empty."""
 
 
 class ReportedFinding(NamedTuple):
-    """A health check result received from another member. The three text fields are empty if it passed.
+    """A health check result received from another member.
+
+    `cause`, `summary` and `remedy` are empty if the check passed.
 
     `check` is a plain string because a newer release may report checks that this one does not know.
     """

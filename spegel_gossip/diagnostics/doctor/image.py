@@ -90,10 +90,14 @@ def summarize(explained: ExplainShape) -> str:
 
 
 def _source(part: ExplainedPartShape) -> str:
-    """Classify where a pull would get a blob: `local`, `peer`, `wait`, `upstream` or `relayed`.
+    """Return where a pull would get a blob.
 
-    `relayed` means that no node has a complete copy, so the sending peer itself depends on the registry. That
-    peer's pull may even have failed already, because a fetch lease can take seconds to expire.
+    - `local`: this node already has the blob.
+    - `peer`: from a peer.
+    - `wait`: from a peer, after waiting for one to become available.
+    - `upstream`: from the registry.
+    - `relayed`: from the registry through a peer, because no node has the whole blob. That peer's pull may
+      already have failed, since the cluster takes seconds to notice a failure.
     """
     source = part["decision"]["source"]
     has_complete_copy = any(holder["kind"] == "complete" for holder in part["holders"])
@@ -112,13 +116,15 @@ def image_findings(
     machine: str = "",
     check_registry: CheckRegistry = lambda _method: RegistryReport(),
 ) -> Iterator[Finding]:
-    """Report why an image bypasses the mirror, how its last pull went, or what the next one would do.
+    """Yield the check results that `doctor IMAGE` prints.
+
+    They say why the image bypasses the mirror, how its last pull went, or what its next pull would do.
 
     Args:
-        explained: the node's response to `explain`
-        known_remedies: fixes that the node's own checks already suggest, which are not repeated
-        machine: the node's `uname -m`
-        check_registry: called only if the outcome depends on the registry
+        explained: the node's report on where it would get each of the image's blobs
+        known_remedies: fixes that other checks have already suggested, which are not repeated
+        machine: the node's CPU architecture, as printed by `uname -m`
+        check_registry: requests the image from its registry; called only if a result depends on that
     """
     image = explained["image"]
     if (mismatch := _platform_mismatch(explained, machine)) is not None:

@@ -170,7 +170,10 @@ class EventLog:
         self._unreached = reasons
 
     def push_pull_failed(self, peer: str, addresses: Sequence[Address], reason: str) -> None:
-        """Log a failed table exchange at debug level, because it repeats often while a seed is down."""
+        """Log a failed exchange of membership tables with a peer.
+
+        The debug level is used because this failure repeats often while a seed node is down.
+        """
         log.debug(
             "membership table exchange with a peer failed",
             peer=peer,

@@ -20,10 +20,10 @@ SAMPLE_INTERVAL = 0.1
 """Seconds between measurements of event loop lag while the loop is lagging."""
 
 IDLE_INTERVAL = 0.8
-"""Maximum seconds between measurements of event loop lag, reached while there is no lag.
+"""Seconds between measurements of event loop lag while the node is idle.
 
-Ten measurements a second would double an idle node's CPU use. Because busy periods are sampled more often,
-the histogram may overstate the lag.
+Measuring ten times a second, as a busy node does, would double an idle node's CPU use. Because busy periods
+are sampled more often, the lag metric may overstate the lag.
 """
 
 NORMAL_LAG = 0.004

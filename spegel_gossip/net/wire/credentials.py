@@ -29,7 +29,7 @@ MAX_REJECTED_PEERS = 64
 """Maximum number of rejected nodes tracked. Further ones are not logged."""
 
 REJECTION_MAX_AGE = 3600.0
-"""Seconds after a node was last rejected at which it may be dropped from a full list of rejected nodes."""
+"""Seconds for which a rejected node is remembered. Older entries are dropped only when the list is full."""
 
 
 class Mismatch(StrEnum):
@@ -120,9 +120,9 @@ COUNTER_START_BITS = 48
 def first_counter() -> int:
     """Return a random starting value for a nonce counter.
 
-    Each run of the process normally derives a new key. A key can repeat, though, if the clock is set back and
-    the state directory is read-only. A counter that started at 0 would then reuse every nonce. Counters that
-    start at random 48-bit values are unlikely to overlap.
+    A nonce must never be used twice with the same key. The key is derived from the node's boot ID, which
+    normally changes on every restart. The ID can repeat if the clock is set back and the state directory is
+    read-only. A random 48-bit starting value makes nonce reuse unlikely even then.
     """
     return secrets.randbits(COUNTER_START_BITS)
 
@@ -168,7 +168,10 @@ class Credentials:
         return self.keyring is not None and (not self.accepts_plaintext or peer in self._encrypting_peers)
 
     def record_peer_mode(self, peer: str, *, sealed: bool) -> None:
-        """Record whether a peer encrypts its traffic. This does nothing unless `accepts_plaintext` is set."""
+        """Record whether a peer's latest message was encrypted, so that traffic to the peer can match.
+
+        This only matters while the cluster migrates to or from encryption (`accepts_plaintext`).
+        """
         if not self.accepts_plaintext:
             return
         if not sealed:
@@ -193,9 +196,11 @@ class CipherCache:
         self._ciphers: BoundedTable[tuple[bytes, str, int, bytes], AESGCM] = BoundedTable(MAX_CIPHERS)
 
     def derive(self, key: bytes, *, name: str, boot: int, use: bytes = b"") -> AESGCM:
-        """Return the cipher for messages from the node `name`, where `boot` is the ID of its process run.
+        """Return the cipher for messages from the node `name`, derived from the cluster key `key`.
 
-        `use` separates keys by purpose, and is empty for datagrams. Call `keep` to cache the cipher.
+        `boot` is that node's boot ID, which changes on every restart. `use` is a label that gives each kind
+        of traffic its own cipher, and is empty for datagrams. A new cipher is not cached until `keep` is
+        called.
         """
         found = self._ciphers.get((key, name, boot, use))
         if found is not None:

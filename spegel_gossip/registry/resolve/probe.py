@@ -32,13 +32,17 @@ PROBE_TIMEOUT: Final = 2.9
 """Seconds for a whole probe, including the token request and redirects."""
 
 MIN_SILENCE: Final = 1.8
-"""Minimum seconds that a request must go unanswered for a probe timeout to count as an outage."""
+"""Seconds that a single HTTP request must go unanswered before the registry counts as down.
+
+A probe sends several requests under one deadline. If the last request had less time than this, a timeout only
+shows that the registry is slow.
+"""
 
 NEXT_ENDPOINT_AFTER: Final = 1.0
-"""Seconds after which the remaining endpoints are tried without waiting for the current one."""
+"""Seconds for which a probe tries a registry's endpoints one by one, before trying the rest in parallel."""
 
 MAX_LOOP_LAG: Final = 1.0
-"""A failed probe is ignored if this process's event loop stalled for more than this many seconds."""
+"""Seconds of event loop lag above which a failed probe is blamed on this process, not on the registry."""
 
 LAG_SAMPLE_INTERVAL: Final = 0.1
 ATTEMPTS_WHEN_STALLED: Final = 2
@@ -54,7 +58,10 @@ _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errn
 
 
 class Outcome(IntEnum):
-    """The result of probing a registry endpoint. If several endpoints are probed, the lowest value wins."""
+    """The result of probing a registry endpoint, ordered from best to worst.
+
+    If a registry has several endpoints, the best of their results is used.
+    """
 
     FOUND = auto()
     DENIED = auto()
@@ -67,7 +74,7 @@ class Outcome(IntEnum):
     FAILED = auto()
 
     UNREACHABLE = auto()
-    """The connection attempt timed out, so the failure does not depend on the image."""
+    """The connection attempt timed out. This result applies to all images in the registry."""
 
     @property
     def is_failure(self) -> bool:
@@ -90,7 +97,10 @@ class ProbeResult:
     """A description for operators, such as `registry.example: connection refused`."""
 
     server: ProbeResult | None = None
-    """The result for the last endpoint, the registry itself. None if an earlier endpoint ended the probe."""
+    """The result for the registry's own server, as opposed to the other mirrors listed in hosts.toml.
+
+    The server is tried last. This is None if a mirror's result ended the probe first.
+    """
 
     digest: Digest | None = None
     """The digest in the registry's `Docker-Content-Digest` response header, if any."""
@@ -100,7 +110,10 @@ class ProbeResult:
 
 
 class Prober:
-    """Probes upstream registries. `endpoints_of` and `proxies` run in a worker thread, so they may block."""
+    """Checks whether an upstream registry is reachable and has an image.
+
+    The callbacks passed to the constructor run in a worker thread, so they may block.
+    """
 
     def __init__(
         self, endpoints_of: Callable[[str], Sequence[RegistryEndpoint]], proxies: Callable[[], Proxies]

@@ -70,7 +70,7 @@ class Jobs:
     """Returns a manifest from the local store, or None if the blob is missing or is not a manifest."""
 
     count_origins: Callable[[Iterable[Digest]], tuple[int, int]]
-    """Returns (bytes downloaded from the upstream registry, bytes downloaded from peers) for given blobs."""
+    """Counts the downloaded bytes of the given blobs. Returns (count from the registry, count from peers)."""
 
     may_pull: Callable[[Reference], bool]
     """Returns whether this node's registry filters allow an image to be mirrored."""
@@ -117,7 +117,10 @@ class Jobs:
         return self._status(job, now)
 
     async def on_content(self, event: ContentEvent) -> None:
-        """When a manifest is stored, add its missing blobs to the expected size of the current pull."""
+        """Update the running pull's total download size when an image manifest arrives in the store.
+
+        The manifest lists the image's blobs. Blobs that the node had before the pull are not counted.
+        """
         job = self._current
         if job is None or not isinstance(event, BlobAdded) or event.size > MAX_MANIFEST_BYTES:
             return

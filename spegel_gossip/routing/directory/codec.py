@@ -70,7 +70,10 @@ _FLAG_SAME_VIEW = 2
 _HASH_BYTES = 8
 
 _EXPLAINED_FIELDS = 8
-"""An encoded lookup result with more fields than this includes the details for the `explain` command."""
+"""The index of the last of the optional fields that hold a tag's details in an encoded lookup result.
+
+Only results for the `explain` command include these fields.
+"""
 
 _DECODE_FAILURES = (ValueError, TypeError, OverflowError, msgpack.exceptions.UnpackException)
 
@@ -90,7 +93,7 @@ def array(value: object, *, at_least: int = 0, at_most: int = MAX_ARRAY) -> Sequ
 
 
 def packed_key(value: object) -> PackedKey:
-    """Validate the type and length of a packed key, or raise `DecodeError`."""
+    """Return `value` as a binary directory key, or raise `DecodeError` if its type or length is wrong."""
     if not isinstance(value, bytes) or not MIN_PACKED_KEY <= len(value) <= MAX_PACKED_KEY:
         raise DecodeError(f"expected a directory key of {MIN_PACKED_KEY} to {MAX_PACKED_KEY} bytes")
     return PackedKey(value)
@@ -127,8 +130,8 @@ def encode(message: Message) -> bytes:
 def encode_response_within(answer: LookupResponse, max_bytes: int) -> bytes:
     """Encode a lookup response in at most `max_bytes`, truncating it if necessary.
 
-    Each list of nodes is shortened first, keeping the best nodes. If the response is still too large, the
-    results for the last keys are dropped.
+    A response lists the nodes that have each requested key. The least preferred nodes are dropped from these
+    lists first. If the response is still too large, the results for the last keys are dropped.
     """
     limit = MAX_HOLDERS_ANSWERED
     encoded = encode(answer)

@@ -23,7 +23,7 @@ COMPARE_BATCH: Final = 256
 """Number of keys to check for a change of owner before yielding to the event loop (about 1 ms)."""
 
 REMEMBERED_INTERVAL: Final = 60.0
-"""Seconds for which a replaced ring is kept, so that a key's former owner can be found."""
+"""Seconds for which an old hash ring is kept after a membership change, to find a key's former owners."""
 
 SETTLED_INTERVAL: Final = 5.0
 """Seconds for which a hash ring must stay unchanged before all members are assumed to be using it."""
@@ -84,7 +84,10 @@ class Roster:
         return True
 
     def take_restarted(self) -> dict[str, None]:
-        """Return and clear the members that joined or restarted, and so need this node's records again."""
+        """Return the names of the members that joined or restarted since the previous call.
+
+        These members start with no records, so this node must advertise its content to them.
+        """
         restarted, self._restarted = self._restarted, {}
         return restarted
 
@@ -93,7 +96,11 @@ class RingChange:
     """Finds the keys whose owners differ between two rings."""
 
     def __init__(self, before: Ring, after: Ring, keys: Iterable[PackedKey] = ()) -> None:
-        """`keys` are the keys for `compare_batch` to precompute. Other keys are compared on demand."""
+        """Prepare to compare the owners of keys on the hash rings `before` and `after`.
+
+        `keys` are queued, and each call of `compare_batch` compares some of them and caches the results. Any
+        other key is compared when it is passed to `among`.
+        """
         self.before = before
         self.after = after
         self._found: dict[PackedKey, Handover] = {}
@@ -101,7 +108,7 @@ class RingChange:
         self._waiting = list(dict.fromkeys(keys))
 
     def compare_batch(self) -> bool:
-        """Compute the ownership changes for the next batch of keys, and return whether keys remain."""
+        """Compare the old and new ring owners of the next batch of keys. Return whether more keys remain."""
         batch = self._waiting[-COMPARE_BATCH:]
         del self._waiting[-COMPARE_BATCH:]
         self._compare(batch)
@@ -144,10 +151,10 @@ class RingHistory:
         self._since = 0.0
 
     def replaced(self, ring: Ring, now: float) -> None:
-        """Add a replaced ring to the history, unless it was empty.
+        """Add `ring` to the history, because a newer ring has just replaced it. Empty rings are skipped.
 
-        When the history is full, drop the oldest short-lived ring, or else the second oldest ring. Lookups
-        need the latest rings and the stable ring of a minute ago.
+        A full history drops the oldest ring that was in use only briefly, or the second oldest ring if there
+        is no such ring. This preserves what lookups need: the newest rings and the ring of a minute ago.
         """
         self._drop_old(now)
         if len(self._rings) == MAX_REMEMBERED_RINGS:
@@ -157,7 +164,10 @@ class RingHistory:
         self._since = now
 
     def has_gained(self, name: str, token: int, since: float) -> bool:
-        """Return whether, at some time after `since`, the member `name` did not own position `token`."""
+        """Return whether the member `name` became an owner of ring position `token` after the time `since`.
+
+        The member is assumed to own the position now, so only earlier rings are checked.
+        """
         return any(name not in past.ring.preference_list(token) for past in self._rings if past.until > since)
 
     def owners_a_minute_ago(self, key: PackedKey, now: float) -> tuple[str, ...]:

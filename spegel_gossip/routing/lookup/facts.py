@@ -1,4 +1,4 @@
-"""Publishes, saves and looks up facts: small versioned values about images and registries."""
+"""Shares small metadata entries ("facts") about images and registries between nodes, and saves them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from spegel_gossip.util.durable import StateFile
 FILE_NAME: Final = "facts.json"
 
 MAX_DURABLE_FACTS: Final = 4_096
-"""Maximum number of entries of each kind in `facts.json`. The least recently updated is evicted."""
+"""Maximum number of metadata entries saved to disk per `FactKind`. The least recently updated is evicted."""
 
 
 class FactTable:

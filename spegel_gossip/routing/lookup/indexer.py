@@ -32,7 +32,10 @@ class ImageIndexer:
         *,
         allows: Callable[[str, str, str | None], bool] = lambda _registry, _repository, _tag: True,
     ) -> None:
-        """`allows(registry, repository, tag)` returns whether the configured filters permit an image."""
+        """Create an indexer that loads manifests with `read` and records the digests they list in `reach`.
+
+        An image is indexed only if `allows(registry, repository, tag)` returns True.
+        """
         self.reach = reach
         self._read = read
         self._allows = allows

@@ -73,7 +73,7 @@ class LookupConfig:
     """Settings of the routing component."""
 
     spread_interval: float = SPREAD_INTERVAL
-    """Maximum random delay in seconds before sending directory records to a peer after a ring change."""
+    """Maximum random delay, in seconds, before this node re-advertises content after a hash ring change."""
 
     state_dir: Path | None = None
     """The directory for `tags.json` and `facts.json`, or None to keep their state in memory only."""
@@ -82,7 +82,11 @@ class LookupConfig:
     """Whether to advertise a blob only if it belongs to an image that the configured filters allow."""
 
     can_yield: bool = True
-    """Whether the container runtime retries a blob request after an empty response, as containerd does."""
+    """Whether the mirror may end a waiting blob request with an empty response, to let another one run.
+
+    Container runtimes limit their concurrent downloads, so a waiting request can block others. Set this only
+    if the runtime retries after an empty response, as containerd does.
+    """
 
 
 _DEFAULT_CONFIG: Final = LookupConfig()
@@ -284,11 +288,17 @@ class Lookup:
         return self._directory.ring
 
     def owners(self, key: Key) -> tuple[str, ...]:
-        """Return the members that track which nodes have a key, in order of preference."""
+        """Return the key's owners on the hash ring, in order of preference.
+
+        The owners are the members that track which nodes have the blob or tag.
+        """
         return self._directory.owners(pack_key(key))
 
     async def survey(self, key: Key) -> KeyView:
-        """Query all ring owners of a key, and merge the responses that arrive within one second."""
+        """Ask all of a key's owners on the hash ring which nodes have the blob or tag.
+
+        Returns the merged responses that arrive within one second.
+        """
         return await survey(key, self._directory, self._directory_client, zone_of=self._zone_of)
 
     async def purge(self, name: TagName) -> PurgeView:

@@ -29,17 +29,20 @@ FINAL_REPORTS: Final = 2
 """How many times the end of a download is reported, since a datagram may be lost."""
 
 FIRST_STEP_TIMEOUT: Final = 10.0
-"""Seconds to wait for the first bytes from the registry before another node may take over the fetch.
+"""Seconds to wait for a blob's first bytes from the registry before another node may fetch it instead.
 
-Progress of any download on this node restarts the timeout. It is multiplied by the number of blobs that share
-the link to the registry.
+The timeout is multiplied by the number of concurrent downloads, because they share the registry's bandwidth.
+It restarts whenever any download on this node makes progress.
 """
 
 STALL_TIMEOUT: Final = 2.0
-"""The shortest stall timeout, in seconds. Slow links and long chains of peers get a longer one."""
+"""Minimum seconds without progress before a download counts as stalled.
+
+The timeout is longer on slow links, and when the blob is relayed through many peers.
+"""
 
 SLOW_FACTOR: Final = 8.0
-"""A download from the registry or a peer counts as stalled if it slows down by this factor."""
+"""A download counts as stalled when it becomes this many times slower than its best rate so far."""
 
 IDLE_TIMEOUT: Final = 600.0
 """Seconds of inactivity after which a download is no longer tracked.
@@ -48,7 +51,7 @@ The timeout is long because containerd can take minutes to commit a large blob.
 """
 
 MAX_DOWNLOADS: Final = 512
-"""The maximum number of tracked downloads. It is needed because containerd keeps abandoned ones."""
+"""Maximum number of downloads tracked at once. Without a limit, abandoned downloads would pile up."""
 
 
 @dataclass(slots=True)
@@ -64,18 +67,24 @@ class Download:
     leased_at: float = 0.0
     stamp: int = 0
     start_offset: int = 0
-    """The number of bytes already on disk when the download started, or last switched to the registry."""
+    """The number of bytes of the blob that were already on disk when the download started.
+
+    It is reset to the current offset when the download switches from a peer to the registry.
+    """
     parent: str = ""
     """The name of the peer that the blob is read from; empty for none."""
     decider: str = ""
-    """The name of the node that chose this download's source, and so must get its progress reports."""
+    """The name of the node that chose where to download this blob from. Progress is reported to that node."""
     state: ProgressState = ProgressState.ARRIVING
     final_reports: int = FINAL_REPORTS
     """How many more times to report that the download stopped. Repeating it covers lost datagrams."""
     is_urgent: bool = False
     """Whether to report the download at once instead of in the next periodic report."""
     steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=3))
-    """The last three disk writes of this blob's registry download, as (time, `RegistryLink.count`)."""
+    """The last three times at which containerd wrote a chunk of this blob from the registry.
+
+    To measure the link's speed, each time is paired with the number of chunks of all blobs written by then.
+    """
 
     @property
     def is_open(self) -> bool:
@@ -84,7 +93,7 @@ class Download:
 
     @property
     def has_released_lease(self) -> bool:
-        """Whether this download from the registry has stalled, so that another node may take it over."""
+        """Whether this node gave up its lease (its turn to fetch the blob from upstream) after a stall."""
         return bool(self.token) and self.state is ProgressState.IDLE
 
     @property
@@ -109,7 +118,7 @@ class Download:
         return ProgressItem(pack_key(self.digest), self.token, self.offset, self.total, self.state, parent)
 
     def mark_active(self) -> None:
-        """Mark the download as active again."""
+        """Mark the download as in progress, even if it was idle or abandoned before."""
         self.state, self.final_reports = ProgressState.ARRIVING, FINAL_REPORTS
 
 
@@ -118,16 +127,19 @@ class RegistryLink:
     """Detects stalls on the network link that all of this node's downloads from upstream registries share."""
 
     latest: deque[float] = field(default_factory=lambda: deque(maxlen=3))
-    """The times of the last three writes of any download from the registry."""
+    """The times at which containerd wrote the last three chunks from the registry, across all blobs."""
     pause: float = 0.0
-    """The longest gap so far between two disk writes, in seconds. The stall timeout is at least double."""
+    """The longest gap so far between two chunks from the registry, in seconds.
+
+    `stall_timeout` is at least twice this value.
+    """
     count: int = 0
     """The total number of chunks that containerd has written for downloads from the registry."""
     fastest: float = math.inf
-    """The shortest time, in seconds, in which three chunks have arrived from the registry.
+    """The link's best speed so far, expressed as the seconds that it needs to deliver three 1 MiB chunks.
 
-    Concurrent downloads take turns on the link, so each sample is averaged over a period in which one
-    download wrote three chunks.
+    Concurrent downloads take turns on the link, so chunks arrive in bursts. To smooth these out, each
+    measurement spans three writes of the same blob, and counts the chunks of all blobs in that period.
     """
 
     def record_write(self, download: Download, now: float) -> None:
@@ -142,17 +154,17 @@ class RegistryLink:
 
     @property
     def stall_timeout(self) -> float:
-        """Seconds that three consecutive writes may take before the link counts as stalled."""
+        """Seconds in which the registry must deliver three 1 MiB chunks, or the link counts as stalled."""
         return max(STALL_TIMEOUT, SLOW_FACTOR * self.fastest, 2 * self.pause)
 
     def has_stalled(self, now: float) -> bool:
-        """Return whether the last three writes of registry data took longer than the stall timeout."""
+        """Return whether the registry has delivered fewer than three chunks in `stall_timeout` seconds."""
         return now - min(self.latest, default=now) >= self.stall_timeout
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The contents of this node's next download progress report, which is sent as `Progress` messages."""
+    """A report that tells other nodes how far this node's blob downloads have progressed."""
 
     sharing: int
     is_growing: bool
@@ -172,7 +184,7 @@ class Downloads:
     # -- events ---------------------------------------------------------------------------------
 
     def requested(self, digest: Digest, *, offset: int, total: int, now: float) -> None:
-        """Start tracking a blob's download when this node requests a source for it."""
+        """Start tracking a blob's download when this node asks the cluster where to download it from."""
         download = self._downloads.get(digest)
         if download is None or not download.is_open:
             download = Download(digest, offset, total, now, start_offset=offset)
@@ -182,7 +194,10 @@ class Downloads:
         download.offset, download.total = max(offset, download.offset), total or download.total
 
     def leased(self, digest: Digest, token: int, decider: str = "", *, now: float) -> None:
-        """Record that the ring owner `decider` granted this node the lease to fetch a blob."""
+        """Record that the node `decider` chose this node to download a blob from the registry.
+
+        This permission is called a lease, and `token` is its ID.
+        """
         download = self._uncommitted(digest)
         if download is not None:
             if not self.leases():
@@ -198,7 +213,10 @@ class Downloads:
             download.steps.clear()
 
     def attached(self, digest: Digest, stamp: int, decider: str = "", parent: str = "") -> None:
-        """Record that the ring owner `decider` assigned the peer `parent` as a blob's source."""
+        """Record that the node `decider` told this node to download a blob from the peer `parent`.
+
+        `stamp` is this node's sequence number among the nodes that are downloading the blob.
+        """
         download = self._uncommitted(digest)
         if download is not None:
             download.mark_active()
@@ -208,7 +226,8 @@ class Downloads:
     def request_aborted(self, digest: Digest) -> None:
         """Mark a download as idle because containerd's request to the mirror ended early.
 
-        A download with a lease is not changed, because containerd continues it from the registry.
+        This does nothing if this node was chosen to fetch the blob from the registry, because containerd then
+        continues the download without the mirror.
         """
         download = self._downloads.get(digest)
         if download is not None and download.is_open and not download.token:
@@ -251,10 +270,10 @@ class Downloads:
         )
 
     def _uncommitted(self, digest: Digest) -> Download | None:
-        """Return a blob's download, or None if it is untracked or already committed.
+        """Return a blob's download, or None if it is untracked or containerd has finished storing the blob.
 
-        Abandoned downloads are returned too, because the event that closes an ingest can arrive after the
-        next pull has resumed it.
+        Downloads marked as abandoned are returned too, because they may be running again. containerd can
+        report an abandoned download late, after another pull has resumed it.
         """
         download = self._downloads.get(digest)
         return None if download is None or download.state is ProgressState.DONE else download
@@ -266,15 +285,19 @@ class Downloads:
         return self._downloads.get(digest)
 
     def position_of(self, digest: Digest) -> tuple[int, int]:
-        """Return how many bytes of a blob this node has, and its sequence number among the downloaders.
+        """Return this node's progress on a blob, as (bytes downloaded, sequence number).
 
-        Comparing these pairs shows which of two nodes is ahead, and so may serve the other.
+        A node may only relay a blob to nodes that are behind it. The sequence number breaks ties: of two
+        nodes with the same byte count, the one with the lower number is ahead.
         """
         download = self._downloads.get(digest)
         return (0, 0) if download is None else (download.offset, download.stamp)
 
     def is_abandoned(self, digest: Digest, offset: int) -> bool:
-        """Return whether a download was abandoned, so peers should not wait for bytes beyond `offset`."""
+        """Return whether this node's download of a blob has stopped, so peers should not wait for more data.
+
+        `offset` is the number of bytes downloaded so far.
+        """
         download = self._downloads.get(digest)
         if download is None:
             return False
@@ -291,7 +314,10 @@ class Downloads:
         return [download for download in self._downloads.values() if download.has_active_lease]
 
     def is_link_busy(self) -> bool:
-        """Return whether a blob of 1 MiB or more is arriving, from a peer or from the registry."""
+        """Return whether this node is downloading a blob from a peer or the registry.
+
+        Blobs smaller than 1 MiB are ignored.
+        """
         return any(
             (download.has_active_lease or download.parent)
             and download.total >= STEP_BYTES
@@ -342,13 +368,14 @@ class Downloads:
         return report
 
     def _release_stalled(self, sharing: int, now: float) -> None:
-        """Give up the fetch leases of stalled registry downloads, so that other nodes can take over.
+        """Let other nodes take over this node's stalled downloads from the registry.
 
-        If the link to the registry has stalled, all leases are released. Otherwise each download has its own
-        timeout.
+        If the whole link to the registry has stalled, this affects every download. Otherwise each download
+        has its own timeout.
 
-        A download without bytes may just be queued in containerd, so progress of any other download restarts
-        its timeout. Until the link's rate is known, that applies to every download.
+        A download that has received nothing may only be queued in containerd. It therefore times out only if
+        no download makes progress for `FIRST_STEP_TIMEOUT * sharing` seconds, where `sharing` is the number
+        of concurrent downloads. All downloads use this timeout until the link's speed is known.
         """
         growing = self._growing()
         has_stalled = bool(growing) and self._link.has_stalled(now)

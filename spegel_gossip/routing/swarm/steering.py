@@ -1,4 +1,4 @@
-"""Moves requests away from slow sources, and stops this node from relaying blobs when it is slow itself."""
+"""Switches downloads away from slow peers, and stops this node from relaying blobs if it is slow itself."""
 
 from __future__ import annotations
 
@@ -35,24 +35,24 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
 
 HEAD_START: Final = 0.3
-"""Seconds by which a slow node delays asking for a blob, so that faster nodes are assigned a source first."""
+"""Seconds that a slow node waits before asking for a blob, so that faster nodes start downloading first."""
 
 NOTICE_INTERVAL: Final = 0.25
 
 RETRY_INTERVAL: Final = 2.0
-"""The initial backoff, in seconds, between requests to replace the same slow peer."""
+"""The initial backoff, in seconds, between attempts to switch a download away from the same slow peer."""
 
 MAX_RETRY_INTERVAL: Final = 30.0
 
 BYPASS_MEMORY: Final = 60.0
-"""Seconds for which a peer that was measured to be much slower than the registry is bypassed."""
+"""Seconds for which a slow peer's measured rate is used to decide whether to use the registry instead."""
 
 REMOTE_WARMUP: Final = 1.5
 """Seconds that a transfer between zones runs before it can count as slow, to allow for TCP slow start."""
 
 
 class Steering:
-    """Measures this node's transfer rates, and makes requests change their source when a link is slow."""
+    """Measures this node's transfer rates, and switches slow downloads to another peer or the registry."""
 
     def __init__(
         self,
@@ -83,7 +83,10 @@ class Steering:
     # -- requests -----------------------------------------------------------------------------
 
     def prepare(self, request: SwarmRequest, now: float) -> FetchNeed:
-        """Return the download state to send to the ring owner, and delay the request if this node is slow."""
+        """Return the download state that this node sends when it asks where to download a blob from.
+
+        If this node is slow, also postpone `request`, so that faster nodes start downloading first.
+        """
         self.detached(request)
         digest, pull = request.digest, self.pulls.of(request.digest)
         if pull.started_at is None:
@@ -109,19 +112,20 @@ class Steering:
         )
 
     def attached(self, request: SwarmRequest, source: Source, now: float) -> None:
-        """Record that a request reads from a peer."""
+        """Record that a request has started downloading its blob from the peer `source`."""
         self._reading[request], request.attached_at = source, now
         self.pulls.of(request.digest).upstream.release_trial(request.digest)
 
     def detached(self, request: SwarmRequest) -> None:
-        """Record that a request no longer reads from its source."""
+        """Record that a request has stopped downloading its blob from a peer."""
         self._reading.pop(request, None)
 
     def leased(self, request: SwarmRequest, now: float) -> None:
-        """Record that a request got the lease to fetch its blob from the registry.
+        """Record that this node was chosen to download the requested blob from the registry.
 
-        If the response has already sent bytes, it ends first. containerd's next request then gets the 404
-        that sends it to the registry.
+        The mirror sends containerd to the registry by responding with 404. If part of the blob was already
+        sent, it is too late for a 404. The mirror then ends the response, and returns 404 to containerd's
+        retry.
         """
         pull = self.pulls.of(request.digest)
         pull.has_bypassed |= bool(_last_need(request).slower_than_registry)
@@ -131,7 +135,10 @@ class Steering:
             pull.upstream.start_sample(now)
 
     def received(self, digest: Digest, count: int, now: float, *, is_leased: bool) -> None:
-        """Update the measured download rates after containerd wrote `count` more bytes of a blob."""
+        """Update the measured download rates after containerd wrote `count` more bytes of a blob.
+
+        `is_leased` is True if this node is downloading the blob from the registry rather than from a peer.
+        """
         pull = self.pulls.of(digest)
         pull.received_bytes += count
         growing = sum(not download.has_no_bytes for download in self._downloads.leases()) + len(self._reading)
@@ -185,24 +192,27 @@ class Steering:
             self._report_download(now)
 
     def is_fetching_slowly(self) -> bool:
-        """Return whether this node is serving peers while its registry download is slow or unmeasured."""
+        """Return whether this node's downloads from the registry may be delaying other nodes.
+
+        That is the case if peers are downloading from this node, and its own download rate is low or unknown.
+        """
         is_slow = self._download.rate < ASSUMED_RATE / SLOW_RATIO
         return is_slow and bool(self.uplink.readers()) and bool(self._downloads.leases())
 
     def ingest_limit(self, unread_bytes: int) -> float:
-        """Return containerd's write rate in bytes/s if containerd is the bottleneck, else infinity.
+        """Return containerd's disk write rate in bytes/s if it limits a registry download, or else infinity.
 
-        Only slow downloads from the registry are considered.
-
-        `unread_bytes` is the amount of received data that is waiting in containerd's sockets.
+        `unread_bytes` is the amount of received data waiting in containerd's sockets. If a download is slow
+        although at least 1 MiB is waiting, the bottleneck is containerd and not the network.
         """
         rate = self._download.rate
         return rate if rate and unread_bytes >= STEP_BYTES and self.is_fetching_slowly() else math.inf
 
     def _report_download(self, now: float) -> None:
-        """Send this node's download rate to the peers it serves, so they can test if its link is slow.
+        """Send this node's download rate to the peers that download from it.
 
-        Only a node that reads from the registry or from a complete copy sends the report.
+        The peers use the rate to test whether this node is a bottleneck. It is sent only while this node
+        downloads from the registry, or from a peer that has the whole blob.
         """
         self._report_download_at = now + REPORT_INTERVAL
         reads_complete_copy = any(source.stall_timeout is None for source in self._reading.values())
@@ -215,9 +225,10 @@ class Steering:
                 self._send(reader, DownloadReport(next(self._ids), round(rate)))
 
     def _become_leaf(self, now: float) -> None:
-        """Move this slow node to the end of the distribution tree, where it delays no other node.
+        """Stop relaying blobs to other nodes, because this node is slow and would delay them.
 
-        The peers that download from this node are told to switch, and this node requests new sources.
+        The peers that download from this node are told to switch to another peer. This node also asks again
+        where to download from, so that it is placed behind the faster nodes.
         """
         self._became_leaf_at = now
         if now >= self._notify_at:
@@ -236,7 +247,11 @@ class Steering:
     # -- as a reader --------------------------------------------------------------------------
 
     def link_reported(self, source: str, link: LinkReport, now: float) -> None:
-        """Use a sending peer's rate report to find out which end is slow, and switch sources if useful."""
+        """Handle a report of upload rates from `source`, a peer that this node is downloading from.
+
+        If the report shows that this node is the bottleneck, this node stops relaying blobs to others. If the
+        peer or the network path is the bottleneck, this node tries to download from elsewhere.
+        """
         requests = self._requests_from(source)
         if not requests:
             return
@@ -271,9 +286,10 @@ class Steering:
                 self._leave(request, source, now)
 
     def download_reported(self, source: str, rate: float, now: float) -> None:
-        """Start a speed test, if due, of whether a sending peer's link limits its reported download rate.
+        """Handle a report that the peer `source`, which relays a blob to this node, downloads at `rate`.
 
-        A peer that fails is replaced.
+        This may start a speed test of the peer. If the test shows that the peer's network link is slow, this
+        node tries to download from elsewhere.
         """
         requests = [
             request for request in self._requests_from(source) if self._reading[request].stall_timeout
@@ -283,7 +299,11 @@ class Steering:
             self._checks.check_source(transfer, now, if_slow=partial(self._replace, source, rate))
 
     def notice_received(self, sender: str, notice: SlowNotice, now: float) -> None:
-        """Stop relaying blobs if the notice names this node as slow; otherwise try to replace `sender`."""
+        """Handle a message from the peer `sender` that says that either this node or `sender` is slow.
+
+        If this node is slow, it stops relaying blobs. If `sender` is slow, this node tries to download from
+        elsewhere, provided that this is likely to be faster.
+        """
         if notice.node == name_hash(self._name):
             self.bottlenecks.blamed_by_reader(notice.upload_rate, now)
             self._become_leaf(now)
@@ -298,9 +318,9 @@ class Steering:
         self._tested.add(rate, now)
 
     def _replace(self, name: str, rate: float, now: float) -> None:
-        """Stop reading from a source that failed its speed tests, and notify the source that it is slow.
+        """Stop downloading from the peer `name`, which failed its speed tests, and tell it that it is slow.
 
-        The source then tells its other readers to find new sources.
+        That peer then tells the other nodes that download from it to switch too.
         """
         self._passed_speed_test(REQUIRED_SPEEDUP * rate, now)
         self._send(name, SlowNotice(next(self._ids), name_hash(name), round(rate)))
@@ -327,9 +347,9 @@ class Steering:
         )
 
     def _leave(self, request: SwarmRequest, source: str, now: float) -> None:
-        """Request a replacement for a slow source.
+        """Interrupt a download from the slow peer `source`, so that the request asks for a different peer.
 
-        If the ring owner assigned the source although it was reported as slow, the attempts back off.
+        The request may be assigned the same peer again, so repeated attempts use exponential backoff.
         """
         need, hashed = _last_need(request), name_hash(source)
         is_registry_faster = source in self._slower_than_registry(request, now)

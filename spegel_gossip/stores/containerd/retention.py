@@ -71,9 +71,10 @@ REFRESH_INTERVAL: Final = 60.0
 """Seconds between reloads of containerd's labels and image names, which can change without an event."""
 
 HOLDERS_TIMEOUT: Final = 3.0
-"""Timeout in seconds for finding out which retained layers also exist on peers, before deleting some.
+"""Timeout in seconds for looking up which of this node's retained layers are also stored on peers.
 
-After the timeout, layers not yet looked up are assumed to exist only on this node.
+Those layers are deleted first when disk space runs low. After the timeout, layers not yet looked up are
+assumed to exist only on this node.
 """
 
 MAX_HANDLED: Final = 4_096
@@ -97,9 +98,13 @@ def choose_releases(
 ) -> list[KeptLayer]:
     """Choose retained layers to delete in order to free at least `excess` bytes.
 
-    Layers that peers also hold are chosen first, oldest first. Nodes often run short of space together and
-    could all delete the same layer. A hash therefore assigns each layer to one of its holders, which deletes
-    its other replicated layers first.
+    Nodes often run short of space together, and could delete every copy of a layer. To avoid that, a hash
+    makes one of each layer's holders responsible for keeping it. Layers are chosen in this order, and oldest
+    first within each group:
+
+    1. Layers that a peer is responsible for.
+    2. Layers that this node is responsible for, but that peers also hold.
+    3. Layers that only this node holds.
     """
 
     def priority(layer: KeptLayer) -> tuple[bool, bool, float]:
@@ -119,9 +124,10 @@ def choose_releases(
 
 
 def release(service: ContainerdService, is_released: Callable[[Digest, str], bool]) -> int:
-    """Stop retaining the layers selected by `is_released(manifest, layer)`, and run garbage collection.
+    """Let containerd delete selected layers that the mirror has kept on disk. This call blocks.
 
-    This call blocks. It returns the number of retention labels removed from containerd's manifests.
+    Each layer is kept by a label on its manifest. The label is removed if `is_released(manifest_digest,
+    layer_digest)` returns True, and garbage collection then runs. Returns the number of labels removed.
     """
     count = 0
     for record in service.manifests():
@@ -165,9 +171,9 @@ class LayerRetention:
         self._refresh_at = 0.0
         self._requested: set[Digest] = set()
         self._handled: BoundedTable[Digest, None] = BoundedTable(MAX_HANDLED)
-        """Layers whose retention is already decided, so that `protect` returns immediately for them.
+        """The digests of layers that `protect` has already processed, and skips from now on.
 
-        Config blobs are never added, so each new pull of an image triggers a new decision.
+        An image's config blob is never added, so `protect` still runs when the image is pulled again.
         """
         self._has_requests = trio.Event()
         self._labelled = trio.Event()
@@ -176,8 +182,9 @@ class LayerRetention:
     async def protect(self, digest: Digest) -> None:
         """Protect the layers of the image that contains this blob from garbage collection.
 
-        Call this before responding to containerd's request for the blob. The manifest is already stored then
-        and the pull is still running, so the labels are set before the garbage collector can run.
+        Layers are protected by labels on the image's manifest. Call this before responding to containerd's
+        request for the blob. At that point the manifest is stored, and the layers cannot have been collected
+        yet because the pull is still running.
         """
         if self._request(digest):
             with trio.move_on_after(PROTECT_TIMEOUT):
@@ -186,8 +193,8 @@ class LayerRetention:
     async def on_content(self, event: ContentEvent) -> None:
         """Protect an image's layers from garbage collection when one of its blobs starts downloading.
 
-        This also covers pulls that bypass the mirror. Changes to stored content schedule a reload of the list
-        of retained layers.
+        This works even for pulls that bypass the mirror. If the event reports a change to stored blobs or
+        images, the cached list of retained layers is marked as outdated.
         """
         if isinstance(event, PartialChanged) and event.status.offset == 0:
             self._request(event.digest)
@@ -261,7 +268,11 @@ class LayerRetention:
                 self._handled[layer.digest] = None
 
     async def _refresh(self) -> list[ManifestRecord]:
-        """Reload the list of retained layers. Return the manifests whose layers containerd would discard."""
+        """Reload the list of retained layers from containerd.
+
+        Returns the manifests that lack containerd's own garbage collection labels for their layers. Those
+        layers are deleted unless the mirror retains them.
+        """
         records = await self.store.link.call(ContainerdService.manifests)
         discarding = [record for record in records if f"{GC_REFERENCE}l.0" not in record.labels]
         self._manifests = {
@@ -279,7 +290,8 @@ class LayerRetention:
     def _has_room_for(self, manifest: Manifest) -> bool:
         """Return whether an image's layers can be retained without exceeding the disk limits.
 
-        Space used by older retained layers counts as available, unless a limit is already exceeded.
+        Layers retained earlier can be deleted to make room, so their space counts as free. The result is
+        always False while a limit is exceeded.
         """
         kept = sum(layer.size for layer in self._kept)
         added = sum(layer.size for layer in manifest.layers if layer.digest not in self.store.blobs())
@@ -306,8 +318,10 @@ class LayerRetention:
     async def _filtered_manifests(self) -> set[Digest]:
         """Return the manifest digests of the images that the operator's filters exclude from the mirror.
 
-        An image with several names is excluded only if all of them are. Images have no name until their pull
-        ends, so the filters can only be applied after the layers were retained.
+        An image with several names is excluded only if all of its names are.
+
+        Filters match image names, but containerd names an image only when its pull ends. Layers are therefore
+        retained first, and released later if the image turns out to be excluded.
         """
         if not self.filters.is_set:
             return set()

@@ -117,7 +117,11 @@ def _reachable(
     roots: Iterable[Digest],
     wanted: Iterable[Digest],
 ) -> dict[Digest, None]:
-    """Return the blobs to keep: those reachable from `roots` or from a manifest that uses a `wanted` blob."""
+    """Return the digests of the blobs that garbage collection must keep.
+
+    These are `roots`, `wanted`, the manifests that contain a blob in `wanted`, and everything that any of
+    them references.
+    """
     children_of = {digest: _children(layout, digest, status.st_size) for digest, status in blobs.items()}
     ancestors = dict.fromkeys(wanted)
     has_grown = True
