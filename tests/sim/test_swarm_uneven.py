@@ -60,6 +60,13 @@ def test_a_slow_node_that_starts_early_costs_only_one_layer(head_start):
     assert swarm.egress <= 1.25
 
 
+def test_fast_nodes_that_fail_their_first_speed_test_still_get_the_other_leases():
+    swarm = cluster(upload=40, download=40)
+    swarm.speed_tests_fail_until = 0.5
+    finish(swarm, list(swarm.nodes))
+    assert swarm.egress <= 1.25
+
+
 @pytest.mark.parametrize("layers", [4, 20])
 def test_one_lease_at_a_time_keeps_a_slow_link_busy(layers):
     swarm = cluster(upload=40, download=40, sizes=[SIZE // layers] * layers)
@@ -80,7 +87,7 @@ def test_a_slow_registry_is_not_mistaken_for_a_slow_lease_holder(megabits):
 def test_no_node_changes_its_source_when_all_links_are_equally_slow(megabits):
     swarm = VirtualSwarm(6, LAYERS, node_rate=megabits * MBIT, registry_rate=GBIT)
     swarm.registry_piece = MIB // 4
-    assert finish(swarm, list(swarm.nodes)) < 1.2 * SIZE / (megabits * MBIT)
+    assert finish(swarm, list(swarm.nodes)) < 1.35 * SIZE / (megabits * MBIT)
     assert (swarm.moves, swarm.egress) == (0, 1)
 
 

@@ -94,6 +94,7 @@ class LinkChecks:
 
         Until then, a node that has not passed its speed test leaves most blobs to faster nodes.
         """
+        self._retry_at = math.inf
         self._checked: BoundedTable[tuple[str, str], _LastCheck] = BoundedTable(MAX_REMEMBERED)
         """The latest speed test for each pair of (peer being downloaded from, tested node).
 
@@ -109,11 +110,18 @@ class LinkChecks:
         return now < self.unrestricted_at or (is_due and self.has_neighbour())
 
     def check_before_lease(
-        self, request: SwarmRequest, pull: Pull, now: float, *, on_pass: Callable[[float], None]
+        self,
+        request: SwarmRequest,
+        pull: Pull,
+        now: float,
+        *,
+        may_retry: bool,
+        on_pass: Callable[[float], None],
     ) -> None:
         """Test this node's network speed before it fetches from the registry, unless it did so recently.
 
-        Registry downloads are briefly delayed. Passing the test ends the delay and calls `on_pass`.
+        Registry downloads are briefly delayed. Passing the test ends the delay and calls `on_pass`. With
+        `may_retry`, a failed test is repeated once, because the load at the start of a rollout can fail it.
         """
 
         def passed(at: float) -> None:
@@ -122,8 +130,11 @@ class LinkChecks:
 
         if now >= self.unrestricted_at + RECENT and (peers := self._peers()):
             delay = min(DELAY_FRACTION * _size(request, pull) / ASSUMED_RATE, MAX_DELAY)
-            self.first_lease_at = now + delay
+            self.first_lease_at = self._retry_at = now + delay
             self.unrestricted_at = self.first_lease_at + RESTRICTED_DELAYS * delay
+            self.tests.start(is_own_link_fast(peers), now, if_true=passed)
+        elif may_retry and self._retry_at <= now < self.unrestricted_at and (peers := self._peers()):
+            self._retry_at = math.inf
             self.tests.start(is_own_link_fast(peers), now, if_true=passed)
 
     def lift_restrictions(self, now: float) -> None:

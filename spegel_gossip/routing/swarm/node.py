@@ -362,7 +362,9 @@ class SwarmNode:
         """
         digest, now = request.digest, self._now
         pull = self.steering.pulls.of(digest)
-        self._checks.check_before_lease(request, pull, now, on_pass=self._resume_deferred)
+        self._checks.check_before_lease(
+            request, pull, now, may_retry=not is_first, on_pass=self._resume_deferred
+        )
         is_busy = self.downloads.is_link_busy() or any(other.may_lease for other in self._lease_requests)
         if is_busy and not self.slots.has_retries_left(digest, now):
             self._checks.lift_restrictions(now)

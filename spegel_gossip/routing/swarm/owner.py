@@ -51,11 +51,8 @@ One node fetches the blob from the registry for the whole cluster, and the test 
 If the first node passes in this time, it is chosen, and the others need no test.
 """
 
-TEST_TIMEOUT: Final = 0.3
-"""Seconds after which a node that was told to run a speed test is assumed to have failed it.
-
-A node that passes the test asks again for permission to fetch from the registry within this time.
-"""
+TEST_TIMEOUT: Final = 0.8
+"""Seconds after which a node that was told to run a speed test is assumed to have failed both attempts."""
 
 TURN_COST: Final = 0.000_1
 """Seconds that each node downloading a blob adds to the pause between two scheduling rounds.
