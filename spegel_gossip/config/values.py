@@ -238,7 +238,7 @@ def one_of(choices: type[StrEnum], **synonyms: StrEnum) -> Callable[[str], StrEn
             return synonyms.get(word) or choices(word)
         except ValueError as exc:
             valid = " or ".join(choice.value for choice in choices)
-            raise ConfigError(f"{text[:80]!r} is unknown: use {valid}") from exc
+            raise ConfigError(f"{text[:80]!r} is an unknown value for this setting: use {valid}") from exc
 
     return parse
 

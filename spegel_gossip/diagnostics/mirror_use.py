@@ -86,8 +86,8 @@ class MirrorUse:
         if names := [str(attempt.name) for attempt in stalled]:
             yield Check.IMAGE.warn(
                 f"the pull of {some_of(names)} failed or stalled",
-                f"run `spegel-gossip doctor {names[0]}` for the cause",
-                cause="a pull failed or stalled",
+                f"run `spegel-gossip doctor {names[0]}` to find out why the pull did not finish",
+                cause="an image pull failed or stalled",
             )
 
     @property
@@ -125,16 +125,19 @@ class MirrorUse:
 
     def _bypass_finding(self, bypasses: Sequence[Bypass]) -> Finding:
         if self._is_docker:
-            remedy = f"check {docker.HOSTS_DIR}, and dockerd's log for errors about hosts.toml"
+            remedy = f"check the files in {docker.HOSTS_DIR}, and search dockerd's log for hosts.toml errors"
         else:
             remedy = self._configuration.bypass_remedy()
             if self._config.mirror_address is not None:
-                remedy += f"; check that the node reaches {self._config.mirror} (a hostPort needs the CNI)"
+                remedy += (
+                    f"; check that this node can connect to the mirror at {self._config.mirror} "
+                    "(a hostPort works only if the CNI plugin supports it)"
+                )
             remedy += "; `ctr` uses the mirror only with --hosts-dir"
         return Check.HOSTS_READ.fail(
             f"{self._runtime} is bypassing the mirror: it pulled "
             f"{some_of([str(bypass.name) for bypass in bypasses])} without any request to the mirror",
-            f"{remedy}. This failure clears after the next pull through the mirror",
+            f"{remedy}. This check passes again once an image is pulled through the mirror",
             age=trio.current_time() - bypasses[0].pulled_at,
             cause=BYPASSED,
         )

@@ -65,7 +65,10 @@ def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
             yield listen("--status-loopback", loopback)
         except ConfigError as exc:
             # Only port forwarding needs this listener, so the mirror starts without it.
-            log.warning("status page unavailable on loopback", problem=str(exc))
+            log.warning(
+                "cannot serve the status page on 127.0.0.1, so port forwarding to it will not work",
+                problem=str(exc),
+            )
 
 
 def raise_open_file_limit() -> None:

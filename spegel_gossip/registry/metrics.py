@@ -48,7 +48,7 @@ TAGS_REFUSED = Counter(
 
 FALLBACKS = Counter(
     "spegel_gossip_registry_fallbacks",
-    "Image names that the cluster resolved instead of the upstream registry, by reason.",
+    "Image names that were resolved to a digest by the cluster rather than by the registry, by reason.",
     ["reason"],
 )
 for _reason in ("outage", "rate_limit", "import", "policy"):

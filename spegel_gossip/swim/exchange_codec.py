@@ -132,7 +132,8 @@ def read_push_pull_untrusted(body: bytes) -> BucketHashes | ClaimReader:
     except DECODE_FAILURES as exc:
         raise DecodeError(f"malformed membership table exchange: {exc}") from exc
     raise DecodeError(
-        f"malformed membership table exchange: unknown message kind, or too few fields ({fields})"
+        f"malformed membership table exchange: "
+        f"the message is of an unknown kind or has too few fields (it has {fields})"
     )
 
 

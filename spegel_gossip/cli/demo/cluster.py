@@ -177,7 +177,9 @@ class Cluster:
         try:
             return await trio.to_thread.run_sync(node.process.wait, EXIT_TIMEOUT, abandon_on_cancel=True)
         except subprocess.TimeoutExpired as exc:
-            raise DemoError(f"{node.name} did not exit within {EXIT_TIMEOUT:.0f} s of {number.name}") from exc
+            raise DemoError(
+                f"{node.name} did not exit within {EXIT_TIMEOUT:.0f} s of receiving {number.name}"
+            ) from exc
 
     def kill_all(self) -> None:
         """Kill all processes and wait for them. A graceful shutdown would take seconds."""

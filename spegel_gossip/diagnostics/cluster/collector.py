@@ -117,7 +117,9 @@ class Collector:
                 non_members[address] = exc.reason.removeprefix(f"{address}: ")
             else:
                 if not is_member(response.sender):
-                    non_members[address] = f"{response.sender or 'a server'} responds but is not a member"
+                    non_members[address] = (
+                        f"{response.sender or 'a server'} responds but is not a member of this cluster"
+                    )
 
         await _fan_out(addresses, identify)
         return non_members

@@ -29,7 +29,7 @@ MAX_REJECTED_PEERS = 64
 """Maximum number of rejected nodes tracked. Further ones are not logged."""
 
 REJECTION_MAX_AGE = 3600.0
-"""Seconds for which a rejected node is remembered. Older entries are dropped only when the list is full."""
+"""When the list of rejected nodes is full, entries older than this many seconds are dropped."""
 
 
 class Mismatch(StrEnum):
@@ -168,7 +168,7 @@ class Credentials:
         return self.keyring is not None and (not self.accepts_plaintext or peer in self._encrypting_peers)
 
     def record_peer_mode(self, peer: str, *, sealed: bool) -> None:
-        """Record whether a peer's latest message was encrypted, so that traffic to the peer can match.
+        """Record whether a peer's latest message was encrypted, so that this node replies the same way.
 
         This only matters while the cluster migrates to or from encryption (`accepts_plaintext`).
         """

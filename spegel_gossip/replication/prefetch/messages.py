@@ -121,7 +121,7 @@ def _fields(body: bytes, count: int) -> list[object]:
     try:
         fields = listed(msgpack.unpackb(body))
     except (ValueError, msgpack.UnpackException, RecursionError) as exc:
-        raise DecodeError(f"not a prefetch message: {exc}") from exc
+        raise DecodeError(f"cannot decode a prefetch message: {exc}") from exc
     if len(fields) < count:
         raise DecodeError("too few fields in a prefetch message")
     return fields[:count]

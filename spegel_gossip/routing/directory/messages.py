@@ -27,7 +27,7 @@ class RecordKind(IntEnum):
     WITHDRAWN = 0
     COMPLETE = 1
     PARTIAL = 2
-    """Reserved. No release sends it."""
+    """An unused record kind. Its number is reserved in the wire format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,7 @@ def encode_note(epoch: int, summary: Summary) -> bytes:
 
 
 MAX_HOLDERS_ANSWERED: Final = 64
-"""Maximum number of nodes listed per key in a lookup response. No requester tries that many."""
+"""Maximum number of nodes listed per key in a lookup response. This is more than a download ever needs."""
 
 MAX_TAG_VERSIONS: Final = 8
 """Maximum number of digests listed per tag in a response for the `explain` command."""
@@ -157,7 +157,7 @@ MAX_LOOKUP_KEYS: Final = 24
 
 
 class DirectoryKind(IntEnum):
-    """The message type, which is the first field of every message. Values are append-only."""
+    """The message type, which is the first field of every message. Existing values must not change."""
 
     ADVERTISE = 1
     ACK = 2
@@ -174,7 +174,7 @@ class LookupPurpose(IntEnum):
 
     READ = 0
     FETCH = 1
-    """Sent only by older releases, and always treated like `READ`."""
+    """An obsolete lookup purpose that older releases still send. It is handled like `READ`."""
 
     EXPLAIN = 2
 
@@ -184,7 +184,7 @@ class EndOfSync:
     """Tells the recipient that the sender has sent all of its records, with a checksum to verify them."""
 
     epoch: int
-    """The version of the sender's hash ring. The recipient verifies `summary` only if its ring matches."""
+    """The version of the sender's hash ring. A recipient with a different version ignores the checksum."""
     summary: Summary
     last_sequence: int
     """The sequence number of the sender's newest record at the start of the sync.
@@ -200,7 +200,10 @@ class Advertise:
 
     id: int
     boot: int
-    """The sender's boot ID, which increases on restart. A higher ID invalidates its earlier records."""
+    """A number that increases each time the sender restarts.
+
+    When the recipient sees a higher number, the sender's records from before the restart become invalid.
+    """
     round: int
     """A counter that increases each time the sender starts to resend all of its records to this recipient.
 
@@ -211,7 +214,7 @@ class Advertise:
 
 
 class ReceiptStatus(IntEnum):
-    """The result reported in a `Receipt`. Values are append-only."""
+    """The result reported in a `Receipt`. The values are sent to peers, so existing ones must not change."""
 
     OK = 0
     DIFFERS = 1
@@ -279,7 +282,7 @@ class DownloadProgress:
     total: int
     """The blob's size in bytes, or 0 if unknown."""
     lease_age_ms: int | None = None
-    """Milliseconds since the node was chosen to fetch the blob from the upstream registry, or None."""
+    """Milliseconds since the node was chosen to fetch the blob from the registry; None if it was not."""
     parent: int = 0
     """The name hash of the peer that the node downloads from, or 0 if there is none."""
 
@@ -317,11 +320,14 @@ class KeyResult:
     """The result of looking up one blob or tag: the nodes that have it and, for a tag, its digest."""
 
     is_young: bool
-    """Whether the responder's records may be incomplete after a recent join or ring change."""
+    """Whether this result may be incomplete, because cluster membership changed only recently."""
     has_same_view: bool
     """Whether the responder is a ring owner of the key, and agrees with the requester on the key's owners."""
     holders: tuple[int, ...] = ()
-    """Name hashes of the other live nodes that hold the key, those in the requester's zone first."""
+    """The live nodes that have the blob or tag, as hashes of their names.
+
+    Nodes in the requester's zone come first. The requester itself is omitted.
+    """
     size: int = 0
     digest: PackedKey | None = None
     """For a tag, the digest that the registry returned most recently."""
@@ -354,7 +360,10 @@ class KeyResult:
 
 @dataclass(frozen=True, slots=True)
 class LookupResponse:
-    """The response to a lookup: one result per requested key, in order. Trailing results may be omitted."""
+    """The response to a lookup: one result per requested key, in order.
+
+    The last results are omitted if they do not fit in the datagram.
+    """
 
     id: int
     epoch: int
@@ -432,10 +441,10 @@ class EngineCounts:
     """Number of keys that this node advertises."""
 
     moved: int
-    """Number of records queued for new ring owners because the hash ring changed."""
+    """Number of records queued for resending because a hash ring change assigned them to other nodes."""
 
     refused: int
-    """Number of records that this node could not store or advertise because it had reached a size limit."""
+    """Number of records that this node could not store or advertise because it already had too many."""
 
     resyncs: int
     """Number of times this node asked a peer to resend its records after a checksum mismatch."""

@@ -76,7 +76,7 @@ class LookupConfig:
     """Maximum random delay, in seconds, before this node re-advertises content after a hash ring change."""
 
     state_dir: Path | None = None
-    """The directory for `tags.json` and `facts.json`, or None to keep their state in memory only."""
+    """The directory in which tag and image metadata is saved across restarts. None disables saving."""
 
     advertises_reached_only: bool = False
     """Whether to advertise a blob only if it belongs to an image that the configured filters allow."""

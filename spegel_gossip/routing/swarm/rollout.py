@@ -31,7 +31,7 @@ class BlobRecord:
     is_first: bool = True
     """Whether this node is the blob's primary owner: the first live node for its key on the hash ring."""
     is_former: bool = False
-    """Whether this node coordinated the blob's downloads until a recent change of the hash ring."""
+    """Whether this node was the blob's primary owner on the hash ring until a recent membership change."""
 
 
 @dataclass(slots=True)
@@ -91,18 +91,24 @@ class Rollout:
     served: Counter[str] = field(default_factory=Counter)
     """For each source node, how many times a peer has been told to download the blob from it."""
     missing_bytes: int = 0
-    """The most bytes that any node still needed for its whole image pull when it requested this blob."""
+    """The size in bytes of the largest image pull that includes this blob.
+
+    A pull's size counts only the content that the pulling node did not already have.
+    """
     last_stamp: int = 0
     bypasser: str = NOBODY
-    """The node that may fetch the blob from the registry to bypass slow peers. Only one node may do so."""
+    """The one node that is allowed to download the blob from the registry because its peers are too slow."""
     first_tester: str = NOBODY
-    """The first node that was told to test its link speed before fetching the blob from the registry."""
+    """The name of the first node that was asked to run a network speed test for this blob.
+
+    The test keeps a slow node from downloading the blob from the registry on behalf of the whole cluster.
+    """
     others_test_at: float = 0.0
     others_fail_at: float = math.inf
-    """The time after which `first_tester` may fetch the blob from the registry without a speed test.
+    """The deadline for nodes other than `first_tester` to pass a network speed test.
 
-    Nodes normally must pass a speed test first. If no other node has passed by this time, they are assumed to
-    be slow too.
+    The test selects a fast node to download the blob from the registry. If no node passes in time, all are
+    assumed to be slow, and `first_tester` (the first node tested) downloads the blob anyway.
     """
     failures: int = 0
     """How many registry fetches in a row failed without receiving a byte."""
@@ -122,8 +128,8 @@ class Rollout:
 
         `holders` are the nodes with a complete copy. Paths through the nodes in `without` do not count.
 
-        A node that is looking for a new peer is cut off, and so are the nodes that download from it. Leaving
-        them out prevents a cycle in which nodes download from each other.
+        The result omits any node that has stopped receiving data and needs a new peer, and all nodes
+        downstream of it. Downloading from one of those could create a cycle.
         """
         readers: dict[str, list[str]] = {}
         frontier = list(holders)
@@ -144,7 +150,7 @@ class Rollout:
         return connected
 
     def has_untracked_source(self, node: ReceivingNode, now: float) -> bool:
-        """Return whether `node` is downloading from a peer that the local node has not heard from lately."""
+        """Return whether `node` is downloading from a peer that has not reported its progress recently."""
         parent = self.receivers.get(node.parent or NOBODY)
         is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now
         return bool(node.parent) and is_unheard and node.grew_at + SILENCE_TIMEOUT > now

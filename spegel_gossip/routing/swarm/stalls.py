@@ -1,7 +1,7 @@
 """Detects, on the downloading node, that a peer has stopped or almost stopped sending.
 
-A transfer's lag is how many seconds it is behind a transfer that runs at a minimum rate. The peer has stalled
-when the lag grows too large or lasts too long. This covers both silent and very slow peers.
+A peer is expected to send at a minimum rate. The peer counts as stalled if it falls too far behind that rate,
+or stays behind for too long.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import Final
 from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, SLOW_FACTOR, STALL_TIMEOUT
 
 MAX_TRICKLE_RATE: Final = 4_000_000.0
-"""A source that sends at least this many bytes per second is not stalled, however fast it was before."""
+"""A peer that slows down never counts as stalled while it still sends this many bytes per second."""
 
 
 def partial_stall_timeout(depth: int) -> float:
     """Return the stall timeout, in seconds, for reading from a peer that is still downloading the blob.
 
-    `depth` is this node's number of hops from the registry. The timeout grows with it, so that the node
-    nearest to a fault reacts first, and the nodes behind that one can keep their sources.
+    Nodes forward a blob in a chain, and `depth` is this node's number of hops from the registry. Deeper nodes
+    wait longer. So if one node fails, only the next node in the chain times out and switches peers.
     """
     return STALL_TIMEOUT + REPORT_INTERVAL * (1 + min(depth, 32) / 2)
 

@@ -15,8 +15,8 @@ from spegel_gossip.util.textfiles import TextFileError, parse_toml
 _HEADER: Final = re.compile(r"\s*\[([^\[\]]+)\]\s*(?:#.*)?\s*")
 
 _RESTART_COMMANDS: Final = {
-    "/rancher/k3s/": "`systemctl restart k3s`, or `k3s-agent`",
-    "/rancher/rke2/": "`systemctl restart rke2-server`, or `rke2-agent`",
+    "/rancher/k3s/": "`systemctl restart k3s`, or `systemctl restart k3s-agent` on an agent node",
+    "/rancher/rke2/": "`systemctl restart rke2-server`, or `systemctl restart rke2-agent` on an agent node",
     "/snap/microk8s/": "`snap restart microk8s.daemon-containerd`",
     "/etc/cri/": "on Talos, by applying the change to the machine configuration",
 }

@@ -327,7 +327,8 @@ class ContainerdFollower:
             if result.namespaces:
                 reason = (
                     f"containerd has no namespace {self._config.namespace!r} (it has: "
-                    f"{', '.join(result.namespaces)}): pull an image, or correct --containerd-namespace"
+                    f"{', '.join(result.namespaces)}): pull an image to create the namespace, "
+                    "or correct --containerd-namespace"
                 )
             self.queue.reconcile(after=NAMESPACE_POLL_INTERVAL)
         elif result.root is None:

@@ -75,7 +75,9 @@ class ContainerdStore(InventoriedStore):
             except BlobVanishedError as exc:
                 metrics.BLOBS_VANISHED.inc()
                 log.warning(
-                    "blob is listed by containerd but cannot be served", digest=str(digest), reason=exc.reason
+                    "cannot serve a blob that containerd lists, because its file is missing or unusable",
+                    digest=str(digest),
+                    reason=exc.reason,
                 )
                 self._follower.remove_blobs([digest])
                 raise
