@@ -127,7 +127,7 @@ class HostsKeeper:
         elif self._repairs >= CONFLICT_REPAIRS and self._changed is not None:
             yield Check.HOSTS_WRITTEN.warn(
                 f"another program keeps removing the mirror from {self._changed.file}",
-                "stop that program, or give --no-write-hosts",
+                "stop that program, or run the mirror with --no-write-hosts",
             )
         elif blocked:
             others = f" (and {len(blocked) - 1} more: see `spegel-gossip hosts show`)" if blocked[1:] else ""

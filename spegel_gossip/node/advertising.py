@@ -242,7 +242,9 @@ def own_addresses(
         families = {":" in host: host for host in reversed(routable)}
         return tuple(Address.make(host, port) for host in sorted(families.values(), key=lambda h: ":" in h))
     host = usable[0] if usable else "127.0.0.1"
-    check_reachable(host, seeds, why="--advertise-address: only a loopback address was found")
+    check_reachable(
+        host, seeds, why="--advertise-address: this node found only a loopback address to advertise"
+    )
     return (Address.make(host, port),)
 
 

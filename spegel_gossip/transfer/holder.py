@@ -32,7 +32,7 @@ If two nodes have the same number of bytes, the one with the lower sequence numb
 """
 
 BUSY_HEADER = "Spegel-Gossip-Busy"
-"""Header of a 503 response: the source has reached its upload limit."""
+"""Marks a 503 response from a peer that has reached its limit of concurrent uploads."""
 
 BACKGROUND_HEADER = "Spegel-Gossip-Background"
 """Marks a request as low priority: no image pull is waiting for the blob, so the peer may respond later."""
@@ -50,19 +50,19 @@ class Reason(Enum):
     """Why this node stopped downloading a blob from a peer. The values are metric labels."""
 
     MISS = "miss"
-    """The peer returned 404 for a blob that it advertises. The stale advertisement is reported."""
+    """The peer returned 404 for a blob that it had announced to the cluster."""
 
     BUSY = "busy"
-    """The source is at its upload limit, or timed out while serving other requests."""
+    """The peer is at its upload limit, or timed out while serving other requests."""
 
     UNAVAILABLE = "unavailable"
-    """The source cannot read its content store."""
+    """The peer cannot read its content store."""
 
     UNREACHABLE = "unreachable"
     """The connection failed or the response timed out. This node skips the holder temporarily."""
 
     REFUSED = "refused"
-    """The source rejected this node's credentials, or another member now has the source's address."""
+    """The peer rejected this node's credentials, or its address now belongs to a different node."""
 
     WRONG_ANSWER = "wrong_answer"
     """The response has an invalid status, length, range or content."""
@@ -71,7 +71,7 @@ class Reason(Enum):
     """The connection stayed open, but no data arrived within the stall timeout."""
 
     SLOW = "slow"
-    """The source's rate is far below the median rate of recent transfers."""
+    """The peer sent data far more slowly than the median rate of recent transfers."""
 
     REROUTED = "rerouted"
     """The download was interrupted to switch to another peer, because this node or its peer is slow."""
@@ -112,7 +112,7 @@ def fault_of(reason: Reason, *, is_growing: bool) -> Fault:
 
 
 class HolderFailedError(SpegelGossipError):
-    """One source failed; the next should be tried."""
+    """A download from one peer failed. The caller should try the next peer."""
 
     def __init__(self, reason: Reason, detail: str) -> None:
         self.reason = reason
@@ -153,10 +153,10 @@ class Opened:
 async def open_blob(
     client: PeerClient, peer: Peer, wanted: Wanted, *, time_limit: float, tail: TailRequest | None = None
 ) -> Opened:
-    """Request a blob or a byte range from a holder.
+    """Request a blob or a byte range from a peer.
 
-    `time_limit` is the first-byte timeout in seconds. `tail` is sent to a holder that is still downloading
-    the blob.
+    `time_limit` is the first-byte timeout in seconds. Pass `tail` to stream a blob that the peer itself is
+    still downloading.
 
     Raises:
         HolderFailedError: `send_request` failed, or the response does not match the request.
@@ -213,8 +213,8 @@ async def send_request(
 async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> None:
     """Wait until the peer has sent the first byte of the body, without consuming it.
 
-    The mirror sends its own 200 only afterwards. Otherwise a silent peer would cause an empty response, and
-    containerd fails the pull after three retries.
+    The mirror waits for this byte before it responds to containerd. This avoids empty responses, which
+    containerd retries only three times before it fails the pull.
     """
     with trio.move_on_at(give_up_at):
         try:
@@ -272,7 +272,9 @@ def _refusal(response: PeerResponse, headers: Mapping[str, str]) -> HolderFailed
     if status == 503 and BUSY_HEADER.lower() in response.headers:
         return HolderFailedError(Reason.BUSY, "the peer is at its limit of concurrent uploads")
     if status == 503 and BEHIND_HEADER.lower() in response.headers:
-        return HolderFailedError(Reason.STALLED, "the peer has downloaded no more of the blob than this node")
+        return HolderFailedError(
+            Reason.STALLED, "the peer is still downloading the blob and has no new data yet"
+        )
     if status >= 500:
         return HolderFailedError(Reason.UNAVAILABLE, f"the peer responded with HTTP {status}")
     return HolderFailedError(Reason.WRONG_ANSWER, f"the peer responded with HTTP {status}")
@@ -305,8 +307,7 @@ def parse_tail_untrusted(value: str | None) -> TailRequest | None:
 def is_ahead(status: PartialStatus, stamp: int, child: TailRequest) -> bool:
     """Return whether this node has downloaded more of a blob than the requesting peer, `child`.
 
-    If both have the same number of bytes, the node with the lower `stamp` (a sequence number) counts as
-    ahead. This was already checked when the two nodes were paired. Checking again with current values ensures
-    that they never download from each other.
+    Only a node that is ahead may send the blob, so two nodes never wait for each other's data. If both have
+    the same number of bytes, the node with the lower `stamp` (a sequence number) counts as ahead.
     """
     return status.offset > child.offset or (status.offset == child.offset and stamp < child.stamp)

@@ -37,7 +37,7 @@ class ClientStalledError(TransferError):
 
 
 class SourceFailedError(TransferError):
-    """The file or peer that supplies a blob ended early. The client must see a truncated response."""
+    """The blob could not be read to the end from its file or peer, so the response must be aborted."""
 
 
 class EndReason(Enum):

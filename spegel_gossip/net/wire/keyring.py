@@ -21,7 +21,7 @@ from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.util.textfiles import TextFileError, decode_text
 
 KEY_BYTES = 32
-_RESTORE = "copy the file from another node; only for a new cluster, run `spegel-gossip keyring new`"
+_RESTORE = "copy the key file from another node, or run `spegel-gossip keyring new` if this is a new cluster"
 
 MAX_KEYS = 8
 """Maximum number of keys in a keyring. Every key is tried on an invalid datagram, so this bounds CPU use."""
@@ -145,7 +145,7 @@ class KeyringFile:
     def add(self, text: str) -> Keyring:
         """Append the base64 key in `text`, unless it is present.
 
-        The key only decrypts until `use` selects it.
+        The new key is accepted for decryption. Call `use` to also encrypt with it.
 
         Raises:
             KeyringChangeError: the text is not one key, the keyring is full, or the file cannot be written.

@@ -40,7 +40,8 @@ This grace period applies only if the registry has responded to a health probe i
 REPORT_INTERVAL: Final = 600.0
 """Seconds for which the `doctor` command keeps reporting a registry's failed health probe.
 
-Pulls trigger the probes, so this is longer than the five minutes between the kubelet's retries of a pull.
+Probes run only during pulls, and the kubelet retries a pull up to five minutes later. The warning must last
+until that retry.
 """
 
 MAX_PROBES: Final = 256
@@ -114,11 +115,10 @@ class Upstreams:
     async def assess(self, name: Reference, *, is_exact: bool) -> Assessment:
         """Probe the registry of the image `name`, and return the registry's state.
 
-        With `is_exact`, the probe checks whether the registry has this particular image.
+        If `is_exact` is True, also check whether the registry has this image.
 
-        Without it, the probe only checks whether the registry is up, so a running probe of the same
-        repository can be reused. In this mode, the call returns at once if the mirror is known to be blocked
-        from reaching the registry.
+        Otherwise, a probe that is already running for the same repository is reused. The call also does not
+        wait for the result if probes are known to be blocked, for example by a firewall.
         """
         result = self._recent_timeout(name.registry)
         if result is None:
@@ -168,7 +168,7 @@ class Upstreams:
         """Return the registry's state as far as it is known without a probe."""
         failure = self._recent_failures().get(registry)
         if failure is None or failure.is_contradicted or self._blocked_since(registry):
-            return Assessment(RegistryState.UNDISCLOSED, "the registry is not known to be down")
+            return Assessment(RegistryState.UNDISCLOSED, "no registry outage has been detected")
         return Assessment(RegistryState.DOWN, failure.result.detail)
 
     async def is_public(self, name: Reference) -> bool:
@@ -180,7 +180,7 @@ class Upstreams:
     def pull_succeeded(self, name: Reference, *, failing_since_ms: int) -> None:
         """Record that containerd pulled an image although the mirror's health probe of the registry failed.
 
-        The call is ignored if a probe has succeeded since the failure, whose Unix time is `failing_since_ms`.
+        `failing_since_ms` is the Unix time of the failed probe. If a later probe succeeded, do nothing.
         """
         if self._reached_at(name.registry) > failing_since_ms:
             return
@@ -215,7 +215,7 @@ class Upstreams:
             if failure.is_contradicted:
                 yield Check.REGISTRY.warn(
                     f"containerd reaches {registry} but the mirror's probes fail ({failure.result.detail})",
-                    "check the registry's error rate, and any proxy that only the mirror uses",
+                    "check whether the registry fails intermittently, and check the mirror's proxy settings",
                 )
                 continue
             if not failure.was_reached and not failure.has_pulled_images:

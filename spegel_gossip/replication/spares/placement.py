@@ -19,7 +19,7 @@ Zones = Mapping[str, str]
 MAX_COUNTED_COPIES: Final = 64
 """Once this many nodes have pulled an image, no extra copies of it are made.
 
-A lookup lists at most this many nodes, starting with the caller's zone. Beyond the limit, other zones could
+A query for the nodes that have an image returns at most this many. If the list is cut off, a zone could
 wrongly appear to have no copy.
 """
 
@@ -133,9 +133,8 @@ class Placement:
     def is_coordinator(self, now: float) -> bool:
         """Return whether this node is responsible for asking peers to store more copies of the image.
 
-        The role goes to a node that pulled the image itself, if possible. If nodes with a replica were
-        equally eligible, each new replica could move the role. The new coordinator would then request copies
-        that are already being made.
+        Nodes that pulled the image are preferred over nodes that only store an extra copy. This keeps the
+        coordinator the same while copies are being made, so that no copy is requested twice.
         """
         copies = self.copies
         eligible = (copies.own - copies.passive) or copies.spare or (copies.users - copies.passive)

@@ -201,9 +201,8 @@ class TagObservations:
     def observed_at(self, name: TagName, digest: Digest, now: float) -> float:
         """Return the Unix time at which the upstream registry resolved the tag to `digest`, or 0 if unknown.
 
-        If `observe` has recorded this digest, its stored timestamp is returned. Later requests for the tag do
-        not affect it, because they may be pulling a newer image. Any other digest is assumed to have just
-        been pulled, and gets its timestamp from the latest request for the tag.
+        A digest that `observe` has recorded keeps its timestamp, because later requests for the tag may be
+        for a newer image. For a new digest, the timestamp comes from the latest request for the tag.
         """
         known, known_at = self._observed.get(name, (None, 0.0))
         return known_at if known == digest else self._timestamp_of(self._responses.get(name), now)
@@ -342,9 +341,8 @@ class ClockOffsets:
 
         `members` includes the local node. Using the median tolerates one wrong clock.
 
-        The median clock sets the cutoff time when a tag is invalidated (purged). With an even number of
-        members, the later of the two middle clocks is used. A late cutoff only costs an extra registry
-        request, whereas an early one leaves a stale tag in use.
+        The `purge` command discards tags that were resolved before the median time. Discarding too much is
+        safer than keeping a stale tag, so the later clock is used if there are two in the middle.
         """
         offsets = [seconds for name, seconds in self._ahead.items() if name in members]
         if 2 * len(offsets) < len(members):

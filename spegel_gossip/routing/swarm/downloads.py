@@ -81,9 +81,9 @@ class Download:
     is_urgent: bool = False
     """Whether to report the download at once instead of in the next periodic report."""
     steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=3))
-    """The last three times at which containerd wrote a chunk of this blob from the registry.
+    """Samples for measuring the registry's speed, taken at the last three disk writes of this blob.
 
-    To measure the link's speed, each time is paired with the number of chunks of all blobs written by then.
+    Each sample is (time, total number of chunks received from the registry for all blobs).
     """
 
     @property
@@ -98,12 +98,12 @@ class Download:
 
     @property
     def has_no_bytes(self) -> bool:
-        """Whether the download is still open and has not advanced beyond `start_offset`."""
+        """Whether the download is still waiting for its first new byte."""
         return self.is_open and self.offset <= self.start_offset
 
     @property
     def is_whole(self) -> bool:
-        """Whether all bytes have arrived. Hashing and committing them can still take long."""
+        """Whether all bytes have arrived, even if containerd has not yet verified and stored the blob."""
         return self.offset >= self.total > 0
 
     @property
@@ -136,10 +136,9 @@ class RegistryLink:
     count: int = 0
     """The total number of chunks that containerd has written for downloads from the registry."""
     fastest: float = math.inf
-    """The link's best speed so far, expressed as the seconds that it needs to deliver three 1 MiB chunks.
+    """The shortest time, in seconds, that the link has needed per three 1 MiB chunks.
 
-    Concurrent downloads take turns on the link, so chunks arrive in bursts. To smooth these out, each
-    measurement spans three writes of the same blob, and counts the chunks of all blobs in that period.
+    Chunks of concurrent downloads arrive in bursts, so each measurement is an average over several writes.
     """
 
     def record_write(self, download: Download, now: float) -> None:
@@ -215,7 +214,8 @@ class Downloads:
     def attached(self, digest: Digest, stamp: int, decider: str = "", parent: str = "") -> None:
         """Record that the node `decider` told this node to download a blob from the peer `parent`.
 
-        `stamp` is this node's sequence number among the nodes that are downloading the blob.
+        `stamp` is a tie-breaker. If two nodes have equally many bytes, only the node with the lower stamp may
+        send the blob to the other.
         """
         download = self._uncommitted(digest)
         if download is not None:
@@ -370,12 +370,10 @@ class Downloads:
     def _release_stalled(self, sharing: int, now: float) -> None:
         """Let other nodes take over this node's stalled downloads from the registry.
 
-        If the whole link to the registry has stalled, this affects every download. Otherwise each download
-        has its own timeout.
+        A download counts as stalled if it times out, or if the whole link to the registry has stalled.
 
-        A download that has received nothing may only be queued in containerd. It therefore times out only if
-        no download makes progress for `FIRST_STEP_TIMEOUT * sharing` seconds, where `sharing` is the number
-        of concurrent downloads. All downloads use this timeout until the link's speed is known.
+        `sharing` is the number of concurrent downloads. It scales the timeout while the link's speed is
+        unknown, and for downloads without data, which may still be queued in containerd.
         """
         growing = self._growing()
         has_stalled = bool(growing) and self._link.has_stalled(now)

@@ -18,16 +18,16 @@ MAX_MISSING_BYTES: Final = 1 << 62
 """A cap on the number of bytes that a pull expects to download, because a manifest can claim any size."""
 
 MIN_STRIPED_BYTES: Final = 64 << 20
-"""The minimum layer size, in bytes, at which only half of the nodes forward a layer to peers.
+"""Minimum size of a striped layer. Smaller layers download too quickly to benefit.
 
-The other half forward the next large layer (see `_roles`). Smaller layers finish too soon to benefit.
+Striping means that two groups of nodes forward alternate layers to peers, to balance the upload load.
 """
 
 MAX_STRIPED_RATIO: Final = 4
-"""A layer counts as large only if the image's largest layer is at most this many times its size.
+"""Maximum size ratio between an image's largest layer and any other striped layer.
 
-Nodes take turns forwarding large layers (see `_roles`). That balances their uploads only if the layers take a
-similar time to download.
+Striping means that two groups of nodes forward alternate layers to peers. It balances the upload load only if
+the layers are similar in size.
 """
 
 
@@ -36,7 +36,7 @@ class Pull:
     """The state of one image pull on this node, shared by the downloads of the image's blobs."""
 
     missing_bytes: int = 0
-    """The bytes that were missing when the pull started; 0 if the manifest was not seen."""
+    """The number of bytes that this pull must download in total; 0 if the image's manifest is unknown."""
     received_bytes: int = 0
     started_at: float | None = None
     """The time at which containerd requested the image's first blob; None until then."""

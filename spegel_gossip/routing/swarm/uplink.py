@@ -1,8 +1,7 @@
-"""Measures this node's uploads.
+"""Measures this node's upload rates to find slow network links.
 
-Only the sender can tell a slow link from a source with nothing to send, because only the sender sees the
-backlog. A link is *saturated* while bytes are waiting to be sent on it. Its rate is then the most that the
-network, disks and CPUs can deliver.
+A low rate can also mean that there is little to send. The rate shows a link's capacity only while the link is
+*saturated*, meaning that data is queued for it. Only the sender can see that queue.
 """
 
 from __future__ import annotations
@@ -16,9 +15,9 @@ from typing import Final, NamedTuple
 from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW, RECENT, Meter, Peak
 
 SAMPLES: Final = 12
-"""The number of samples in a measurement window.
+"""The number of samples from which an upload rate is calculated.
 
-Samples are counted rather than timed, so that a pause of this process is not mistaken for a slow link.
+With a fixed time window instead, a pause of this process would look like a slow link.
 """
 
 SAMPLE_INTERVAL: Final = RATE_WINDOW / SAMPLES
