@@ -95,8 +95,8 @@ def cleanup_node(
         else:
             # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
             print_line(
-                f"containerd's socket {containerd.address} does not exist, so no content was released: "
-                "check --containerd-address",
+                f"containerd's socket {containerd.address} does not exist, so the layers and images kept "
+                "for the mirror were not removed: check --containerd-address",
                 err=True,
             )
     if remove_state:

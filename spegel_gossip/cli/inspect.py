@@ -113,7 +113,7 @@ def _print_status(response: StatusShape) -> None:
 
 def _store_line(store: StoreShape) -> str:
     state = "connected" if store["connected"] else "not connected"
-    reads = "" if store["readable"] else ", cannot be read"
+    reads = "" if store["readable"] else ", its content cannot be read"
     reason = f" ({store['reason']})" if store["reason"] else ""
     held = f"{store['blobs']} blobs, {store['tags']} tags, {store['partials']} downloading"
     return f"{store['kind']} {state}{reads}{reason}: {held}"
@@ -161,8 +161,8 @@ def _member_note(member: MemberShape, alive: Mapping[str, str], *, local_health:
         return (
             "this node"
             if local_health == 0
-            else f"this node, overloaded or missing probe responses (local health {local_health}, where 0 is "
-            "best)"
+            else f"this node is overloaded or its pings go unanswered (local health score {local_health}, "
+            "where 0 is best)"
         )
     notes = []
     if member["state"] == "dead" and member["address"] in alive:
@@ -228,7 +228,7 @@ def holders(key: str, as_json: bool, **flags: object) -> None:
         return
     named = f" ({response['digest']})" if "digest" in response else ""
     owners = ", ".join(response["owners"]) or "nobody"
-    print_line(f"{response['key']}{named}, owned by {owners}")
+    print_line(f"{response['key']}{named} is tracked by {owners}")
     if not response["holders"]:
         print_line("no node holds this content: a pull goes to the registry")
         return
@@ -296,13 +296,13 @@ def _lease_totals(response: LeasesShape) -> dict[str, str]:
     total = received["upstream"] + received["saved"]
     share = f" ({100 * received['saved'] / total:.0f} %)" if total else ""
     return {
-        "leases granted": f"{counts['granted']}; lost: {lost}; refused {counts['refused']}",
+        "leases granted": f"{counts['granted']}; leases lost: {lost}; requests refused: {counts['refused']}",
         "referred to peers": f"{counts['attached']}",
         "requests waiting": f"{held['now']} now, {held['total']} in total; "
         f"{response['yields']} ended early to let containerd start another download",
         "from the registry": human_bytes(received["upstream"]),
-        "from peers": f"{human_bytes(received['complete'])} from complete copies, "
-        f"{human_bytes(received['partial'])} from partial copies",
+        "from peers": f"{human_bytes(received['complete'])} from peers that had the whole blob, "
+        f"{human_bytes(received['partial'])} from peers that were still downloading it",
         "traffic saved": f"{human_bytes(received['saved'])}{share}",
     }
 
@@ -324,5 +324,5 @@ def purge(tag: str, as_json: bool, **flags: object) -> None:
     if response["told"] < response["members"]:
         print_line(
             "the other members receive the purge once they are reachable, unless their clock is wrong by a "
-            "day or more; `spegel-gossip members` shows both problems"
+            "day or more; `spegel-gossip members` shows unreachable members and wrong clocks"
         )

@@ -195,7 +195,7 @@ class DockerConfig(RepositoryCredentialSource):
         try:
             return _parse_auth_entry(entry)
         except ValueError:
-            problem = '"auth" should be NAME:PASSWORD in base64: log in again, or correct it'
+            problem = '"auth" should be NAME:PASSWORD in base64: log in again, or correct the value'
             raise CredentialsError(f'{self._path}, "{key}": {problem}') from None
 
 

@@ -25,7 +25,8 @@ HOSTS_FILE: Final = "hosts.toml"
 MAX_READ_BYTES: Final = 16 * MAX_FILE_BYTES
 """The maximum number of bytes read from a hosts.toml.
 
-This is larger than `MAX_FILE_BYTES`, so that the mirror's entry can be removed from a file that has grown.
+The mirror does not add itself to a file larger than `MAX_FILE_BYTES`. The read limit is higher, so that the
+mirror can still remove itself from a file that grew later.
 """
 
 MAX_FOLDERS: Final = 65_536
@@ -192,7 +193,7 @@ def _remove(folder: Path, previous: bytes, *, with_folder: bool) -> None:
 
 
 def _clear(temporary: Path, folder: Path) -> None:
-    """Delete a temporary folder. If another program added files to it, rename it back to `folder`."""
+    """Delete the folder `temporary`, or rename it to `folder` if it contains another program's files."""
     names = {entry.name for entry in temporary.iterdir()} - {_TEMPORARY_FILE}
     if names <= {HOSTS_FILE} and _is_leftover(_read(temporary)):
         shutil.rmtree(temporary)

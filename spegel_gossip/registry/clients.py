@@ -55,9 +55,9 @@ class Client(Enum):
         return self not in {Client.RUNTIME, Client.OTHER}
 
     def without_ns(self, *, has_location: bool) -> Client:
-        """Return the client type to assume for a request without the `ns` (registry) query parameter.
+        """Reclassify this client for a request that has no `ns` query parameter.
 
-        `has_location` says whether the URL path names the registry instead.
+        `ns` normally names the upstream registry. `has_location` is True if the URL path names the registry.
         """
         if has_location:
             return Client.STICKY_NO_RETRY if self is Client.OTHER else self

@@ -85,7 +85,7 @@ class OwnersUnreachableError(RoutingError):
 
 
 class AllHoldersFailedError(RoutingError):
-    """The transfer failed from every peer that was tried for a blob or tag."""
+    """Every attempt to download a blob or manifest from a peer failed."""
 
     def __init__(self, key: Key, attempts: Sequence[str]) -> None:
         """`attempts` describes each failed transfer, in the form `peer name: reason`."""
@@ -101,9 +101,9 @@ class Purpose(Enum):
     """A lookup for a HEAD request or a tag. A successful result is cached for one second."""
 
     FETCH = "fetch"
-    """A lookup for a GET request.
+    """A lookup for a GET request, which may use a cached result only once.
 
-    A cached result is used only once, because a repeated GET suggests that the listed peers failed.
+    A second GET for the same blob suggests that the peers in the cached result could not serve the blob.
     """
 
     SEARCH = "search"
@@ -172,10 +172,10 @@ class Router(Protocol):
         """Record which blobs a new image pull will download. `parts` maps digests to sizes in bytes."""
 
     def tag_answered(self, name: TagName, observed_at: float | None) -> None:
-        """Record the mirror's response to a request for a tag, to track how fresh the tag's digest is.
+        """Record how the mirror answered a tag request, in order to track the age of the tag's digest.
 
-        If the mirror served a digest, `observed_at` is the Unix time at which the upstream registry last
-        returned that digest. Pass None if the mirror served nothing, so that containerd asks the registry.
+        `observed_at` is the Unix time at which the upstream registry last confirmed the digest that was
+        served. None means that the mirror served no digest and containerd will ask the registry.
         """
 
     def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
@@ -186,7 +186,7 @@ class Router(Protocol):
         """
 
     def report_miss(self, digest: Digest, holder: str) -> None:
-        """Report to the directory that the peer `holder` returned 404 for a blob that it advertises."""
+        """Tell a blob's ring owners that the peer `holder` advertises the blob but returned 404 for it."""
 
     def report_unreachable(self, holder: str) -> None:
         """Record a failed connection to the peer `holder`, so that this node skips the peer temporarily."""
@@ -259,7 +259,7 @@ class BlobQuery:
     purpose: Purpose
     is_banned: Callable[[str], bool]
     max_holders: int
-    """Maximum number of peers with the whole blob to try, not counting banned peers."""
+    """Maximum number of peers to try among those that have the whole blob. Banned peers do not count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,7 +291,10 @@ class SourceSession(Protocol):
         """Record that the download from `source` failed, with `fault` as the reason."""
 
     def clear_failure(self, peer: Peer) -> None:
-        """Undo `failed` for a slow peer, so that the download can keep using it when no other peer works."""
+        """Forget that a download from `peer` failed, so that the peer can be used again.
+
+        This is called for a slow peer when no other peer is available.
+        """
 
     def transferred(self, peer: Peer, *, moved_bytes: int, seconds: float) -> None:
         """Record the size and duration of a finished download from `peer`."""

@@ -81,7 +81,7 @@ class PeerBlobStream:
 
     @property
     def head(self) -> bytes:
-        """Body bytes that arrived with the first source's headers."""
+        """The first bytes of the stream, which were read together with the peer's response headers."""
         return b"" if self._segment is None else self._segment.head
 
     async def fetch_first_byte(self) -> None:
@@ -223,7 +223,7 @@ class PeerSegment:
 
     @property
     def source(self) -> str:
-        """The name of the sending member."""
+        """The name of the peer that sends this segment."""
         return self.holder.peer.name
 
     @property

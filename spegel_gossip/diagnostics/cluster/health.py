@@ -134,10 +134,10 @@ def _responding(failure: str | None, own_name: str) -> ReportedFinding:
 
 def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFinding:
     if not is_supported:
-        cause = "the release is too old to be checked"
+        cause = "the mirror is too old to report its health"
         remedy = "upgrade the mirror; until then, run `spegel-gossip doctor` on each of these nodes"
     elif version != newest:
-        cause, remedy = "an older release is running", f"finish the upgrade to {newest}"
+        cause, remedy = "the mirror runs an older release", f"upgrade the mirror on these nodes to {newest}"
     else:
         return ReportedFinding("versions", "ok")
     return ReportedFinding("versions", "warn", cause, f"runs {version or 'an unknown release'}", remedy)
@@ -150,5 +150,6 @@ def _not_joined(seed_check: SeedCheck, own_name: str) -> Iterator[tuple[str, Rep
     for name, reason in seed_check.absent.items():
         yield name, ReportedFinding("joined", level, "the mirror is not in the cluster", reason, remedy)
     if not seed_check.is_complete:
-        summary, remedy = "nodes that never joined cannot be detected", "check the node's DNS or API access"
+        summary = "this report may omit nodes that never joined the cluster"
+        remedy = "check that the node can reach DNS or the Kubernetes API"
         yield own_name, ReportedFinding("joined", "warn", "seed discovery timed out", summary, remedy)

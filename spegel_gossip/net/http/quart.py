@@ -1,7 +1,7 @@
 """Forwards requests that are not performance-critical to a Quart application.
 
-An unmodified Hypercorn listens on an internal Unix socket. It receives only complete requests that passed our
-connection limit, so idle clients cannot exhaust it.
+The application runs in a Hypercorn server on an internal Unix socket. `HttpServer` enforces the connection
+limit and forwards only complete requests, so idle clients cannot tie up Hypercorn.
 """
 
 from __future__ import annotations

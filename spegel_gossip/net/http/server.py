@@ -104,7 +104,7 @@ class HttpServer:
     async def drain(self) -> None:
         """Stop accepting requests and wait for active ones to finish.
 
-        The caller applies a timeout. Connections that are cut off end with a FIN.
+        The caller must apply a timeout. Connections still open at shutdown are closed normally, not reset.
         """
         self._accepting.cancel()
         self._limiter.close_idle()

@@ -22,8 +22,8 @@ SAMPLE_INTERVAL = 0.1
 IDLE_INTERVAL = 0.8
 """Seconds between measurements of event loop lag while the node is idle.
 
-Measuring ten times a second, as a busy node does, would double an idle node's CPU use. Because busy periods
-are sampled more often, the lag metric may overstate the lag.
+The interval is long because ten measurements per second would double an idle node's CPU use. As a result,
+most samples come from busy periods, and the lag metric may be too high.
 """
 
 NORMAL_LAG = 0.004

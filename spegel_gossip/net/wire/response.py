@@ -161,12 +161,15 @@ class PeerResponse:
             self._release_to = (pool, address)
 
     async def aclose(self, *, drained: bool) -> None:
-        """Close the response, and pool the connection if the whole body was read. Idempotent."""
+        """Close the response. If `drained` (the whole body was read), keep the connection for reuse.
+
+        Closing it again has no effect.
+        """
         self.close(drained=drained)
         await trio.lowlevel.cancel_shielded_checkpoint()
 
     def close(self, *, drained: bool) -> None:
-        """The synchronous form of `aclose`."""
+        """Close the response. If `drained` (the whole body was read), keep the connection for reuse."""
         if self._is_closed:
             return
         self._is_closed = True

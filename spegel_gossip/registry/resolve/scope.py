@@ -1,8 +1,8 @@
-"""Restricts each manifest to the repositories under which some node has stored it.
+"""Allows a manifest to be served only under the repositories that it came from.
 
-A registry authorizes access only to its own repositories. Without this check, a pod could obtain a private
-image by requesting its digest under another registry: one that the pod's author controls, or one that does
-not exist and therefore always appears to be down.
+The mirror asks the registry named in a request whether the client may pull the image. Without this
+restriction, an attacker could request a private image's digest and name another registry. That registry could
+approve every request. It could also be nonexistent, which the mirror treats as an outage.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ A single lookup takes over a second if the nodes that store the answer are unrea
 """
 
 SETTLED_DELAY: Final = 0.1
-"""The retry delay, in seconds, above which a check of a manifest's repository may give up early.
+"""Threshold in seconds for giving up on a manifest that was requested from the wrong repository.
 
-The check of whether a manifest belongs to the requested repository is retried with growing delays. Past this
-delay, it gives up if the manifest is known to belong to a different repository.
+The lookup of a manifest's repository is retried with growing delays. Once the delay exceeds this threshold,
+the retries stop if the manifest is known only under other repositories.
 """
 
 BLOB_LOOKUP_TIMEOUT: Final = 0.25
@@ -64,10 +64,9 @@ class _BlobLookup:
 
 class ManifestScope:
     def __init__(self, facts: Facts, router: Router, is_legacy: Callable[[str], bool]) -> None:
-        """Set up the check of which repositories a manifest may be served from.
+        """Create the check that a manifest is served only under the repositories that it came from.
 
-        Nodes tell the cluster which repository each of their manifests came from, but old releases do not.
-        `is_legacy(name)` returns whether the named node runs such a release.
+        `is_legacy(node_name)` returns whether a node is too old to report the repositories of its manifests.
         """
         self._facts = facts
         self._router = router
@@ -77,10 +76,7 @@ class ManifestScope:
         self._requested: BoundedTable[Digest, tuple[Reference, float]] = BoundedTable(MAX_REQUESTED)
 
     def add(self, name: Reference, digest: Digest) -> None:
-        """Tell the cluster that this node has the manifest `digest`, and that it belongs to a repository.
-
-        The repository is taken from the image reference `name`.
-        """
+        """Tell the cluster that the manifest `digest` belongs to the repository of the image `name`."""
         for key in (_key(pinned(name, digest)), _key(digest)):
             self._published.setdefault(digest, set()).add(key)
             self._facts.publish(key, Fact(0))
@@ -91,9 +87,10 @@ class ManifestScope:
     def blob_added(self, digest: Digest) -> None:
         """If the newly stored blob is a manifest, tell the cluster which repository it came from.
 
-        This is done before the rest of the image arrives, because concurrent pulls on other nodes need to
-        know. The repository is taken from containerd's last request for `digest`. containerd fetches a digest
-        only once at a time, so its last request is the one that succeeded.
+        Other nodes may be pulling the same image, so the announcement does not wait for the layers.
+
+        containerd never fetches the same digest twice in parallel. Its latest request for `digest` therefore
+        names the right repository.
         """
         if (request := self._requested.pop(digest, None)) is not None:
             name, requested_at = request
@@ -128,10 +125,10 @@ class ManifestScope:
         return await self._is_published(pinned(name, digest))
 
     async def allows_as_blob(self, name: Reference, digest: Digest) -> bool:
-        """Return whether a `/blobs/` request for `digest` may be served in the repository of image `name`.
+        """Return whether a `/blobs/` request for `digest` is allowed. `name` gives the requested repository.
 
-        Layers and configs are always allowed. The digest may also be that of a manifest, which is allowed
-        only if some node has stored it for the same repository.
+        Layers and configs are always allowed. A manifest is allowed only if some node has stored it under the
+        requested repository.
         """
         is_manifest = self._facts.own(_key(digest)) is not None
         # Parallel ranges and resumed downloads share one lookup, which keeps them in their order.

@@ -1,8 +1,8 @@
 """Responds to lookups for the keys that the hash ring assigns to this node.
 
-Shortly after a member joins or the ring changes, some records may not have arrived yet. Responses then set
-`is_young`, which tells the requester to confirm a miss with another ring owner. That costs only one more
-request, so the flag is set whenever there is doubt.
+Shortly after a member joins or the ring changes, this node may still be missing records. Its responses then
+carry the `is_young` flag: a requester that finds nothing should also ask another ring owner. The extra
+request is cheap, so the flag is set whenever records might be missing.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class KeyOwner:
         self.describe_swarm: DescribeSwarm = lambda *_: None
         """The callback that lists a blob's running downloads for the `explain` command."""
         self.on_holder: OnHolder = lambda _key, _name, _now: None
-        """The callback that tells the download coordinator that a member now has a whole blob."""
+        """Called when a member advertises a complete blob, so that waiting nodes can download it."""
 
     def member_alive(self, name: str, boot: int, zone: str, now: float, *, is_new_boot: bool) -> None:
         """Include a live member in lookup results. If it has just started, wait for its advertisements."""
@@ -104,9 +104,10 @@ class KeyOwner:
     ) -> KeyResult:
         """Build the lookup result for one key, listing the nodes that have the content.
 
-        A lookup normally goes to the key's ring owners (`owners`). It can reach another node if the owners do
-        not respond, or if nodes disagree about the ring. Such a node lists itself if it has the content.
-        `own` describes this node's copy of the content, and is None if there is no copy.
+        `owners` are the key's ring owners. `own` describes this node's copy of the content, if any.
+
+        A node outside `owners` can be queried when the owners do not respond or the ring is changing. Such a
+        node lists itself if it has a copy.
         """
         key, is_explained = queried.key, purpose == LookupPurpose.EXPLAIN
         purged_at_ms = self._purges.purged_at_ms(key, now)
@@ -164,7 +165,7 @@ class KeyOwner:
 
 @dataclass(slots=True)
 class _Awaited:
-    """A newly joined member that may not have sent all of its directory records yet."""
+    """A newly joined member that may not have finished telling this node which content it has."""
 
     until: float
     synced_epoch: int | None = None
@@ -181,15 +182,15 @@ class AwaitedHolders:
         self._epoch = 0
 
     def member_joined(self, name: str, now: float) -> None:
-        """Start waiting for a newly joined member to send its directory records."""
+        """Start waiting for a newly joined member to advertise its content."""
         self._unsynced.pop(name, None)
         self._unsynced[name] = _Awaited(now + YOUNG_INTERVAL)
 
     def member_synced(self, name: str, epoch: int) -> None:
         """Record that a member has sent all of its records for version `epoch` of the hash ring.
 
-        This node keeps expecting records from the member until its own ring has that version too. A member
-        with a different ring may have skipped keys that this node owns.
+        The ring determines which records a member sends here. The wait for the member therefore ends only
+        when both nodes have the same ring version.
         """
         awaited = self._unsynced.get(name)
         if awaited is not None:

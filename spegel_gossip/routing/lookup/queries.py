@@ -167,7 +167,7 @@ class DirectoryClient:
     async def query_owners(
         self, key: PackedKey, order: Sequence[str], purpose: LookupPurpose = LookupPurpose.READ
     ) -> tuple[KeyResult, LookupOutcome]:
-        """Look up a key on the nodes in `order`, trying the next node when one is slow or inconclusive.
+        """Look up a key on the nodes in `order`, moving on if a node is slow or may be missing records.
 
         A query to the local node is answered without sending a packet.
         """
@@ -217,7 +217,7 @@ class DirectoryClient:
         return max(found, key=lambda answer: answer.observed_at_ms, default=None)
 
     async def query_owner(self, key: PackedKey, owner: str) -> KeyResult | None:
-        """Look up a key on a single ring owner, with diagnostic details. Return None if unreachable."""
+        """Ask one ring owner for its diagnostic report on a key. Return None if the owner is unreachable."""
         answer, outcome = await self.query_owners(key, (owner,), LookupPurpose.EXPLAIN)
         return None if outcome is LookupOutcome.UNREACHABLE else answer
 

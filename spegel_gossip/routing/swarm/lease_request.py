@@ -23,10 +23,10 @@ This is also the minimum interval between two such requests for the same downloa
 MAX_UNANSWERED: Final = 4
 """How many times a request is sent without a response before the blob's next ring owner is tried.
 
-The attempts take 0.6 s in total, or 2 s if the owner has told this node to wait. That gives a busy owner time
-to respond. Switching owners too early can make two nodes fetch the blob from the registry.
+The attempts take 0.6 s in total, or 2 s if the owner has told this node to wait. Giving up on a busy owner
+sooner could make two nodes fetch the blob from the registry.
 
-A timeout is not used, because it could expire while this process is paused and the response sits unread.
+The limit counts attempts instead of time, so that a pause of this process does not look like a failed owner.
 """
 
 SILENT_PAUSE: Final = 10.0
@@ -72,7 +72,7 @@ class LeaseRequest:
         """The message id. It stays the same when the request is resent to the same owner."""
 
         self.is_waiting = False
-        """Whether a ring owner told this node to wait for a later, final response."""
+        """Whether a ring owner has told this node to wait until there is somewhere to download from."""
 
         self.next_timer_at = -math.inf
         """The time at which the request is next sent or resent."""
@@ -142,7 +142,7 @@ class LeaseRequest:
         return True
 
     def gone(self, owner: str) -> None:
-        """Move on to the next ring owner if the one being queried has failed or left the cluster."""
+        """Handle the death or departure of `owner`: if it is being queried, try the next ring owner."""
         if owner == self.owner and not self.is_over:
             self._try_next_owner(must_decide=not self._young_owners)
 
@@ -161,8 +161,8 @@ class LeaseRequest:
     def _try_next_owner(self, *, must_decide: bool) -> None:
         """Direct the request to the next ring owner.
 
-        An owner whose records may be incomplete can decline the request, unless `must_decide` is set. Once
-        all owners have been tried, the first one that declined is asked again with `must_decide` set.
+        An owner that may be missing records can decline to answer. `must_decide` forces it to answer. If no
+        owner is left to try, the first owner that declined is asked again and forced to answer.
         """
         if not self._untried_owners and self._young_owners and not self._is_last_attempt:
             self._is_last_attempt, self._untried_owners, must_decide = True, self._young_owners[:1], True

@@ -24,15 +24,15 @@ containerd runs only three downloads at once, so a waiting request can keep anot
 """
 
 QUEUED_LEASE_TIMEOUT: Final = 1.0
-"""Seconds to wait for containerd to start a registry download before interrupting another download.
+"""Seconds that a registry download may wait to start before the mirror interrupts another download.
 
-containerd runs only three downloads at once, so one that has no data by then is probably queued.
+containerd runs only three downloads at once. A download with no data after this time is probably queued.
 """
 
 MAX_EMPTY_RESPONSES: Final = 2
 """Maximum number of consecutive requests for one blob that the mirror answers with an empty body.
 
-An empty body makes containerd retry the request later, but it retries only three times.
+containerd retries a request after an empty response, but at most three times.
 """
 
 EMPTY_RESPONSES_TTL: Final = 60.0
@@ -98,12 +98,11 @@ class Slots:
         """The number of responses that were ended early so that containerd could start another download."""
 
     def is_lease_only(self, digest: Digest, now: float) -> bool:
-        """Return whether a new request may only go to the registry, instead of waiting for a peer.
+        """Return whether a new blob request must end at once unless it gets a lease.
 
-        containerd runs only three downloads at once. While a registry download is queued, a request that
-        waits for a peer would block it. The new request still asks for the lease (permission to fetch the
-        blob from the registry), so that its own download can queue early. Without the lease, it ends
-        immediately.
+        A lease is permission to fetch the blob from the registry. Without one, the request would wait for a
+        peer. containerd runs only three downloads at once, so waiting could block a queued registry download.
+        Asking for the lease anyway lets this blob join containerd's queue early.
         """
         # A lease granted mid-response queues twice: for the mirror's 404, and then for the registry.
         turns = max(
@@ -136,9 +135,9 @@ class Slots:
         return self.can_yield and self._yielded.count(digest, now) < MAX_EMPTY_RESPONSES
 
     def may_yield(self, digest: Digest, now: float) -> bool:
-        """Return whether a response may end early to free its containerd download slot.
+        """Return whether a response may end early, so that containerd can start another download.
 
-        containerd retries such a request only a few times. Returning True uses up one of the blob's retries.
+        containerd then requests the blob again, but only a few times. Returning True uses up one retry.
         """
         if not self.has_retries_left(digest, now):
             return False
@@ -147,7 +146,7 @@ class Slots:
         return True
 
     def began(self, digest: Digest) -> None:
-        """Record that a blob's first byte has arrived, which resets the count of containerd's retries."""
+        """Record that a blob's download has begun, and reset the blob's count of empty responses."""
         self._yielded.forget(digest)
 
     def _queued_leases(self, but: Digest) -> list[Download]:

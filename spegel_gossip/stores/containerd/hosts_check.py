@@ -168,7 +168,7 @@ def _check_directories(
     if not known.config_path:
         reason = "config_path is not set in containerd's configuration"
     elif not read:
-        reason = f"this containerd version treats the list {known.config_path} as one path"
+        reason = f"this containerd version misreads the config_path list {known.config_path} as one path"
     else:
         # The default is a list.
         is_explicit = len(read) == 1 and known.config_path == written.config_path
@@ -205,7 +205,7 @@ def _config_change(
         edits.append(_local_pull(target))
     remedy = _describe_edits(edits, target)
     if is_written:
-        edits, remedy = [], f"{restart_advice(target.file)}: {target.file} already names the directory"
+        edits, remedy = [], f"{restart_advice(target.file)}: {target.file} already has the right config_path"
     if known.conflicts:
         # No diff: applied on its own, it would take the node down.
         return (
@@ -236,7 +236,7 @@ def _check_layers(configuration: Configuration, known: RegistrySettings, *, keep
         return Check.LAYERS_KEPT.ok("containerd keeps layers after unpacking them")
     if keeps_layers:
         return Check.LAYERS_KEPT.ok(
-            "containerd is set to discard layers, so the mirror keeps the layers of newly pulled images"
+            "the mirror keeps the layers of newly pulled images, which containerd would otherwise discard"
         )
     edits = [Edit(configuration.target.images, "discard_unpacked_layers", value=False)]
     if ":" in known.config_path and configuration.release >= config_toml.WITH_TRANSFER:
@@ -245,8 +245,7 @@ def _check_layers(configuration: Configuration, known: RegistrySettings, *, keep
     return Check.LAYERS_KEPT.fail(
         "containerd discards layers after unpacking them, so this node has none to serve",
         f"remove --no-keep-layers, or {_describe_edits(edits, configuration.target)}. "
-        "A discarded layer returns only after every image that uses it is removed (`crictl rmi`) and "
-        "pulled again",
+        "To restore a discarded layer, remove every image that uses it (`crictl rmi`), then pull again",
     )
 
 
@@ -335,7 +334,7 @@ class ConfigurationFollower:
         """Return advice for an operator whose pulls bypass the mirror for an unknown reason."""
         configuration = self._configuration
         if not self.hosts_dirs and not self.directories:
-            return "add the mirror to this platform's containerd settings, or give --write-hosts"
+            return "add the mirror to containerd's registry configuration, or give --write-hosts"
         if configuration is not None and configuration.has_cri and configuration.known is None:
             return _config_change(configuration, self.hosts_dirs, is_written=False)[0]
         return "search containerd's log for hosts.toml, and restart containerd if config_path has changed"
