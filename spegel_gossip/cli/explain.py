@@ -55,12 +55,12 @@ def _print_part(part: ExplainedPartShape, *, has_tag_decision: bool) -> None:
     size = f"  {human_bytes(part['size'])}" if part["size"] else ""
     print_line(f"{name} {part['digest']}{size}")
     source = _abbreviate(decision["members"]) if decision["members"] else decision["source"]
-    print_line(f"  from {source}: {'same reason as the tag' if has_tag_decision else decision['why']}")
+    print_line(f"  from {source}: {'see the tag above for why' if has_tag_decision else decision['why']}")
     if decision.get("remedy") and not has_tag_decision:
         print_line(f"  {decision['remedy']}")
     holders = _abbreviate([_holder(holder) for holder in part["holders"] if holder["kind"] == "complete"])
     owners = ", ".join(_owner(owner) for owner in part["owners"]) or "none"
-    print_line(f"  holders {holders}; owners {owners}")
+    print_line(f"  nodes that have the blob: {holders}; ring owners that track it: {owners}")
     ages = {lease["holder"]: lease["age"] for lease in part["leases"]}
     for download in part["partials"]:
         node = _node(download["name"], download["zone"], download["state"])
@@ -70,7 +70,7 @@ def _print_part(part: ExplainedPartShape, *, has_tag_decision: bool) -> None:
         reads_from = download["reads_from"] or "no source yet"
         if download["name"] in ages:
             reads_from = f"the registry (fetch lease held for {ages[download['name']]:.1f} s)"
-        print_line(f"  arriving at {node}: {progress} from {reads_from}")
+        print_line(f"  {node} is downloading the blob: {progress} from {reads_from}")
     if part["waiting"]:
         print_line(f"  nodes waiting for a download source: {part['waiting']}")
 
@@ -81,14 +81,19 @@ def _print_tag(tag: ExplainedTagShape) -> None:
     print_line(f"  from {decision['source']}: {decision['why']}")
     if decision.get("remedy"):
         print_line(f"  {decision['remedy']}")
-    print_line(f"  owners {', '.join(_owner(owner) for owner in tag['owners']) or 'none'}")
+    print_line(
+        f"  ring owners that track the tag: {', '.join(_owner(owner) for owner in tag['owners']) or 'none'}"
+    )
     if tag["purged_at"]:
         print_line("  the tag was purged: digests recorded before the purge are ignored")
     for naming in tag["namings"] if len(tag["namings"]) > 1 else ():
         newest = max(other["observed_at"] for other in tag["namings"])
         behind = human_seconds(newest - naming["observed_at"]) if naming["observed_at"] else "an unknown time"
-        when = "the newest" if naming["observed_at"] == newest else f"older by {behind}"
-        print_line(f"  conflict: {naming['digest']} at {_abbreviate(naming['holders'])}, {when}")
+        when = "the newest digest" if naming["observed_at"] == newest else f"older by {behind}"
+        print_line(
+            f"  nodes disagree: on {_abbreviate(naming['holders'])} the tag points to "
+            f"{naming['digest']} ({when})"
+        )
 
 
 def _owner(owner: ExplainedOwnerShape) -> str:

@@ -129,7 +129,7 @@ def wanted_folders(
 
 
 def is_preexisting(folder: Folder) -> bool:
-    """Return whether another program created a hosts.toml folder, or added settings or certificates."""
+    """Return whether another program created a registry's folder, or put settings or certificates in it."""
     return bool(folder.certificates) or folder.content is None or not is_created_by_mirror(folder.content)
 
 
@@ -217,7 +217,7 @@ def unremovable_folders(mirror: str, seen: Mapping[Path, Folder]) -> dict[Path, 
     unremovable: dict[Path, str] = {}
     for path, folder in seen.items():
         if folder.skip_reason == TOO_LARGE:
-            unremovable[path] = "hosts.toml is too large to check: remove the spegel-gossip block by hand"
+            unremovable[path] = "hosts.toml is too large to edit: remove any spegel-gossip block by hand"
         elif folder.content is not None and mirror.encode() in folder.content:
             try:
                 remove_mirror(folder.content, mirror)
@@ -278,19 +278,19 @@ def _current_note(content: bytes, mirror: str) -> str:
     if lists_mirror(content, mirror):
         return "the file already lists the mirror and was not modified"
     if is_written_by_spegel(content):
-        return "the file still lists Spegel's mirrors after this mirror: uninstall Spegel"
+        return "the file lists spegel-gossip first, but still lists Spegel too: uninstall Spegel"
     return ""
 
 
 def _unwanted_reason(path: Path, directories: Sequence[Path], existing: Container[Path]) -> str:
     effective = effective_folder(_registry_of(path.name), directories, existing)
-    return "this registry is not mirrored" if effective == path else f"this folder is shadowed by {effective}"
+    return "this registry is not mirrored" if effective == path else f"containerd reads {effective} instead"
 
 
 def _foreign_note(name: str, reason: str) -> str:
     if name == SPEGEL_BACKUP:
         return (
-            "Spegel's backup of the original files, which Spegel restores when it is uninstalled; if "
-            "Spegel is already gone, replace the other folders with the contents of this one"
+            "this folder is Spegel's backup of the original hosts.toml files; uninstall Spegel to restore "
+            "them, or if Spegel is already gone, replace the other folders with the backup's contents"
         )
-    return f"left unchanged because {reason}"
+    return f"the folder was left unchanged because {reason}"

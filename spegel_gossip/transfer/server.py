@@ -134,7 +134,7 @@ class TransferServer:
             metrics.IN_FLIGHT.labels("sent").dec()
 
     def _check(self, path: str, request: PeerRequest) -> Digest:
-        """Validate a request and return its digest."""
+        """Validate a peer's request, and return the digest of the requested content."""
         if request.method not in {"GET", "HEAD"}:
             raise _RefusedError(405, "refused", {"Allow": "GET, HEAD"})
         if path == BLOBS_PATH and request.method == "GET" and self._uploads >= self._max_uploads:
@@ -278,7 +278,7 @@ class Readers:
         return self._partial >= self._max_partial and digest in self
 
     def __contains__(self, digest: str) -> bool:
-        """Return whether a blob is being uploaded."""
+        """Return whether this node is sending the blob to any peer."""
         return digest in self._readers
 
     def by_blob(self) -> dict[str, list[str]]:
@@ -287,7 +287,10 @@ class Readers:
 
     @contextmanager
     def reading(self, digest: str, name: str, *, is_partial: bool) -> Iterator[None]:
-        """Record that the peer `name` is downloading a blob from this node, until the context exits."""
+        """Record that the peer `name` is downloading a blob from this node, until the context exits.
+
+        `is_partial` means that this node is still downloading the blob itself.
+        """
         readers = self._readers.setdefault(digest, Counter())
         readers[name] += 1
         self._partial += is_partial

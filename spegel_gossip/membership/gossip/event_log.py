@@ -126,8 +126,8 @@ class EventLog:
                 )
             case BootRaised(boot):
                 log.warning(
-                    "peers remember a later start time for this node, so it now announces a newer one; "
-                    "check whether the system clock was set back",
+                    "this node seems to have started before its previous run, so it announces a later start "
+                    "time to its peers; check whether the system clock was set back",
                     boot=boot,
                 )
             case NoteReceived():
@@ -140,7 +140,7 @@ class EventLog:
                 )
             case MemberUpdated(member) | MemberRefuted(member):
                 log.debug(
-                    "member updated its details or refuted a suspicion",
+                    "member updated its details or denied a report that it had failed",
                     name=member.name,
                     change=type(event).__name__,
                 )

@@ -201,8 +201,8 @@ class NonceState(Enum):
 class NonceCache:
     """Detects replayed requests by caching each nonce until the request's timestamp has expired.
 
-    Nonces are bucketed by the second in which they expire. The timestamp is signed together with the nonce,
-    so a replay always lands in the same bucket, and buckets expire as a whole.
+    Nonces are grouped by the second in which they expire, so a whole group can be deleted at once. A lookup
+    searches only one group, because a replay has the same signed timestamp as the original request.
     """
 
     def __init__(self) -> None:
@@ -216,7 +216,8 @@ class NonceCache:
     def accept(self, nonce: str, *, sender: str, expires_at: float, now: float) -> NonceState:
         """Remember a nonce if it is new and there is room.
 
-        Unexpired nonces are never evicted, since that would allow a replay after a flood.
+        Unexpired nonces are never evicted. Otherwise an attacker could flood the cache to evict a nonce, and
+        then replay its request.
         """
         for second in [expiry for expiry in self._seconds if expiry < int(now)]:
             self._forget(second)

@@ -210,10 +210,11 @@ class Catalog:
         return Origin.RETAGGED if sources else Origin.IMPORTED
 
     async def describe(self, image: ImageChanged, origin: Origin) -> dict[FactKey, Fact]:
-        """Publish a local image's manifests, and whether the image was imported or retagged.
+        """Announce a local image's manifests and origin to the cluster, and return its tag records.
 
-        Return the records that map the image's tag to its digest, for the caller to publish. The image may
-        lack layers, because containerd does not download a layer that it has already unpacked.
+        The tag records map the image's tag to its digest. The caller must publish them.
+
+        The image may lack layers, because containerd does not download a layer that it has already unpacked.
         """
         manifests = await self._stored_manifests(image.digest)
         held = self.store.blobs()
@@ -289,12 +290,12 @@ class Catalog:
 def _choose(found: Collection[Candidate]) -> Candidate:
     """Choose the image that a name resolves to when the cluster has several candidates.
 
-    Normally the most recently pulled image wins. But if no node saw the upstream registry resolve the name,
-    an image that looks pulled may really be a copy of an imported one. The latest imported image then wins in
-    two cases:
+    Normally the most recently pulled image wins. However, a copy of an imported image can be mistaken for a
+    pulled image. So if no node saw the registry resolve the name, the latest import wins in two cases:
 
-    - It has the same digest as the pulled image.
-    - It is newer than the pulled image. It is then served only while the registry is down or lacks the tag.
+    - Both images have the same digest.
+    - The import is newer than the pull. Such an import is served only while the registry is down or lacks the
+      tag.
     """
     pulled = max(found, key=lambda image: (image.confirmed_at_ms, image.rank, str(image.digest)))
     imported = max(found, key=lambda image: (image.rank, str(image.digest)))

@@ -194,7 +194,7 @@ def choose(candidates: Sequence[Peer], selection: str, *, own_zone: str, rng: ra
             raise SelectionError("this node has no zone (--zone): give --nodes all, or a number")
         return sorted((peer for peer in candidates if peer.zone == own_zone), key=by_name)
     if not (selection.isascii() and selection.isdigit()) or int(selection) < 1:
-        raise SelectionError(f"--nodes {selection[:40]}: give all, zone, or a positive number")
+        raise SelectionError(f"--nodes {selection[:40]} is invalid: give all, zone, or a positive number")
     zones: dict[str, list[Peer]] = {}
     for peer in sorted(candidates, key=by_name):
         zones.setdefault(peer.zone, []).append(peer)

@@ -23,7 +23,10 @@ class FactKind(StrEnum):
     """The kinds of metadata that nodes share. The values are part of the wire format and of `facts.json`."""
 
     MANIFEST = "manifest"
-    """The publishing node has the manifest. Published under both `repository@digest` and the bare digest."""
+    """The publishing node stores this manifest.
+
+    The fact is published under two keys: `repository@digest`, and the digest alone.
+    """
 
     HELD = "held"
     """The publishing node has an image with this tag.
@@ -66,7 +69,7 @@ class FactKind(StrEnum):
     """The mirror's health probes of this registry fail, but containerd on the same node can pull from it."""
 
     PROBES_REJECTED = "probes-rejected"
-    """containerd pulled from this registry, although the mirror's probe got a 5xx response."""
+    """This registry returned HTTP 5xx to the mirror's health probe, but containerd could pull from it."""
 
     USED = "used"
     """The publishing node pulled or imported this image, so image replication counts the image as in use."""
@@ -107,6 +110,6 @@ class FactKey:
 @dataclass(frozen=True, slots=True)
 class Fact:
     version: int
-    """Usually a Unix time in milliseconds. If several nodes publish a key, the highest version wins."""
+    """A number that ranks facts with the same key: the highest wins. Usually a Unix time in ms."""
 
     digest: Digest = NO_DIGEST

@@ -36,7 +36,10 @@ ACK_TIMEOUT: Final = 0.5
 MAX_RETRY_INTERVAL: Final = 60.0
 STREAM_AFTER_FAILURES: Final = 2
 SPREAD_PER_MEMBER: Final = 0.002
-"""Seconds per recipient over which a broadcast is randomly spread, so 2 s for 1,000 members."""
+"""Multiplied by the number of recipients, this gives the seconds over which a broadcast is spread.
+
+For example, the messages to 1,000 members are sent at random times within 2 s.
+"""
 
 OWNER_DELAY: Final = 2.0
 """Seconds before the members responsible for a tag rebroadcast its invalidation (purge).
@@ -153,7 +156,10 @@ class Purges:
         self._timers.clear(name)
 
     def acknowledged(self, name: str, id_: int, status: int, now: float) -> bool:
-        """Mark message `id_` as delivered to a member. Return False if it is not a pending purge message."""
+        """Record the reply of the member `name` to the purge message `id_`.
+
+        `status` says whether the member accepted the message. Return False if no such reply was expected.
+        """
         delivery = self._deliveries.get(name)
         if delivery is None or delivery.in_flight is None or delivery.in_flight[0] != id_:
             return False

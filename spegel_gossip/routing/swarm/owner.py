@@ -45,27 +45,27 @@ fail the pull on every node in quick succession.
 """
 
 TEST_HEAD_START: Final = 0.05
-"""Seconds by which the first node to request a blob may start its speed test before the other nodes.
+"""Seconds that other nodes delay their speed tests while the first node to request a blob runs its test.
 
-One node fetches the blob from the registry for the whole cluster, and the test checks that its link is fast.
-If the first node passes in this time, it is chosen, and the others need no test.
+One node fetches the blob from the registry for the whole cluster, so that node needs a fast link. If the
+first node passes the test in this time, it fetches the blob, and the others skip their tests.
 """
 
 TEST_TIMEOUT: Final = 0.8
-"""Seconds after which a node that was told to run a speed test is assumed to have failed both attempts."""
+"""Seconds that a node has to pass a speed test, including one retry, before it is assumed to be slow."""
 
 TURN_COST: Final = 0.000_1
-"""Seconds that each node downloading a blob adds to the pause between two scheduling rounds.
+"""Sets the pause between two rounds of assigning peers to the nodes that wait for a blob.
 
-A round assigns peers to the nodes that are waiting for the blob, and takes longer with more nodes. The pause
-(0.1 s for 1,000 nodes) limits the CPU time spent on this.
+The pause in seconds is this value times the number of nodes downloading the blob: 0.1 s for 1,000 nodes.
+Rounds with more nodes take more CPU time, so they run less often.
 """
 
 MAX_UNBATCHED: Final = 64
-"""The number of nodes downloading one blob above which their requests are handled in batches.
+"""If more nodes than this are downloading one blob, their requests for a peer are handled in batches.
 
-Choosing a peer to download from needs a snapshot of all these nodes. A batch shares one snapshot, because one
-per request would take quadratic time.
+Choosing a peer requires a scan of all these nodes. A batch needs only one scan, whereas a scan for every
+request would take quadratic time.
 """
 
 MAX_ROLLOUTS: Final = 4_096
@@ -321,8 +321,8 @@ class Owner:
     def _mark_idle(self, rollout: Rollout, name: str, token: int) -> None:
         """Record that a node paused its download, and withdraw its assigned peer or its registry lease.
 
-        `token` is the lease ID that the node reported, or 0 for no lease. If it is out of date, nothing
-        changes.
+        `token` is the lease ID in the node's report, or 0 for no lease. A report with an outdated lease ID is
+        ignored.
         """
         node = rollout.receivers.get(name)
         if node is None or node.token != token:
@@ -433,7 +433,7 @@ class Owner:
         return sum(len(rollout.waiting) for rollout in self.rollouts.values())
 
     def _schedule_pending(self, rollout: Rollout, now: float) -> None:
-        """Choose where the nodes waiting for a blob download it from, or postpone that if it just ran."""
+        """Assign download sources to the nodes waiting for a blob, as soon as the rate limit allows."""
         if rollout.next_turn_at <= now:
             self._decide_pending(rollout, now)
         else:
@@ -485,8 +485,8 @@ def _defer_for_speed_test(
 ) -> FetchResponse | None:
     """Return a response that tells a node to run a speed test or wait, or None if it may fetch the blob.
 
-    The test keeps a slow node from fetching a blob from the registry for the whole cluster. If the other
-    nodes fail the test too, the node that asked first may fetch the blob without passing.
+    One node fetches a blob from the registry for the whole cluster, so that node must first pass a speed
+    test. If no node passes, the node that asked first fetches the blob anyway.
     """
     if rollout.first_tester not in rollout.receivers:
         rollout.first_tester, rollout.others_test_at = receiver.name, now + TEST_HEAD_START

@@ -13,10 +13,11 @@ from spegel_gossip.routing.swarm.messages import Role
 from spegel_gossip.routing.swarm.rollout import BlobRecord, ReceivingNode, Rollout
 
 HOP_BYTES: Final = 6_250_000
-"""The number of bytes that a 1 Gbit/s link carries in 0.05 s, the delay added by each forwarding node.
+"""The cost of forwarding a blob through one more node, expressed in bytes.
 
-Nodes forward an image along a chain or a binary tree. The chain is faster if the image is larger than this
-value times the number of hops.
+Each hop adds 0.05 s of delay, in which a 1 Gbit/s link could carry this many bytes. Nodes forward an image
+along a chain if the image is larger than the cost of all the chain's hops. For smaller images, a binary tree
+is faster.
 """
 
 LEAF_DELAY: Final = 0.1
@@ -31,11 +32,11 @@ class Offer(NamedTuple):
     """A candidate peer to download a blob from. The fields are sort keys, and the best peer sorts first."""
 
     rounds: int
-    """The primary sort key, which spreads uploads across peers. Lower values are preferred.
+    """A penalty that spreads uploads across peers. The peer with the lowest value is chosen.
 
-    If nodes forward the blob in a chain, this is the number of nodes that the peer has served. In a tree, it
-    is 1 if the peer should stay a leaf, and 0 otherwise. If all peers are busy, it is the peer's number of
-    active uploads.
+    - If nodes forward the blob in a chain: the number of nodes that the peer has served.
+    - If they forward it in a tree: 1 if the peer is meant to be a leaf, and otherwise 0.
+    - If all peers are busy: the peer's number of active uploads.
     """
     depth: int
     served: int
@@ -143,9 +144,8 @@ class Placement:
     def _load_key(self, reader: ReceivingNode) -> tuple[str | None, bool]:
         """Return the peer that `reader` downloads from, and whether the two are in the same zone.
 
-        Uploads are counted under this key, and only those within a zone count towards a peer's upload limit.
-        Otherwise nodes in other zones could use up the limit, and force the peer's neighbours to download
-        across zones.
+        The zone matters because uploads to other zones do not count towards a peer's upload limit. This keeps
+        the peer available to the nodes in its own zone.
         """
         return reader.parent, self._zones.get(reader.parent or "") == self._zones.get(reader.name)
 
@@ -176,7 +176,10 @@ class Placement:
         return 0 if node.role is Role.LEAF else 2
 
     def _least_loaded_holder(self, reader: ReceivingNode, zone: str | None) -> Offer | None:
-        """Return the least loaded node with a complete copy, for use when every source is at its limit."""
+        """Return the peer with the fewest uploads among those in `zone` that have the whole blob.
+
+        This is the fallback when every peer is at its upload limit. If `zone` is None, any zone will do.
+        """
         near = self._offers.get(self._zones.get(reader.name, ""), ())
         if (
             reader.is_slow

@@ -31,13 +31,16 @@ PEERS_PER_CHECK: Final = 2
 """How many peers a node tests its own link with. One is not enough, because that peer may be slow."""
 
 LIVENESS_FRACTION: Final = 1 / 64
-"""The target rate of a liveness test, as a fraction of the current download rate from the peer.
+"""The fraction of the current download rate that a peer must reach to show that it is still responding.
 
-The target is so low that a slow peer passes, and only an unresponsive peer fails.
+The value is so low that even a slow peer reaches it.
 """
 
 REQUIRED_SPEEDUP: Final = SLOW_RATIO + 1
-"""The factor by which a speed test must exceed the current download rate to rule out a slow local link."""
+"""How many times faster than a slow download a speed test with another peer must be.
+
+Such a result shows that this node's own link is not the bottleneck.
+"""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -74,9 +77,12 @@ def is_own_link_fast(peers: Sequence[str], rate: float = ASSUMED_RATE / SLOW_RAT
 def is_source_slow(source: str, rate: float, peers: Sequence[str]) -> Check:
     """Test whether the peer `source` is the bottleneck of a download that runs at `rate` bytes per second.
 
-    This node must be much faster with one of the other `peers`. `source` must also fail two speed tests,
-    because blaming it wrongly can cause a duplicate download from the registry. Between the two, `source`
-    must pass a test at a very low rate. That rules out one long process pause as the cause of both failures.
+    A false positive can cause a duplicate download from the registry, so all four steps must hold:
+
+    1. `source` fails a speed test.
+    2. A test with one of the other `peers` is much faster, which shows that this node's link is fine.
+    3. `source` passes a test at a very low rate, which shows that its process is not merely paused.
+    4. `source` fails the first test again.
     """
     return (
         not (yield SpeedTest(source, SIMILAR_RATIO * rate))

@@ -227,12 +227,13 @@ class LayerRetention:
         disk = self.store.disk_space()
         if disk is None:
             yield Check.LAYERS_KEPT.warn(
-                "layers are not kept: the free space on containerd's disk cannot be measured",
+                "the mirror is not keeping layers for peers: it cannot measure containerd's free disk space",
                 "mount containerd's content directory, or correct --containerd-root",
             )
         elif self.limits.floor.headroom(disk) <= 0:
             yield Check.LAYERS_KEPT.warn(
-                f"layers are not kept: containerd's disk has {disk.free // 1_000_000} MB of "
+                "the mirror is not keeping layers for peers: "
+                f"containerd's disk has {disk.free // 1_000_000} MB of "
                 f"{disk.total // 1_000_000} MB free, less than --min-free-space {self.limits.floor}",
                 "free up disk space (`crictl rmi --prune` removes unused images), or lower --min-free-space",
             )

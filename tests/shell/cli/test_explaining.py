@@ -156,15 +156,15 @@ async def test_explain_shows_the_tag_its_conflict_and_the_source_of_each_blob(ru
     assert lines[2] == f"tag docker.io/library/nginx:latest -> {NEW}"
     assert lines[3] == "  from upstream: tag policy fresh:30s, seen 40 s ago: too old"
     assert any("purged" in line for line in lines)
-    assert any(f"conflict: {NEW} at node-b, the newest" in line for line in lines)
-    assert any(f"conflict: {OLD} at node-c, older by 1h6m" in line for line in lines)
+    assert any(f"on node-b the tag points to {NEW} (the newest digest)" in line for line in lines)
+    assert any(f"on node-c the tag points to {OLD} (older by 1h6m)" in line for line in lines)
     # Digests are printed in full, so that they can be pasted into other commands.
     assert sum(line.split()[-3:-2] == [NEW] for line in lines) == 3
     assert f"manifest linux/amd64 {NEW}  2.0 kB" in lines
     assert "  from local: held here" in lines
     assert "  from node-1, node-2: 6 holders, the first of this zone" in lines
     assert "  from upstream: no member holds it" in lines
-    (known, *_) = [line for line in lines if line.startswith("  holders")]
+    (known, *_) = [line for line in lines if line.startswith("  nodes that have the blob")]
     assert "node-0 (z), node-1 (z), node-2 (z), node-3 (z) and 2 more" in known
     assert "node-b (new; withholds node-z)" in known
     assert "node-c (suspect; no response)" in known
@@ -176,8 +176,11 @@ async def test_explain_shows_the_lease_holder_and_the_source_of_each_download(
     monkeypatch.setitem(EXPLAINED, "parts", [arriving()])
     _, out = await run("explain", "nginx")
     assert out.splitlines()[-3:] == [
-        "  arriving at node-f (z): 3.1 MB of 8.4 MB from the registry (fetch lease held for 2.0 s)",
-        "  arriving at node-r (suspect): 0 B from node-f",
+        (
+            "  node-f (z) is downloading the blob: 3.1 MB of 8.4 MB "
+            "from the registry (fetch lease held for 2.0 s)"
+        ),
+        "  node-r (suspect) is downloading the blob: 0 B from node-f",
         "  nodes waiting for a download source: 2",
     ]
 

@@ -222,5 +222,5 @@ def test_a_shadowed_folder_names_the_folder_that_containerd_reads(tmp_path, firs
 
     notes = {Path(entry.directory, entry.folder): entry.note for entry in show_hosts(config)}
 
-    assert f"shadowed by {used}" in notes[shadowed]
+    assert f"containerd reads {used} instead" in notes[shadowed]
     assert ("hosts write" in notes[shadowed]) == was_written
