@@ -90,7 +90,7 @@ def wait_for_nodes(
 def _describe_delay(listed: set[str], cleaned: set[str]) -> str:
     if pending := sorted(listed - cleaned):
         return f"{len(pending)} pending, including {', '.join(pending[:MAX_NAMED_NODES])}"
-    return "pods are still starting" if listed else "the name in --nodes does not resolve"
+    return "cleanup pods are still starting" if listed else "the name in --nodes does not resolve"
 
 
 def _resolve(host: str) -> set[str]:

@@ -105,7 +105,9 @@ def credential_source(
     auth_file: Path | None = flags["auth_file"]
     # Do not require a regular file, because `<(kubectl get secret …)` is a pipe.
     if auth_file is not None and (auth_file.is_dir() or not auth_file.exists()):
-        raise ConfigError(f"--auth-file: there is no file {auth_file}: specify a docker config.json")
+        raise ConfigError(
+            f"--auth-file: there is no file {auth_file}; specify the path of a docker config.json"
+        )
     files = _login_files(environment) if auth_file is None else [auth_file]
     stored = CredentialChain([DockerConfig(file) for file in files])
     username: str | None = flags["username"]
@@ -203,7 +205,7 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
 
     def interrupt_message(progress: TransferProgress) -> str:
         return (
-            f"interrupted: {human_bytes(progress.unfinished)} of unfinished blobs stay in "
+            f"interrupted: {human_bytes(progress.unfinished)} of unfinished blobs are saved in "
             f"{layout / 'ingest'}; run the same command to resume"
         )
 

@@ -77,7 +77,8 @@ class Frame:
         saved = activity["saved"]
         lines.append(
             Text(
-                f"received in {human_seconds(saved['seconds'])}: {human_bytes(saved['peers'])} from peers, "
+                f"received in the last {human_seconds(saved['seconds'])}: "
+                f"{human_bytes(saved['peers'])} from peers, "
                 f"{human_bytes(saved['upstream'])} from registries"
             )
         )

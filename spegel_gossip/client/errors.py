@@ -115,11 +115,11 @@ def error_of(
         )
     if status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
         return DeniedError(
-            f"{host} denied access to {what}{quoted}: check the name, and log in with `docker login {host}` "
-            "or --username"
+            f"{host} denied access to {what}{quoted}: check the image name, and log in with "
+            f"`docker login {host}` or --username"
         )
     if status == HTTPStatus.NOT_FOUND:
-        return NotThereError(f"{host} does not have {what}{quoted}: check the name")
+        return NotThereError(f"{host} does not have {what}{quoted}: check the image name")
     return RegistryProtocolError(f"{host} returned {status} for {what}{quoted}")
 
 

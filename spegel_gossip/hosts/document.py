@@ -38,8 +38,8 @@ _TABLE: Final = {"capabilities": ["pull", "resolve"], "dial_timeout": _DIAL_TIME
 _UNSPECIFIED: Final = {"0.0.0.0": "127.0.0.1", "::": "127.0.0.1"}  # noqa: S104 - replaced, not bound
 """Maps wildcard listen addresses to the loopback address to write in hosts.toml.
 
-A listener on `::` also accepts IPv4. containerd 1.x rejects an IPv6 address, because its parser ends a table
-header at the first `]`, even inside quotes.
+A listener on `::` also accepts IPv4. The IPv4 address is used because containerd 1.x cannot parse the
+brackets of `[::1]` in a TOML table header.
 """
 
 
@@ -129,15 +129,16 @@ def add_mirror(
             return updated.encode()
     # A table cannot be inserted before an inline table or dotted keys.
     raise UneditableFileError(
-        "the file defines its hosts as inline tables or dotted keys: write each as [host.'URL']"
+        "the mirror cannot be added because the file defines its hosts as inline tables or dotted keys: "
+        "write each as [host.'URL']"
     )
 
 
 def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None]:
     """Remove the mirror's entry from the content of a hosts.toml.
 
-    Returns the remaining content and a `CreatedFor` value, which tells the caller whether to delete the file
-    or folder too. That value is None if there was no entry to remove.
+    Return the remaining content, and what was created when the entry was added (a table, file or folder), so
+    that the caller can delete that too. The second value is None if there was no entry.
 
     Raises:
         UneditableFileError: the file cannot be parsed.
@@ -152,7 +153,7 @@ def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None
 
 
 def is_created_by_mirror(content: bytes) -> bool:
-    """Return whether the mirror created this hosts.toml and its folder, and nothing else was added."""
+    """Return whether this hosts.toml has only the mirror's entry, in a folder that the mirror created."""
     with suppress(UneditableFileError):
         text, created = _strip_block(_text(content))
         return created is CreatedFor.FOLDER and not text.strip()
@@ -169,15 +170,15 @@ def hosts_of(content: bytes) -> list[str]:
 
 
 def lists_mirror(content: bytes, mirror: str) -> bool:
-    """Return whether a hosts.toml has an entry for the mirror that spegel-gossip did not add itself."""
+    """Return whether a user or another tool has added the URL `mirror` to this hosts.toml."""
     return mirror in _hosts_in(_parsed(_strip_block(_text(content), mirror)[0]))
 
 
 def is_written_by_spegel(content: bytes) -> bool:
-    """Return whether a hosts.toml appears to be written by Spegel, judging by its first host's settings.
+    """Return whether a hosts.toml appears to be written by Spegel, another registry mirror.
 
-    Spegel lists its mirrors first, each with a dial timeout. With `prependExisting`, the original hosts
-    follow them.
+    Spegel lists its mirrors first, each with a dial timeout. Only the first host is checked, because Spegel's
+    `prependExisting` option keeps the original hosts after its own.
     """
     try:
         document = _parsed(_strip_block(_text(content))[0])

@@ -186,7 +186,8 @@ def _withdraw_if_port_taken(config: NodeConfig) -> None:
         changes, _ = remove_hosts(_hosts_config(config))
     except ConfigError as exc:
         log.warning(
-            "another program has the registry port, but removing the mirror from hosts.toml failed",
+            "cannot remove the mirror from hosts.toml; containerd may send pulls to another program "
+            "that is using the registry port",
             reason=str(exc),
         )
         return

@@ -62,7 +62,7 @@ class ContentFilter:
 def _compile(pattern: str) -> re.Pattern[str]:
     if not pattern:
         raise ConfigError(
-            "an empty expression would exclude every image: remove it, or use one such as "
+            "an empty filter expression would exclude every image: remove it, or use one such as "
             "'^docker\\.io/private/'"
         )
     try:

@@ -55,7 +55,7 @@ class PeerBlobFetcher:
         history.arrivals.requested(digest, started_at)
         if history.empty_responses.is_limit_reached(digest, started_at):
             raise AllHoldersFailedError(
-                digest, ["earlier attempts to stream this blob from peers ended without any data"]
+                digest, ["peers sent no data in earlier attempts to download this blob"]
             )
         sources = await self._sources(digest, Purpose.FETCH)
         stream = PeerBlobStream(
@@ -79,9 +79,8 @@ class PeerBlobFetcher:
     def _search_deadline(self, sources: Sources, *, may_yield: bool = False) -> Iterator[None]:
         """Limit the enclosed search for a peer to `search_timeout` seconds.
 
-        A timeout normally raises `AllHoldersFailedError`. `may_yield` allows raising `SlotYieldedError`
-        instead, which makes containerd request the blob again. That error is used only if containerd will
-        still retry.
+        A timeout raises `AllHoldersFailedError`. If `may_yield` is True and containerd has retries left, it
+        raises `SlotYieldedError` instead. The request then yields its download slot, and containerd retries.
         """
         timeout = self._config.search_timeout
         try:
@@ -98,7 +97,7 @@ class PeerBlobFetcher:
         for holder in self._history.bans.ban_senders(digest):
             metrics.BANS.inc()
             log.warning(
-                "peer banned for this blob: it sent part of a copy that failed verification; "
+                "a downloaded blob was corrupt, so a peer that sent part of it is banned for this blob; "
                 "check that node's disk",
                 digest=str(digest),
                 holder=holder,
@@ -120,9 +119,10 @@ class PeerBlobFetcher:
         yield Finding(
             check=Check.WRONG_BLOBS,
             level=Level.FAIL,
-            summary=f"corrupt data came from {some_of(sorted(banned))}, or another sender of the same blob",
-            remedy="check the sender's disk, find the blob's digest in this node's log, "
-            "and run `ctr -n k8s.io content rm DIGEST` on the sender",
+            summary=f"corrupt data came from {some_of(sorted(banned))}, or from another node that sent "
+            "part of the same blob",
+            remedy="check the disk of the node that sent the corrupt blob, "
+            "and run `ctr -n k8s.io content rm DIGEST` there with the digest from this node's log",
         )
 
     async def size(self, digest: Digest) -> int:
@@ -145,6 +145,8 @@ class PeerBlobFetcher:
 
     async def fetch_manifest(self, digest: Digest, *, may_lease: bool = True) -> bytes:
         """Return a manifest from another node, verified against its digest.
+
+        If `may_lease` is True, this node may be chosen to fetch the manifest from the registry instead.
 
         Raises:
             RoutingError: no peer was found, or none sent a manifest with the right digest.

@@ -63,9 +63,9 @@ class Sources:
         config: TransferConfig,
         active_at: MutableMapping[str, float],
     ) -> None:
-        """Try the peers that `session` selects. `active_at` maps each peer to the time it last sent data.
+        """Prepare to request a blob from the peers that `session` selects.
 
-        All requests of this node share `active_at`.
+        `active_at` maps each peer's name to the time when the peer last sent data. All instances share it.
         """
         self.session = session
         self.digest = query.digest
@@ -86,7 +86,8 @@ class Sources:
     ) -> tuple[Candidate, T]:
         """Call `request` with one peer after another until it succeeds, and return that peer and the result.
 
-        `request` signals a failure by raising `HolderFailedError`.
+        `request` signals a failure by raising `HolderFailedError`. `offset` is the position in the blob at
+        which the download starts.
 
         Raises:
             RoutingError: no peer has the blob, the lookup for peers got no response, or every peer failed.

@@ -19,7 +19,7 @@ TIMEOUT = 35.0
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 """The response size limit, well above the largest response: a full list of the cluster's images."""
 
-_REMEDY = "is the node running? Start it, or pass the same --admin-socket or --state-dir as to `run`"
+_REMEDY = "is the node running? Start it, or pass the same --admin-socket or --state-dir that the node uses"
 
 
 class AdminError(SpegelGossipError):

@@ -71,7 +71,7 @@ class Connection:
         disconnects: DisconnectWatcher,
         is_stopping: Callable[[], bool],
     ) -> None:
-        """`is_stopping` returns whether the server is shutting down and accepts no further requests."""
+        """Wrap an accepted socket. `is_stopping` returns whether the server is shutting down."""
         self.socket = sock
         self.peer = peer
         self.permit = permit
@@ -256,10 +256,10 @@ class Exchange:
 
     @property
     def permit(self) -> Permit:
-        """The connection's slot in the server's connection limit.
+        """The permit that counts this connection against the server's connection limit.
 
-        Call its `stalling` method while waiting for the client to read, so that a full server can evict the
-        connection.
+        Use `permit.stalling()` while waiting for the client to read. A server at its limit may then close
+        this connection to make room for a new one.
         """
         return self._connection.permit
 

@@ -125,7 +125,7 @@ COPY_CHUNK = 256 << 10
 RELAYS_PER_ITERATION = 8
 """Maximum number of transfers that may splice data in one iteration of the event loop.
 
-Serving more transfers with fewer bytes each gives the same latency, but takes twice as much CPU.
+A higher limit, with fewer bytes per transfer, doubles the CPU usage without improving latency.
 """
 
 BYTES_PER_ITERATION = 8 << 20
@@ -139,7 +139,7 @@ The limit bounds memory use, because each buffer grows to megabytes if the clien
 """
 
 FIXED_RECEIVE_BUFFER = 128 << 10
-"""Receive buffer size (SO_RCVBUF) for new transfers while `MAX_AUTOTUNED` others are active.
+"""Receive buffer size (SO_RCVBUF) in bytes for transfers beyond the first `MAX_AUTOTUNED` concurrent ones.
 
 The kernel doubles this value.
 """
@@ -149,9 +149,10 @@ _SO_BUF_LOCK = 72
 
 @contextlib.contextmanager
 def _fixed_receive_buffer(fd: int) -> Iterator[None]:
-    """Fix the size of a socket's receive buffer for the duration of the context.
+    """Turn off the kernel's autotuning of a socket's receive buffer for the duration of the context.
 
-    This does nothing before Linux 5.14, where autotuning could not be turned back on for a pooled connection.
+    The socket is reused later, so autotuning must be turned back on. Linux before 5.14 cannot do that, so
+    there the socket is left unchanged.
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):

@@ -154,11 +154,11 @@ class Resolver:
     async def resolve_anonymously(
         self, name: Reference, load: Callable[[Digest], Awaitable[VerifiedManifest]]
     ) -> tuple[VerifiedManifest, str]:
-        """Resolve an image name for a client, such as podman, that pulls the whole image from one host.
+        """Resolve an image name for a client such as podman, but only if the image is public.
 
-        Once the mirror serves the manifest, the registry never gets to check this client's credentials. The
-        mirror therefore serves only public images, which it identifies with an anonymous request to the
-        registry.
+        Such a client pulls the whole image from the host that serves the manifest, so the registry would
+        never check its credentials. The mirror tests whether the image is public with an anonymous request to
+        the registry.
 
         Raises:
             DeferredToRegistryError: the image is not known to be public.
@@ -241,10 +241,10 @@ class Resolver:
         self._confirmed_blobs[digest] = name.registry if is_confirmed else None
 
     def confirming_registry(self, digest: Digest) -> str | None:
-        """Return the upstream registry that confirmed it has this blob's image, or None if none did.
+        """Return the upstream registry that is known to have the image with this blob, or None.
 
-        A slow download from peers may fall back to that registry. Without a confirmation, the registry might
-        be down or lack the blob.
+        A slow download from peers may switch only to such a registry. Any other might be down or lack the
+        blob.
         """
         return self._confirmed_blobs.get(digest)
 

@@ -70,7 +70,7 @@ class Jobs:
     """Returns a manifest from the local store, or None if the blob is missing or is not a manifest."""
 
     count_origins: Callable[[Iterable[Digest]], tuple[int, int]]
-    """Counts the downloaded bytes of the given blobs. Returns (count from the registry, count from peers)."""
+    """Returns the number of bytes downloaded for the given blobs, as (from the registry, from peers)."""
 
     may_pull: Callable[[Reference], bool]
     """Returns whether this node's registry filters allow an image to be mirrored."""
@@ -108,7 +108,8 @@ class Jobs:
                 ]
                 if not finished:
                     return PullStatus.failed(
-                        PullProblem.BUSY, f"{MAX_JOBS} prefetches are queued on this node: try again later"
+                        PullProblem.BUSY,
+                        f"{MAX_JOBS} prefetches are already queued on this node: try again later",
                     )
                 del self._jobs[finished[0]]
             job = self._jobs[request.id] = _Job(request)

@@ -32,7 +32,7 @@ class Reply(IntEnum):
     DECLINED = 409
 
     UNSUPPORTED = 404
-    """The peer runs an older release, or runs without `--min-copies`."""
+    """The peer cannot store extra copies, because its release is too old or `--min-copies` is not set."""
 
 
 def encode_offer(image: Image) -> bytes:
@@ -61,12 +61,15 @@ def decode_offer_untrusted(body: bytes) -> Image:
         InvalidDigestError,
         InvalidReferenceError,
     ) as exc:
-        raise DecodeError(f"cannot decode a spare offer: {exc}") from exc
+        raise DecodeError(f"cannot decode a request to store a spare image copy: {exc}") from exc
 
 
 def _descriptors(raw: object) -> tuple[Descriptor, ...]:
     if not 0 < len(rows := listed(raw)) <= MAX_DESCRIPTORS + 1:
-        raise DecodeError(f"a spare offer lists {len(rows)} blobs; expected 1 to {MAX_DESCRIPTORS + 1}")
+        raise DecodeError(
+            f"a request to store a spare image copy lists {len(rows)} blobs; "
+            f"expected 1 to {MAX_DESCRIPTORS + 1}"
+        )
     return tuple(
         Descriptor(
             Digest.parse(text(digest, _MAX_NAME)), integer(size, MAX_SIZE), text(kind, MAX_MEDIA_TYPE_LENGTH)

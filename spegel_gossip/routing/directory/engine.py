@@ -42,8 +42,9 @@ from spegel_gossip.swim.names import name_hash
 MAX_RECHECKS: Final = 1_024
 """Maximum number of blobs queued for a check that they are still in the local store.
 
-When a peer gets a 404 for a blob from this node, lookups stop listing this node for that blob until the check
-finds it. If the queue is full, the check is skipped, and the node is listed again after `HIDDEN_INTERVAL`.
+A blob is queued when a peer reports it missing from this node. Until the check passes, peers are not sent to
+this node for that blob. If the queue is full, the check is skipped, and peers are sent here again after
+`HIDDEN_INTERVAL`.
 """
 
 
@@ -213,7 +214,7 @@ class Directory:
     def has_advertised(self, key: PackedKey, *, to: str = "") -> bool:
         """Return whether this node advertises that it has the blob or tag `key`.
 
-        If `to` names a member, that member must also have received the advertisement, or be about to.
+        If `to` names a member, the advertisement must also have reached that member or be on its way there.
         """
         return (
             self._advertisement.delivers_promptly(to, key)
@@ -259,9 +260,10 @@ class Directory:
         return self._answer_key(queried, purpose, self.name, now, unix_ms)
 
     def attach_swarm(self, describe: DescribeSwarm, on_holder: OnHolder) -> None:
-        """Register the two callbacks that connect the directory to the coordination of blob downloads.
+        """Register the callbacks of the swarm, the component that coordinates blob downloads.
 
-        `describe` returns a blob's running downloads. `on_holder` is called when a node advertises a blob.
+        The directory calls `describe` to list the downloads of a blob that are in progress. It calls
+        `on_holder` when a node advertises a blob.
         """
         self._key_owner.describe_swarm, self._key_owner.on_holder = describe, on_holder
 
@@ -313,10 +315,10 @@ class Directory:
         return None
 
     def receive_note(self, sender: str, data: bytes) -> bool:
-        """Check that this node has an up-to-date list of the content that `sender` advertised to it.
+        """Check whether this node has missed any content advertisements from `sender`.
 
-        `data` holds a checksum of that list, and was piggybacked on a SWIM ping. On a mismatch, queue a
-        request for `sender` to resend the list, and return True.
+        `data` is a checksum of those advertisements, piggybacked on a SWIM ping. If the local checksum
+        differs, ask `sender` to resend them and return True.
         """
         note = Note.decode_untrusted(data)
         boot = self._roster.boot_of(sender)

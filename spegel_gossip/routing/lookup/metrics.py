@@ -67,7 +67,7 @@ BATCHES = Counter(
 
 FETCHES = Counter(
     "spegel_gossip_lookup_fetches",
-    "Responses to this node's requests for a blob download source, by verdict.",
+    "Responses that told this node where to download a blob from, by verdict.",
     ["verdict"],
 )
 

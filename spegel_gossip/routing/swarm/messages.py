@@ -111,10 +111,10 @@ class FetchNeed:
     """How many bytes of the whole image the requesting node lacked when its pull started; 0 if unknown."""
 
     is_lease_only: bool = False
-    """Whether the requesting node asks only for a lease (permission to fetch the blob from the registry).
+    """Whether the requesting node wants only a lease to fetch the blob from the registry, and no peer.
 
-    containerd runs only a few downloads at once. The node sets this flag when downloading the blob from a
-    peer would delay a more urgent download. A recipient that runs release 0.1.0 may still assign a peer.
+    containerd runs only a few downloads at once. The node sets this flag if a download from a peer would
+    delay a more urgent download. Release 0.1.0 may assign a peer anyway.
     """
 
     slow: tuple[int, ...] = ()
@@ -179,7 +179,7 @@ class FetchResponse:
     download from a peer that has the whole blob.
     """
     why: str = ""
-    """The reason for the verdict, for the `explain` command. It is omitted when the message is serialized."""
+    """The reason for the verdict, shown by the `explain` command. This field is not sent to other nodes."""
 
 
 class ProgressState(IntEnum):
@@ -209,14 +209,13 @@ class ProgressItem:
     parent: int = 0
     """The name hash of the peer from which the sender is downloading the blob; 0 if there is none.
 
-    Several ring owners receive the report. Without this field, only the one that chose the peer would know
-    it.
+    One of the blob's ring owners chose that peer. The other owners learn of the choice from this field.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A message that reports a node's download progress to the node that coordinates those downloads.
+    """A message in which a node reports the progress of its blob downloads to their coordinating node.
 
     The fields `sharing` and `is_growing` are sent only for compatibility with release 0.1.0.
     """
@@ -249,9 +248,9 @@ class LinkReport:
     fair_rate: int = 0
     """The bytes/s that the recipient would get if `peak_upload_rate` were split evenly among uploads."""
     saturated_readers: int = 1
-    """The number of peers to which the sender's uploads were recently congested.
+    """The number of peers for which the sender recently queued data faster than the network could carry it.
 
-    A peer is not counted if its rate at that time was far above the sender's current total upload rate.
+    Uploads that were much faster than the current `upload_rate` are not counted.
     """
     download_rate: int = 0
     """The sender's highest download rate in the last few seconds, in bytes/s."""
@@ -275,10 +274,7 @@ class SlowNotice:
     node: int
     """The slow node's name hash."""
     upload_rate: int = 0
-    """The upload rate that a peer measured for the slow node, in bytes per second.
-
-    It is 0 if there is no recent measurement, for example when the node is slow at downloading instead.
-    """
+    """The slow node's upload rate in bytes/s, as measured by a peer; 0 if there is no recent measurement."""
 
 
 @dataclass(frozen=True, slots=True)

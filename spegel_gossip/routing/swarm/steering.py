@@ -45,7 +45,10 @@ RETRY_INTERVAL: Final = 2.0
 MAX_RETRY_INTERVAL: Final = 30.0
 
 BYPASS_MEMORY: Final = 60.0
-"""Seconds for which a slow peer's measured rate is used to decide whether to use the registry instead."""
+"""Seconds for which a measurement of a slow peer's transfer rate stays valid.
+
+This node uses the measurement to decide whether to bypass the peer and download from the registry.
+"""
 
 REMOTE_WARMUP: Final = 1.5
 """Seconds that a transfer between zones runs before it can count as slow, to allow for TCP slow start."""
@@ -123,9 +126,8 @@ class Steering:
     def leased(self, request: SwarmRequest, now: float) -> None:
         """Record that this node was chosen to download the requested blob from the registry.
 
-        The mirror sends containerd to the registry by responding with 404. If part of the blob was already
-        sent, it is too late for a 404. The mirror then ends the response, and returns 404 to containerd's
-        retry.
+        The mirror sends containerd to the registry by responding with 404. If the response has already
+        started, the mirror ends it early and responds with 404 when containerd retries.
         """
         pull = self.pulls.of(request.digest)
         pull.has_bypassed |= bool(_last_need(request).slower_than_registry)
@@ -200,10 +202,10 @@ class Steering:
         return is_slow and bool(self.uplink.readers()) and bool(self._downloads.leases())
 
     def ingest_limit(self, unread_bytes: int) -> float:
-        """Return containerd's disk write rate in bytes/s if it limits a registry download, or else infinity.
+        """Return the download rate in bytes/s if containerd's disk writes limit it, or else infinity.
 
-        `unread_bytes` is the amount of received data waiting in containerd's sockets. If a download is slow
-        although at least 1 MiB is waiting, the bottleneck is containerd and not the network.
+        `unread_bytes` is the amount of received data waiting in containerd's sockets. The writes count as the
+        bottleneck if a download from the registry is slow while at least 1 MiB is waiting.
         """
         rate = self._download.rate
         return rate if rate and unread_bytes >= STEP_BYTES and self.is_fetching_slowly() else math.inf

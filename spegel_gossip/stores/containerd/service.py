@@ -381,7 +381,9 @@ class BlobWriter:
                 self.offset = int(next(self._stream).offset)
         except (grpc.RpcError, ValueError, StopIteration) as exc:
             if _code(exc) is grpc.StatusCode.FAILED_PRECONDITION:
-                raise ContentMismatchError(blob.digest, "containerd reported a digest mismatch") from exc
+                raise ContentMismatchError(
+                    blob.digest, "containerd rejected the blob because of a digest mismatch"
+                ) from exc
             if _code(exc) is not grpc.StatusCode.ALREADY_EXISTS:
                 raise _translate_error(exc) from exc
             self._exists, self.offset = True, blob.size
@@ -459,7 +461,7 @@ def _parse_event(topic: str, data: bytes) -> ServiceEvent | None:
             return None if digest is None else BlobEvent(digest)
     except DecodeError:
         log.warning(
-            "skipped a malformed containerd event; the next full listing will pick up the change",
+            "skipped a malformed containerd event; the next scan of the content store will find the change",
             topic=topic[:100],
         )
     return None

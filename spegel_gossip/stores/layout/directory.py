@@ -327,7 +327,7 @@ async def in_thread(work: Callable[[], T], where: str | Path = "the image layout
         return await trio.to_thread.run_sync(work)
     except OSError as exc:
         raise ContentStoreUnavailableError(
-            f"{exc.filename or where}: {exc.strerror or exc}: check the disk"
+            f"cannot access {exc.filename or where}: {exc.strerror or exc}: check the disk"
         ) from exc
 
 
