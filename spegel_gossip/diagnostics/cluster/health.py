@@ -137,7 +137,7 @@ def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFindin
         cause = "the mirror is too old to report its health"
         remedy = "upgrade the mirror; until then, run `spegel-gossip doctor` on each of these nodes"
     elif version != newest:
-        cause, remedy = "the mirror runs an older release", f"upgrade the mirror on these nodes to {newest}"
+        cause, remedy = "an older release of the mirror is running", f"upgrade the mirror to {newest}"
     else:
         return ReportedFinding("versions", "ok")
     return ReportedFinding("versions", "warn", cause, f"runs {version or 'an unknown release'}", remedy)
