@@ -185,7 +185,7 @@ def gc(layout: Path, grace: float, as_json: bool) -> None:
     if layout.is_file():
         raise ConfigError(f"{layout} is a file: unpack the archive, and pass the directory")
     if not layout.is_dir():
-        raise ConfigError(f"there is no directory {layout}: specify an image layout")
+        raise ConfigError(f"there is no directory {layout}: specify the path of an OCI image layout")
     from spegel_gossip.cli.run import run_interruptible
     from spegel_gossip.stores.layout.writer import LayoutWriter
 

@@ -85,12 +85,14 @@ class Readiness:
         if isolation is not None:
             if trio.current_time() < self._listening_at + SEED_TIMEOUT:
                 is_ready = False
-            reasons.append(f"{isolation.summary}: serving local content and retrying")
+            reasons.append(f"{isolation.summary}: the node serves its local content and keeps trying to join")
         return Health(is_ready=is_ready, reasons=(*reasons, *self.startup_warnings))
 
     def findings(self) -> Iterator[Finding]:
         summary = (
-            "joined the cluster" if self.has_peers() else "this node is alone: no other seed is configured"
+            "joined the cluster"
+            if self.has_peers()
+            else "this node is alone: no other node is configured as a seed"
         )
         yield self._isolation() or Check.SEEDS.ok(summary)
 
@@ -144,7 +146,7 @@ class NodeChecks:
             load_keyring(path)
         except ConfigError as exc:
             yield Check.SETTINGS.fail(
-                f"this node cannot restart: {str(exc).partition('; ')[0]}",
+                f"this node would fail to start if it were restarted: {str(exc).partition('; ')[0]}",
                 "restore the key file from another node or from the Secret; a new key would isolate this "
                 "node",
             )
@@ -168,8 +170,8 @@ class NodeChecks:
         age = trio.current_time() - self._stalled_at
         if age < STALL_WARNING_INTERVAL:
             return Check.NODE.warn(
-                f"this process stalled for {self._stall_seconds:.0f} s, {age:.0f} s ago; "
-                "peers may consider it dead",
+                f"this process stalled for {self._stall_seconds:.0f} s ({age:.0f} s ago); "
+                "peers may consider this node dead",
                 "check for a paused machine or container, or CPU starvation",
                 cause="the process stalled recently",
             )

@@ -55,7 +55,10 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def _server(registry: str) -> str:
-    """Return a registry's default URL: HTTPS, or plain HTTP on port 80 and for loopback addresses."""
+    """Return a registry's default URL.
+
+    The scheme is HTTP for port 80, and for a loopback host on any port but 443. Otherwise it is HTTPS.
+    """
     address = urlsplit(f"//{registry}")
     is_plain = address.port == 80 or (is_loopback(address.hostname or "") and address.port != 443)
     return RegistryUrl("http" if is_plain else "https", registry).server

@@ -49,7 +49,7 @@ class Kind(Enum):
 
 
 class ResponseOutcome(Enum):
-    """The source of a response, or the reason for a refusal."""
+    """How a request ended: served from the local store, served from a peer, or not served and why."""
 
     LOCAL = "local"
     PEER = "peer"
@@ -217,7 +217,7 @@ ERROR_RESPONSES: tuple[tuple[type[Exception], ErrorResponse], ...] = (
     (ForeignManifestError, ErrorResponse(404, "", _UPSTREAM)),
     (
         RegistryDownError,
-        ErrorResponse(503, "UNAVAILABLE", "check the registry, or import the image on a node"),
+        ErrorResponse(503, "UNAVAILABLE", "restore access to the registry, or import the image on a node"),
     ),
     (
         MissingPlatformError,

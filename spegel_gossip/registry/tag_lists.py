@@ -1,4 +1,7 @@
-"""Serves `/v2/NAME/tags/list` for a standalone registry. A mirror cannot know all of a repository's tags."""
+"""Serves `/v2/NAME/tags/list` when the program runs as a standalone registry.
+
+A mirror does not serve this endpoint, because it cannot know all of a repository's tags.
+"""
 
 from __future__ import annotations
 

@@ -26,10 +26,10 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 MAX_ARRIVALS: Final = 4_096
-"""Maximum number of blob downloads that are tracked. An image has at most 128 blobs."""
+"""Maximum number of blob downloads that are tracked: enough for 32 images of the maximum 128 blobs."""
 
 MAX_IMAGES: Final = 256
-"""The maximum number of unfinished image pulls that are tracked. An evicted pull is never logged."""
+"""Maximum number of unfinished image pulls to track. No summary is logged for a pull that is dropped."""
 
 TAG_TIMEOUT: Final = 5.0
 """Seconds to wait for a pulled image's tag before the pull is logged under its digest instead."""
@@ -247,7 +247,8 @@ class Arrivals:
     def attribute_to_peers(self, digest: Digest, size: int) -> None:
         """Count all `size` bytes of a blob as received from peers.
 
-        This is used for manifests, which may be served from memory without a transfer that would be counted.
+        Bytes are normally counted as they are transferred. A peer's manifest may be served from an in-memory
+        cache without a transfer, so manifests are counted here.
         """
         arrival = self._arrivals.get(digest)
         if arrival is not None and not arrival.is_settled:
@@ -334,9 +335,10 @@ class Arrivals:
         return sums[Origin.UPSTREAM], sum(sums[origin] for origin in PEERS)
 
     def take(self, digests: Iterable[Digest]) -> Arrived | None:
-        """Return the download totals of the blobs that are not reported yet, and mark them as reported.
+        """Return the byte counts and times of these blobs' downloads, for an "image pulled" log line.
 
-        Return None if a download is still in progress, or if there is nothing to report.
+        Each download is counted only once, so later calls skip it. Return None if a download is still in
+        progress, or if none is left to count.
         """
         unreported = self._unreported(digests)
         if not unreported or self.is_pending(unreported):

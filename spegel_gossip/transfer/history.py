@@ -21,7 +21,7 @@ BAN_TIMEOUT: Final = 600.0
 """Seconds for which a peer is not asked for a blob after it sent part of a copy that failed verification."""
 
 MAX_REMEMBERED: Final = 4_096
-"""The maximum number of entries in each table of senders, bans or peers. The oldest are evicted."""
+"""Maximum number of peers, and of blobs, in the transfer history. The oldest entries are evicted."""
 
 MAX_ZONES: Final = 64
 """Maximum number of zones with their own metric label. Peers can report any zone, so a limit is needed."""
@@ -106,7 +106,7 @@ class Rates:
 
     @property
     def usual(self) -> float:
-        """The median rate, or 0 until there are enough samples."""
+        """The median rate of recent transfers in bytes per second, or 0 if too few were measured."""
         return median(self._recent) if len(self._recent) >= MIN_SAMPLES else 0.0
 
 

@@ -17,7 +17,7 @@ from spegel_gossip.transfer.sources import Candidate
 
 
 class _Flight:
-    """A fetch in progress, shared by concurrent requests."""
+    """A manifest download in progress, shared by all concurrent requests for that manifest."""
 
     def __init__(self) -> None:
         self.done = trio.Event()
@@ -28,15 +28,16 @@ class _Flight:
 class SingleFlight:
     """Lets concurrent requests for the same manifest share one fetch.
 
-    If no peer has the manifest, a GET asks the cluster to choose one node to download it (`may_lease`), while
-    a HEAD just gets "not found". The two kinds of request therefore never share a fetch. Otherwise a GET
-    could get that "not found", and go to the registry without coordinating with other nodes.
+    GET and HEAD requests use separate fetches, because they need different results when no peer has the
+    manifest. A HEAD gets "not found". A GET must ask the cluster to choose one node to download the manifest,
+    so that the nodes do not all contact the registry.
     """
 
     def __init__(self, fetch: Callable[[Digest, bool], Awaitable[bytes]]) -> None:
         """Wrap `fetch`, which returns a verified manifest or raises `RoutingError`.
 
-        `fetch` is called with the two arguments that were passed to `get`.
+        `fetch` takes the manifest's digest, and whether this node may be chosen to download the manifest from
+        the registry.
         """
         self._fetch = fetch
         self._flights: dict[tuple[Digest, bool], _Flight] = {}
@@ -74,10 +75,10 @@ class SingleFlight:
 
 
 async def manifest_from(digest: Digest, client: PeerClient, holder: Candidate) -> bytes:
-    """Fetch a manifest from one holder and verify it.
+    """Fetch a manifest from the peer `holder`, and verify it against `digest`.
 
     Raises:
-        HolderFailedError: the holder does not respond, or the digest does not match.
+        HolderFailedError: the peer does not respond, or the digest does not match.
     """
     tail, time_limit = holder.tail_request(0), holder.first_byte_timeout
     headers = {} if tail is None else {TAIL_HEADER: tail.header()}

@@ -99,7 +99,7 @@ def test_an_interrupted_demo_stops_its_processes_and_cleans_up(
 
 def test_a_killed_demo_leaves_no_process_and_the_next_run_removes_its_folder(folder: Path) -> None:
     demo = start(folder)
-    wait_for("are at the registry", demo)
+    wait_for("the registry has the image", demo)
     assert processes_of(folder)
 
     demo.kill()
@@ -114,14 +114,14 @@ def test_a_killed_demo_leaves_no_process_and_the_next_run_removes_its_folder(fol
 
 def test_a_failed_check_is_reported_with_the_logs(folder: Path) -> None:
     demo = start(folder)
-    wait_for("are at the registry", demo)
+    wait_for("the registry has the image", demo)
     (registry,) = [pid for pid, command in processes_of(folder).items() if "--node-name registry" in command]
 
     os.kill(registry, signal.SIGKILL)
 
     assert demo.wait(WAIT_TIMEOUT) == 1
     told = demo.log.read_text()
-    assert "Check failed: all 3 pull it" in told
+    assert "Check failed: all 3 nodes pull the image" in told
     assert "expected: no failure" in told
     assert "cannot connect" in told
     (logs,) = left_behind(folder)

@@ -141,11 +141,11 @@ class Scenario:
 
         count, newcomer = len(self._initial_nodes), self._newcomer.name
         demo.steps = [
-            Step(f"{count} nodes form a cluster; a registry has an image"),
-            Step(f"all {count} pull it in the same second: the registry sends it once"),
-            Step("the node that fetched the most is killed, and the cluster drops it"),
-            Step("the registry is stopped too"),
-            Step(f"{newcomer} joins late, and still pulls everything"),
+            Step(f"{count} nodes form a cluster, and a registry starts with one image"),
+            Step(f"all {count} nodes pull the image together; the registry sends it once"),
+            Step("the node that fetched the most from the registry is killed"),
+            Step("the registry is stopped"),
+            Step(f"{newcomer} joins late and pulls the whole image from its peers"),
         ]
 
     async def run(self) -> None:
@@ -156,9 +156,7 @@ class Scenario:
             await self._pull_all_at_once(image)
         victim = max(self._initial_nodes, key=lambda node: self._sources(node)[REGISTRY])
         # The victim is known only after the pulls.
-        self._demo.steps[
-            2
-        ].title = f"{victim.name}, which fetched the most, is killed, and the cluster drops it"
+        self._demo.steps[2].title = f"{victim.name}, which fetched the most from the registry, is killed"
         rest = [node for node in self._initial_nodes if node is not victim]
         async with runner.step(2, DETECTION_TIMEOUT + ADVERTISE_TIMEOUT):
             started_at = trio.current_time()
@@ -167,7 +165,7 @@ class Scenario:
             await self._check_members(rest, within=DETECTION_TIMEOUT)
             await self._check_holders(rest, image)
             seconds = trio.current_time() - started_at
-            self.results.append(f"All nodes dropped the killed node within {seconds:.1f} s.")
+            self.results.append(f"The killed node was removed from the cluster within {seconds:.1f} s.")
         async with runner.step(3, START_TIMEOUT):
             runner.check(
                 "the registry exited", expected=0, seen=await self._cluster.stop(registry, signal.SIGTERM)
@@ -190,7 +188,7 @@ class Scenario:
             return None if status is None else status["store"]["blobs"]
 
         await self._runner.check_soon(
-            f"{len(image.layers)} layers, {megabytes(image.size)}, are at the registry",
+            f"the registry has the image ({len(image.layers)} layers, {megabytes(image.size)})",
             count_blobs,
             expected=len(image.descriptors),
             within=START_TIMEOUT,
@@ -219,7 +217,9 @@ class Scenario:
             seen=0 <= again <= len(image.blobs) // 2,
         )
         from_registry, from_peers = self._demo.traffic_totals()
-        runner.check("the nodes' byte counts match the registry's", expected=sent, seen=from_registry)
+        runner.check(
+            "the nodes received as many bytes from the registry as it sent", expected=sent, seen=from_registry
+        )
         runner.check(
             f"{megabytes(from_peers)} went from node to node",
             expected=image.size * len(initial_nodes) - sent,
@@ -227,7 +227,9 @@ class Scenario:
         )
         await self._check_digests(initial_nodes, image)
         await self._check_holders(initial_nodes, image)
-        self.results.append(f"The registry sent {for_all} that pulled in the same second, {how_often}.")
+        self.results.append(
+            f"The registry sent {for_all} that pulled in the same second. It sent {how_often}."
+        )
 
     async def _join_and_pull(self, image: DemoImage, victim: DemoNode, rest: Sequence[DemoNode]) -> None:
         newcomer = self._newcomer
@@ -243,7 +245,7 @@ class Scenario:
             seen=(sources[REGISTRY], sources.total()),
         )
         self._runner.check(
-            f"no bytes came from the killed {victim.name}", expected=0, seen=sources[victim.name]
+            f"no bytes came from {victim.name}, which was killed", expected=0, seen=sources[victim.name]
         )
         await self._check_digests([newcomer], image)
 
@@ -294,7 +296,7 @@ class Scenario:
 
         names = sorted(node.name for node in nodes)
         await self._runner.check_soon(
-            f"a lookup of each blob finds exactly {_abbreviate(names)}",
+            f"the cluster reports that each blob is stored on {_abbreviate(names)}",
             poll,
             expected=[names] * len(image.descriptors),
             within=ADVERTISE_TIMEOUT,

@@ -31,7 +31,8 @@ def check(hosts_dirs: Sequence[Path], *, has_images: bool, daemon_file: Path = D
         )
     if hosts_dirs and HOSTS_DIR.resolve() not in {directory.resolve() for directory in hosts_dirs}:
         return Check.HOSTS_READ.fail(
-            f"Docker reads {HOSTS_DIR}, but the mirror writes to {hosts_dirs[0]}",
+            f"pulls bypass the mirror, because Docker reads {HOSTS_DIR} but the mirror writes hosts.toml "
+            f"to {hosts_dirs[0]}",
             f"set --hosts-dir {HOSTS_DIR}",
         )
     return None

@@ -182,7 +182,7 @@ class SeedFailure:
 
 def seed_failure(seed: Address, error: Exception) -> SeedFailure:
     reason = (error.reason if isinstance(error, WireError) else str(error)).removeprefix(f"{seed}: ")
-    remedy = f"start the node at {seed}, and open TCP and UDP to it"
+    remedy = f"check that a node is running at {seed}, and that firewalls allow TCP and UDP to that address"
     if isinstance(error, PeerRefusedError):
         remedy = "give all nodes the same --cluster-key-file and --cluster-name"
     return SeedFailure(str(seed), reason, remedy)

@@ -1,4 +1,4 @@
-"""A pool of the pipes that splice needs between two descriptors."""
+"""A pool of pipes for splice(2), which needs a pipe to move data between sockets or files."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MAX_IDLE_PIPES = 16
 
 
 class Pipe:
-    """A kernel pipe for splice, enlarged if the kernel allows. `pending` is the number of bytes in it."""
+    """A pipe for splice(2), with an enlarged buffer if possible. `pending` counts the unread bytes."""
 
     def __init__(self) -> None:
         self.reader, self.writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -60,9 +60,9 @@ class PipePool:
 
     @contextlib.contextmanager
     def borrow(self) -> Iterator[Pipe]:
-        """Borrow an empty pipe.
+        """Provide an empty pipe for the duration of a `with` block.
 
-        On exit, it is pooled again if it is empty and large enough, or else closed.
+        Afterwards, the pipe returns to the pool if it is empty and large enough. Otherwise it is closed.
         """
         try:
             pipe = self._idle.pop()

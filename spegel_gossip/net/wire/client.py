@@ -110,9 +110,9 @@ class Signer:
         return self._credentials.seals_for(request.peer)
 
     def learn_mode(self, request: OutgoingRequest, *, was_signed: bool) -> bool:
-        """Handle a peer's 401 response by turning request signing off for that peer, or on if it was off.
+        """Switch between signed and unsigned requests to a peer, after the peer rejected `request` with 401.
 
-        Return False, and change nothing, unless this node allows both signed and unsigned requests.
+        Return whether the switch was made. It is only made if this node's settings allow both modes.
         """
         credentials = self._credentials
         if credentials.keyring is None or not credentials.accepts_plaintext:

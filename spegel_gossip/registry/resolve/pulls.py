@@ -57,7 +57,7 @@ class DeferredPull:
 class _Repository:
     pulls: list[DeferredPull] = field(default_factory=list)
     is_deferred: bool = False
-    """Whether the mirror let the upstream registry resolve the image name in the repository's latest pull."""
+    """Whether this repository's latest pull got its image digest from the registry, not from the cluster."""
 
     fallbacks: BoundedTable[Reference, int] = field(default_factory=lambda: BoundedTable(MAX_PULLS))
     """The start times (Unix ms) of running pulls that got their digest from the cluster, not the registry."""
@@ -96,10 +96,10 @@ class PullTracker:
                     pull.fetched.add(digest)
 
     def finish(self, name: Reference, digest: Digest, stored_at_ms: int) -> DeferredPull | None:
-        """Return the tracked pull that produced a newly stored image, or None if no pull matches.
+        """Return the pull that stored the image `name` with this digest, or None if no such pull is tracked.
 
-        Only pulls that got their digest from the upstream registry can match. The matching pull and all
-        earlier pulls of `name` are no longer tracked afterwards.
+        Only pulls for which the upstream registry resolved `name` are considered. The returned pull and all
+        earlier pulls of `name` are then forgotten.
         """
         repository = self._get(name)
         repository.fallbacks.pop(name, None)

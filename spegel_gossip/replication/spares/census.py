@@ -39,8 +39,8 @@ class Census:
     async def count(self, image: Image, is_passive: Callable[[str], bool]) -> Copies:
         """Look up which nodes have a copy of an image.
 
-        Nodes that run with `--min-copies` advertise whole images. Other nodes, for which `is_passive` returns
-        True, advertise only blobs. They count as having a copy if they advertise every blob of the image.
+        `is_passive` returns whether the named node runs without `--min-copies`. Such a node advertises only
+        blobs, not whole images, so it counts as having a copy if it advertises every blob of the image.
         """
         own, spare, users = [
             await self.advertisers(FactKey(kind, image.key).packed())

@@ -41,8 +41,8 @@ COPIED_BYTES = Counter(
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 """The number of bytes per range request when replicating a blob.
 
-A peer serves only a few uploads at once. With separate requests, replication can pause between chunks without
-blocking one of those uploads.
+A peer serves only a few requests at once. Replication pauses between requests, so that it does not occupy the
+peer while paused.
 """
 
 QUIET_INTERVAL: Final = 1.0
@@ -70,8 +70,8 @@ class Receiver:
     prepare: Callable[[Image], Awaitable[None]]
     """A hook that runs before an image is copied to this node.
 
-    It makes this node advertise the same metadata as the original: whether the image was pulled or imported,
-    and when.
+    The hook looks up when the original image was pulled or imported, so that this node advertises the same
+    information for its copy.
     """
 
     on_wrong_blob: Callable[[Digest], None]
@@ -156,7 +156,7 @@ class Receiver:
                 await trio.sleep_until(self._pulled_at + QUIET_INTERVAL)
         if self.store.headroom() < 0:
             raise ContentStoreError(
-                "this node has no room for image copies within --min-free-space and --spare-budget"
+                "this node has no room for image copies under its --min-free-space and --spare-budget limits"
             )
         data = bytearray()
         stream = await self.fetcher.open(blob.digest, start=offset, stop=min(offset + CHUNK_BYTES, blob.size))

@@ -1,7 +1,7 @@
-"""The binary form of directory keys, and their positions (tokens) on the hash ring.
+"""Encodes digests and tags as binary lookup keys, and computes their positions (tokens) on the hash ring.
 
-A packed key is a kind byte followed by the key. Receivers treat it as opaque, so an older release can store
-records for a kind of key that it does not know.
+The first byte of an encoded ("packed") key gives its type. Nodes store the keys that they receive without
+decoding them, so an older release can store key types that were added later.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ class Roster:
 
     @property
     def zones(self) -> Mapping[str, str]:
-        """Maps the name of each live member to its zone. Not a copy."""
+        """Maps the name of each live member to its zone. The mapping changes as members join and leave."""
         return self._zones
 
     @property
@@ -56,7 +56,7 @@ class Roster:
         return self._boots.get(name)
 
     def name_of(self, hashed: int) -> str | None:
-        """Return the live member whose name has this hash."""
+        """Return the name of the live member whose `name_hash` is `hashed`, or None if there is none."""
         return self._names.get(hashed)
 
     def raise_boot(self, boot: int) -> None:
@@ -98,8 +98,8 @@ class RingChange:
     def __init__(self, before: Ring, after: Ring, keys: Iterable[PackedKey] = ()) -> None:
         """Prepare to compare the owners of keys on the hash rings `before` and `after`.
 
-        `keys` are queued, and each call of `compare_batch` compares some of them and caches the results. Any
-        other key is compared when it is passed to `among`.
+        Pass `keys` to compare them ahead of time, in small batches, by calling `compare_batch`. Other keys
+        are compared on demand.
         """
         self.before = before
         self.after = after
@@ -153,8 +153,8 @@ class RingHistory:
     def replaced(self, ring: Ring, now: float) -> None:
         """Add `ring` to the history, because a newer ring has just replaced it. Empty rings are skipped.
 
-        A full history drops the oldest ring that was in use only briefly, or the second oldest ring if there
-        is no such ring. This preserves what lookups need: the newest rings and the ring of a minute ago.
+        If the history is full, the oldest short-lived ring is dropped. If no ring was short-lived, the second
+        oldest is dropped, because lookups need both the oldest ring and the newest ones.
         """
         self._drop_old(now)
         if len(self._rings) == MAX_REMEMBERED_RINGS:

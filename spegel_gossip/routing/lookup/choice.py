@@ -1,7 +1,7 @@
 """Ranks the peers that have a blob: same zone first, then by load. Unreachable peers are skipped.
 
 The ranking repeatedly picks the less loaded of two random peers ("power of two choices"). This spreads load
-almost as well as global knowledge would, and keeps all nodes from choosing the same fast peer.
+almost as well as global knowledge would, and different nodes tend to choose different peers.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class _HolderStats:
     """This node's statistics about its downloads from one peer."""
 
     rate: float | None = None
-    """Bytes per second, as an exponential moving average."""
+    """The download rate from this peer in bytes per second, as an exponential moving average."""
     started_at: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_IN_FLIGHT))
     failures: int = 0
     skipped_until: float = 0.0

@@ -133,10 +133,9 @@ class SwarmNode:
         self.downloads.ended(digest, is_done=is_done)
 
     def watch_slot(self, request: SwarmRequest, now: float) -> None:
-        """Schedule the first `must_yield` check for a blob request.
+        """Schedule the first check of whether a waiting blob request should be ended (see `must_yield`).
 
-        containerd runs only a few downloads at once. The check detects that this request, while waiting for
-        data, blocks a more urgent download.
+        containerd runs only a few downloads at once, so a waiting request can block a more urgent download.
         """
         request.is_lease_only = self.slots.is_lease_only(request.digest, now)
         request.check_at = now + HOLD_TIMEOUT
@@ -285,9 +284,9 @@ class SwarmNode:
     # -- responses ------------------------------------------------------------------------------
 
     def _advance(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
-        """Advance the query that asks a blob's ring owner where to download the blob from.
+        """Send `lease_request` if it is due, or act on its result if it has finished.
 
-        Send the query if it is due, or act on the result if the query has finished.
+        `lease_request` asks the blob's ring owner where this node should download the blob from.
         """
         if lease_request.must_send(self._now):
             message = lease_request.message(view_of(self._directory.owners(lease_request.key)))
@@ -309,7 +308,11 @@ class SwarmNode:
                 self._advance(request, lease_request)
 
     def _decide(self, request: SwarmRequest, lease_request: LeaseRequest) -> None:
-        """Set `request.next_action` from the ring owner's response, or ask again if no action results."""
+        """Decide how to serve a blob request, given the response from the blob's ring owner.
+
+        The decision is stored in `request.next_action`. If no decision is possible yet, the ring owner is
+        asked again.
+        """
         self._count(lease_request.response)
         request.next_action = self._next_action(request, lease_request.response, lease_request.owner)
         if request.next_action is None:
@@ -376,9 +379,10 @@ class SwarmNode:
         return NextAction.YIELD_SLOT if blocks_lease and self.slots.must_yield(digest, now) else None
 
     def _resume_deferred(self, now: float) -> None:
-        """Retry the postponed requests for permission to fetch a blob from the registry.
+        """Ask again for permission to fetch the blobs whose download from the registry was postponed.
 
-        Called when this node passes a speed test or finishes a download.
+        A node postpones these downloads while its network link is untested or busy. This method is called
+        when the node passes a speed test or finishes a download.
         """
         is_untested = now < self._checks.unrestricted_at
         for request, lease_request in self._lease_requests.items():
@@ -424,9 +428,11 @@ class SwarmNode:
     def _is_implied_by_advertisement(self, item: ProgressItem, owner: str) -> bool:
         """Return whether the progress report `item` is redundant and need not be sent to `owner`.
 
-        A report that a download finished is redundant if this node has already advertised the blob to that
-        ring owner. A lost advertisement is resent within a second. Downloads from the registry are always
-        reported, because a ring owner that runs release 0.1.0 would otherwise count them as failed.
+        Advertising a blob already tells the ring owner that the download has finished, and lost
+        advertisements are resent within a second.
+
+        A download from the registry is always reported. Without the report, a ring owner that runs release
+        0.1.0 would count the download as failed.
         """
         is_read = item.state == ProgressState.DONE and not item.token
         return is_read and self._directory.has_advertised(item.key, to=owner)
