@@ -124,11 +124,17 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -
         print_line(f"{_count(catalog['total'], 'image')}, {catalog['at_risk']:,} at risk", err=True)
     elif pattern:
         print_line(
-            f"no image{' at risk' if at_risk else ''} matches {pattern!r}; the wildcards are * and ?",
+            f"no image{' at risk of being lost' if at_risk else ''} matches {pattern!r}; "
+            "the wildcards are * and ?",
             err=True,
         )
     else:
-        print_line("no image is at risk" if at_risk else "the cluster holds no images", err=True)
+        print_line(
+            "no image is at risk of being lost from the cluster"
+            if at_risk
+            else "the cluster holds no images",
+            err=True,
+        )
     if catalog["missing"]:
         missing = some_of([f"{name} ({reason})" for name, reason in catalog["missing"].items()])
         print_line(f"warning: images on these members are not counted: {missing}", err=True)

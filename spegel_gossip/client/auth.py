@@ -227,7 +227,7 @@ class Authenticator:
         leaves_tunnel = has_login and is_loopback(self.endpoint.host) and not is_loopback(url.host)
         if url.scheme == "http" and (leaves_tunnel or self.endpoint.url.startswith("https:")):
             raise RegistryProtocolError(
-                f"{self.endpoint.host} uses a token server without TLS: refusing to contact {url.host}"
+                f"refusing to log in to {self.endpoint.host}: its token server {url.host} does not use TLS"
             )
 
     def _parse(self, body: bytes) -> tuple[str, float]:

@@ -106,7 +106,8 @@ class Pusher:
         top, *_ = tree.manifests.values()
         if reference.digest not in {None, top.descriptor.digest}:
             raise IncompleteImageError(
-                f"{reference} does not match the image's digest {top.descriptor.digest}: omit the digest"
+                f"{reference} does not match the image's digest {top.descriptor.digest}: remove the digest "
+                "from the destination name"
             )
         sources = Endpoints([endpoint], self.config, self.rng, self.progress)
         target = _TargetRepository(self, sources, reference.repository, mount_from)

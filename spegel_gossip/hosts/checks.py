@@ -24,8 +24,8 @@ BYPASSED: Final = "containerd is bypassing the mirror"
 _CAPABILITIES: Final = ("pull", "resolve", "push", "referrers")
 _TYPES: Final[dict[str, tuple[type | tuple[type, ...], str]]] = {
     "capabilities": (list, "a list"),
-    "ca": ((str, list), "a path or a list"),
-    "client": ((str, list), "a path or a list"),
+    "ca": ((str, list), "the path of a CA certificate, or a list of such paths"),
+    "client": ((str, list), "the path of a client certificate, or a list of client certificates"),
     "skip_verify": (bool, "true or false"),
     "override_path": (bool, "true or false"),
     "header": (dict, "a table"),
@@ -55,21 +55,22 @@ def _errors(file: Path, content: bytes) -> Iterator[tuple[str, str]]:
         server = redact_url(host)
         if not isinstance(table, dict):
             yield (
-                f"{file} has a plain value instead of a table for {server}, so the whole file is ignored",
+                f"{file} has a plain value instead of a table for {server}, so containerd ignores the file",
                 "write the host as a [host.'URL'] table",
             )
             return
         for key, (kind, expected) in _TYPES.items():
             if key in table and not isinstance(table[key], kind):
                 yield (
-                    f"{file} has an invalid {key} for {server}, so the whole file is ignored",
+                    f"{file} has an invalid {key} setting for {server}, so containerd ignores the file",
                     f"set {key} to {expected}",
                 )
                 return
         for name in table.get("capabilities", []):
             if str(name).lower() not in _CAPABILITIES:
                 yield (
-                    f"{file} has the unknown capability {name!r} for {server}, so the whole file is ignored",
+                    f"{file} has the unknown capability {name!r} for {server}, "
+                    "so containerd ignores the file",
                     "change the capability to pull, resolve or push",
                 )
 

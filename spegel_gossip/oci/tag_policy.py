@@ -126,7 +126,7 @@ def _parse_policy(text: str) -> TagPolicy:
     if kind == "fresh" and (max_age := parse_duration(duration)):
         return TagPolicy(max_age)
     raise ConfigError(
-        f"{text!r} is not a policy: "
+        f"{text!r} is not a valid tag policy: "
         "use never, cluster, or fresh: with a duration such as fresh:30s, fresh:5m, fresh:12h"
     )
 

@@ -39,7 +39,7 @@ from spegel_gossip.transfer.interface import BlobFetcher
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_MISSING = 256
-"""Maximum number of blobs per image to pass to `Router.pull_started`. Real images stay below this limit."""
+"""Maximum number of missing blobs to report to the router when a pull starts. Real images have fewer."""
 
 MAX_UNSERVED_MANIFESTS = 16
 """Maximum number of digests to remember for manifests that the mirror could not serve.
@@ -94,7 +94,10 @@ class Mirror:
         )
 
     def cached_response(self, target: str) -> RegistryResponse | None:
-        """Return the cached manifest response for a URL, if the manifest and its children are still local."""
+        """Return the cached manifest response for the URL `target`, or None.
+
+        The response is used only if this node still has the manifest and everything that the manifest lists.
+        """
         if (cached := self._responses.get(target)) is None:
             return None
         manifest, response = cached
@@ -105,7 +108,7 @@ class Mirror:
         return None
 
     def cache_response(self, target: str, request: DistributionRequest, response: RegistryResponse) -> None:
-        """Cache a manifest response that depends only on local content."""
+        """Cache `response` under the URL `target`, if it is a local manifest that was requested by digest."""
         if not isinstance(request, ManifestRequest) or not isinstance(request.reference, Digest):
             return
         if self._reach is not None or response.outcome is not ResponseOutcome.LOCAL:
@@ -120,7 +123,7 @@ class Mirror:
     ) -> RegistryResponse:
         """Return the response to a request. The caller sends it and closes its body.
 
-        If-Range is not needed, because content with a digest never changes.
+        The If-Range header is ignored, because a blob's content never changes.
 
         Raises:
             SpegelGossipError: the request cannot be served; `error_response` maps it to a response.
@@ -158,11 +161,10 @@ class Mirror:
     async def _manifest_for_runtime(
         self, request: ManifestRequest, resolver: Resolver, *, is_head: bool
     ) -> tuple[VerifiedManifest, str]:
-        """Return the manifest for a container runtime's request, and the reason for serving it.
+        """Return the manifest that a container runtime requested, and a short reason for serving it.
 
-        A `GET` by digest only fetches the manifest. A `HEAD`, or a request by tag, means that the runtime is
-        resolving an image name. `resolver` may refuse such a request, so that the runtime asks the upstream
-        registry instead.
+        A runtime resolves an image name with a `HEAD` request or a request by tag. `resolver` may refuse
+        these requests, which makes the runtime ask the upstream registry instead.
         """
         name = _name_of(request, request.reference)
         if name.digest is not None and not is_head:
@@ -264,10 +266,9 @@ class Mirror:
         raise failures[-1]
 
     async def _report_unserved_manifests(self) -> None:
-        """Tell the router which blobs containerd will request, for manifests that the mirror did not serve.
+        """Tell the router which blobs are needed by manifests that containerd fetched from the registry.
 
-        After a 404 from the mirror, containerd fetches the manifest from the upstream registry. This method
-        reads those manifests from the local store, once containerd has saved them.
+        These manifests did not pass through the mirror, so they are read from containerd's store.
         """
         for digest in [digest for digest in self._unserved_manifests if digest in self._store.blobs()]:
             with suppress(SpegelGossipError):

@@ -1,4 +1,7 @@
-"""The HTTP endpoint that containerd uses as its mirror. Only the health probes go through Quart."""
+"""The HTTP server that containerd uses as its registry mirror.
+
+Registry requests are handled directly. Only the health probes use the Quart web framework.
+"""
 
 from __future__ import annotations
 
@@ -214,6 +217,6 @@ class RegistryServer:
 def _refuse_lazy_probe(request: Request) -> None:
     if is_lazy_probe(request.headers.get("range"), request.headers.get("user-agent", "")):
         raise DeferredToRegistryError(
-            "lazy-loading snapshotters are not served, because a running container must not depend on the "
-            "mirror"
+            "lazy-loading snapshotters must read layers from the registry, so that running containers do not "
+            "depend on the mirror"
         )

@@ -127,7 +127,7 @@ class Ingests:
             self._read_from_disk(root, ingest_id)
         except OSError as exc:
             # One unreadable ingest must not hide the others.
-            log.debug("cannot read an ingest directory", ingest=ingest_id, reason=str(exc))
+            log.debug("cannot read the progress of a containerd download", ingest=ingest_id, reason=str(exc))
 
     def _read_from_disk(self, root: ContentRoot, ingest_id: str) -> None:
         ingest = self._ingests.get(ingest_id)

@@ -52,9 +52,10 @@ class Segment(Protocol):
         """Set how many bytes must arrive before the socket becomes readable (SO_RCVLOWAT)."""
 
     def check_progress(self, *, waited: float, moved: int) -> bool:
-        """Record the transfer's progress, and return False if the caller should stop using this source.
+        """Record the download's progress, and return whether to keep downloading from this peer.
 
-        Since the last call, `moved` bytes were read and `waited` seconds were spent waiting for the source.
+        `moved` is the number of bytes read, and `waited` is the seconds spent waiting for data. Both are
+        counted since the last call.
         """
 
 
@@ -126,9 +127,8 @@ class BlobFetcher(Protocol):
         """Return a manifest from another node, verified against its digest.
 
         If no node has the manifest, one node gets a lease: permission to fetch it from the upstream registry.
-        `may_lease` says whether this node may get that lease. Set it only if the client will then download
-        the manifest from the registry. That is true for a GET by digest, but not for a HEAD request or a
-        request by tag.
+        `may_lease` lets this node take the lease. Set it only for a GET by digest. After other requests,
+        the client may never download the manifest.
 
         Raises:
             RoutingError: no peer was found, or none sent a manifest with the right digest.

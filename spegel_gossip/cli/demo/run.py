@@ -122,7 +122,7 @@ def _summary_table(demo: DemoState) -> Table:
     table.add_column("from the registry", megabytes(registry), justify="right")
     table.add_column("from other nodes", megabytes(peers), justify="right")
     table.add_column("wall time", justify="right")
-    table.add_column("sources", f"{peers / (registry + peers):.0%} never left the cluster")
+    table.add_column("sources", f"{peers / (registry + peers):.0%} of bytes from peers")
     for node in pulls:
         sources = node.by_source
         from_registry = sources[REGISTRY] if sources[REGISTRY] > MAX_HIDDEN_REGISTRY_BYTES else 0
@@ -149,7 +149,7 @@ def _temporary_directory(*, needed: int) -> Iterator[Path]:
         free = shutil.disk_usage(folder).free
         if free < needed:
             raise DemoError(
-                f"{folder.parent} has {free // MB} MB free, and {needed // MB} are needed: use a smaller "
+                f"{folder.parent} has {free // MB} MB free, but {needed // MB} MB are needed: use a smaller "
                 "--size or fewer --nodes, or set TMPDIR to a larger disk"
             )
         yield folder

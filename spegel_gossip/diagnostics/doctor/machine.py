@@ -45,7 +45,7 @@ def state_dir(path: Path) -> Finding:
         return fail(f"{path} is not writable by this user", "run as root, or change the directory's owner")
     if stats.f_bavail * stats.f_frsize < MIN_FREE_FOR_STATE or (stats.f_files and not stats.f_favail):
         return fail(
-            f"the disk of {path} is full, so the node may not rejoin the cluster after a restart",
+            f"the disk that holds {path} is full, so the node may not rejoin the cluster after a restart",
             "free some space on that disk",
         )
     return Check.STATE_DIR.ok(f"{path} is writable")
@@ -62,7 +62,7 @@ def full_disk(root: Path, needed: int = MIN_FREE_FOR_IMAGES) -> Finding | None:
     if usage.free >= needed or not usage.total:
         return None
     return Check.CONTAINERD.fail(
-        f"the disk of {path} has only {usage.free // 1_000_000} MB free, so pulls will fail",
+        f"the disk that holds {path} has only {usage.free // 1_000_000} MB free, so pulls will fail",
         "free some space on that disk: `crictl rmi --prune` removes unused images",
         cause="containerd's disk is full",
     )
@@ -145,8 +145,9 @@ def containerd(
         root = choose_root(service.content_root(), config.root, service.blobs())
         if root is None:
             yield Check.CONTAINERD.warn(
-                f"the content of containerd {version} cannot be read under {config.root}",
-                "mount the directory, or correct --containerd-root; until then blobs are read over gRPC",
+                f"containerd {version} responds, but its content cannot be read under {config.root}",
+                "mount the directory, or correct --containerd-root; until then blobs are read through "
+                "containerd's socket, which is slower",
             )
         else:
             summary = f"containerd {version} responds, and its content is readable"

@@ -53,8 +53,8 @@ MAX_SENDERS = 16_384
 BOOTS_PER_SENDER = 2
 """Number of process runs per sender whose datagrams are accepted: the current run and the previous one.
 
-Datagrams can be reordered across a restart. Also, a name conflict can only be detected if datagrams from both
-processes are accepted.
+A datagram sent before a restart can arrive late. Accepting two runs also lets this node detect two processes
+that use the same node name.
 """
 
 
@@ -82,7 +82,7 @@ class ReplayWindow:
 
 
 class ReplayGuard:
-    """Replay windows for all senders. Use it only for authenticated datagrams."""
+    """Detects replayed datagrams from any sender. Authenticate each datagram before checking it here."""
 
     def __init__(self) -> None:
         self._boots: BoundedTable[str, dict[int, ReplayWindow]] = BoundedTable(MAX_SENDERS)
@@ -135,7 +135,7 @@ _MISMATCHES = {
     "unsealed": Mismatch.NO_KEY,
     "cluster": Mismatch.CLUSTER,
 }
-"""Drop reasons that indicate a configuration mismatch."""
+"""Maps the reason for rejecting a datagram to the setting that differs between the sender and this node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,7 +419,7 @@ class Datagrams:
 
 @lru_cache(maxsize=MAX_ADDRESSES)
 def checked_address(host: str, port: int) -> Address:
-    """A cached `Address.make`, for addresses reported by the kernel."""
+    """Validate a socket's host and port, and return them as an `Address`. Results are cached."""
     return Address.make(host, port)
 
 

@@ -44,10 +44,10 @@ SPREAD_INTERVAL: Final = 2.0
 """Maximum random delay in seconds before sending records to a new ring owner, to avoid a burst."""
 
 REPEAT_END_INTERVAL: Final = 10.0
-"""Seconds after a member joins during which `EndOfSync` is resent to it on every ring change.
+"""Seconds for which this node repeats `EndOfSync` ("all records sent") to a new member.
 
-`EndOfSync` tells the member that it has been sent all records. The member can verify that only if both nodes
-have the same hash ring, which is unlikely just after a join.
+The member can verify its records only when both nodes have the same hash ring. Their rings often differ just
+after a join, so the message is repeated after each ring change.
 """
 
 ACK_TIMEOUT: Final = 0.5
@@ -114,7 +114,10 @@ class Advertisement:
 
     @property
     def records(self) -> Mapping[PackedKey, Record]:
-        """This node's records by key, including withdrawals that are not acknowledged yet. Not a copy."""
+        """A live view of this node's records, by key.
+
+        The record of deleted content remains until the ring owners acknowledge the deletion.
+        """
         return self._own
 
     def held_record(self, key: PackedKey) -> Record | None:
@@ -158,7 +161,10 @@ class Advertisement:
             self._publish(replace(old, sequence=self._sequence + 1), now)
 
     def boot_raised(self, boot: int, now: float) -> None:
-        """Switch to a new boot number (process run ID), and resend all records as after a restart."""
+        """Change this node's boot number (the ID of this process run), and resend all records.
+
+        Peers treat a higher boot number as a restart, and discard this node's old records.
+        """
         self._boot = boot
         for name in self._deliveries:
             self._timers.clear(name)
@@ -258,10 +264,11 @@ class Advertisement:
         return outgoing
 
     def notes(self) -> list[tuple[str, bytes]]:
-        """Return (member, checksum) pairs for the checksums that may have changed since the last call.
+        """Return the notes to attach to SWIM pings, as (recipient, note) pairs.
 
-        Each SWIM ping to a member carries a checksum of the records sent to it, so that the member can detect
-        missing records. The checksum is empty while records are in transit, to avoid a false mismatch.
+        A note is a checksum of the records sent to the recipient, which uses it to detect missing records.
+        The note is empty while records are in transit, to avoid a false mismatch. Only notes that may have
+        changed since the last call are returned.
         """
         stale, self._stale_notes = self._stale_notes, {}
         epoch = self._ring.epoch
@@ -341,8 +348,7 @@ class Advertisement:
     def _schedule_soon(self, owner: str, now: float) -> None:
         """Send the queued records to `owner` soon, unless an acknowledgement or retry is pending.
 
-        After a ring change, records normally wait for a random delay. This call skips that delay, because
-        peers cannot find a newly pulled blob on this node until its record reaches `owner`.
+        No random delay applies, because peers cannot find this node's new blobs until the records arrive.
         """
         delivery = self._deliveries[owner]
         # A retry that found nothing to send leaves failures above 0 but no timer.
@@ -388,9 +394,9 @@ class OwnerDelivery:
     failures: int = 0
     round: int = 0
     round_sequence: int = 0
-    """This node's highest record sequence number when it last began to resend all of its records.
+    """This node's latest record sequence number at the start of the last full resend.
 
-    After the resend, the recipient deletes the records up to this number that were not resent.
+    The recipient uses this number as a cutoff: a record at or below it is deleted unless it was resent.
     """
     resync_at: float = 0.0
     """The earliest monotonic time, in seconds, at which all records may be resent to this member again."""
@@ -427,7 +433,7 @@ class OwnerDelivery:
     def next_batch(self, id_: int, own: Mapping[PackedKey, Record]) -> list[PackedKey]:
         """Move as many queued keys as fit in one message to `in_flight`, and return them.
 
-        If this empties the queue and `must_end_sync` is set, the message is marked as the last of the sync.
+        If this empties the queue and `must_end_sync` is set, the message also carries `EndOfSync`.
         """
         keys: dict[PackedKey, None] = {}
         size = 0

@@ -70,10 +70,7 @@ _FLAG_SAME_VIEW = 2
 _HASH_BYTES = 8
 
 _EXPLAINED_FIELDS = 8
-"""The index of the last of the optional fields that hold a tag's details in an encoded lookup result.
-
-Only results for the `explain` command include these fields.
-"""
+"""An encoded lookup result with more than this many fields includes details for the `explain` command."""
 
 _DECODE_FAILURES = (ValueError, TypeError, OverflowError, msgpack.exceptions.UnpackException)
 

@@ -75,7 +75,7 @@ class Holder:
     has_synced: bool = False
     entries: dict[PackedKey, StoredRecord] = field(default_factory=dict)
     summary: Summary = field(default_factory=Summary)
-    """A checksum of the member's records stored here, to compare with the one that the member reports.
+    """A checksum of the records received from this member, used to detect missing or stale records.
 
     It covers only the keys that the current hash ring assigns to this node.
     """
@@ -213,8 +213,8 @@ class Shard:
     def handle_timer(self, now: float) -> None:
         """Remove expired records.
 
-        A record expires some time after it is withdrawn, its key moves to other nodes on the hash ring, or
-        the member that advertised it dies or leaves.
+        Three kinds of records expire: withdrawn records, records whose key now belongs to other nodes, and
+        records from members that died or left.
         """
         while self._tombstones and self._tombstones[0][0] <= now:
             _, name, key, sequence = heapq.heappop(self._tombstones)

@@ -102,7 +102,7 @@ class Transport:
             self.reply(message.body, to=self._address(peer), target=message.to)
 
     def reply(self, body: bytes, *, to: Address, target: str) -> None:
-        """Send one datagram to an explicit address."""
+        """Send `body` in one datagram to the member named `target`, at the address `to`."""
         self._datagrams.send(DatagramKind.DIRECTORY, body, to=to, target=target)
 
     async def stream(self, message: Outgoing) -> bytes | None:

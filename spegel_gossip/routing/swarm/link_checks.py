@@ -46,11 +46,10 @@ MAX_DELAY: Final = 0.5
 """Maximum seconds for which a slow node waits to let a faster node fetch an image from the registry."""
 
 RESTRICTED_DELAYS: Final = 4
-"""How long a slow node is limited to one registry download at a time, as a multiple of its initial wait.
+"""How long a slow node may fetch only one blob at a time from the registry.
 
-A node that fails its speed test first waits (see `DELAY_FRACTION`), and then fetches one blob at a time. This
-leaves the other blobs to faster nodes that start later. The limit expires because a fast node can also fail a
-test, and may need parallel downloads.
+The value is a multiple of the delay that `DELAY_FRACTION` sets. The restriction leaves the other blobs to
+faster nodes. It is temporary, because a fast node can fail its speed test by chance.
 """
 
 FIRST_REPEAT: Final = 2.0
@@ -96,9 +95,9 @@ class LinkChecks:
         """
         self._retry_at = math.inf
         self._checked: BoundedTable[tuple[str, str], _LastCheck] = BoundedTable(MAX_REMEMBERED)
-        """The latest speed test for each pair of (peer being downloaded from, tested node).
+        """The latest speed tests, keyed by (sending peer, tested node).
 
-        The tested node is either that peer or this node.
+        Either end of a download can be slow, so the sending peer and this node are tested separately.
         """
 
     def must_test_first(self, request: SwarmRequest, pull: Pull, now: float) -> bool:
@@ -120,8 +119,10 @@ class LinkChecks:
     ) -> None:
         """Test this node's network speed before it fetches from the registry, unless it did so recently.
 
-        Registry downloads are briefly delayed. Passing the test ends the delay and calls `on_pass`. With
-        `may_retry`, a failed test is repeated once, because the load at the start of a rollout can fail it.
+        Registry downloads are briefly delayed, so that a faster node can go first. If the test passes, the
+        delay ends and `on_pass` is called with the current time.
+
+        `may_retry` allows one retry of a failed test, because a busy network can make a fast node look slow.
         """
 
         def passed(at: float) -> None:
@@ -153,10 +154,10 @@ class LinkChecks:
     def check_reader(
         self, transfer: Transfer, now: float, *, if_fast: Callable[[float, float], None]
     ) -> None:
-        """Test whether this node can download from other peers much faster than `transfer` is running.
+        """Start a test of this node's own download speed, if a test is due.
 
-        If it can, `if_fast` is called with the rate that the test required and the current time. Nothing
-        happens unless a test is due.
+        The target rate is `REQUIRED_SPEEDUP` times the rate of `transfer`. If a test download from other
+        peers reaches that rate, `if_fast(target_rate, now)` is called.
         """
         if self._claim(transfer, self._name, now):
             rate = REQUIRED_SPEEDUP * transfer.rate
@@ -174,8 +175,8 @@ class LinkChecks:
     def _claim(self, transfer: Transfer, tested: str, now: float) -> bool:
         """Return whether to start a speed test now, and if so record the attempt.
 
-        `tested` names the node to test: either this node or the peer that it is downloading from. Repeated
-        tests back off, unless the transfer has slowed down since the last one.
+        `tested` is the name of the node to test: this node or `transfer.source`. The wait between tests grows
+        with each attempt. The wait is skipped if the transfer has become slower.
         """
         last = self._checked.get((transfer.source, tested), _LastCheck())
         is_due = now >= last.repeat_at or SIMILAR_RATIO * transfer.rate < last.rate
@@ -190,7 +191,10 @@ class LinkChecks:
         return True
 
     def _peers(self, *, but: str = "") -> list[str]:
-        """Return the next peers to run speed tests with, rotating through the zone to spread the load."""
+        """Return the peers for the next speed test, excluding the peer named `but`.
+
+        The peers in this node's zone take turns, to spread the load.
+        """
         start = name_hash(self._last_peer) + 1
         neighbours = (name for name in self._zones if name != but and self._is_neighbour(name))
         peers = heapq.nsmallest(

@@ -46,7 +46,10 @@ class Meter:
 
 
 class StepMeter:
-    """Measures the rate of a download that is written in large chunks, by timing from write to write."""
+    """Measures the rate of a download whose progress is reported in large chunks.
+
+    Each measurement starts and ends when a chunk arrives.
+    """
 
     def __init__(self) -> None:
         self.rate = 0.0

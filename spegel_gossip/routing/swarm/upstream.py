@@ -57,11 +57,11 @@ class Upstream:
     def expected_rate(self, digest: Digest, now: float, *, link_rate: float = 0.0) -> float:
         """Return the expected bytes/s for downloading a blob from the registry, or 0 to avoid the registry.
 
-        Without a recent measurement, the result is a guess for one blob and 0 for all others. Downloading
-        that one blob provides the measurement.
+        The result is 0 after a recent failure. Otherwise it is the recently measured rate, if there is one.
 
-        The guess is the larger of `ASSUMED_RATE` and `link_rate`, this node's measured network speed. It is
-        capped, so that a guess alone never causes a switch away from a peer that sends at `ASSUMED_RATE`.
+        Measuring the rate takes one trial download. The trial blob gets an estimate, and all other blobs get
+        0. The estimate is based on `link_rate`, this node's network speed in bytes/s. It is capped, so that a
+        reasonably fast peer is still preferred to the registry.
         """
         if now < self._failed_at + MEMORY:
             return 0.0

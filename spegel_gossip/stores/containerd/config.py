@@ -51,10 +51,14 @@ class ContainerdConfig:
     def __post_init__(self) -> None:
         if not self.address.is_absolute():
             raise ConfigError(
-                f"--containerd-address {self.address}: give the absolute path of containerd's socket"
+                f"--containerd-address {self.address} is a relative path: give the absolute path of "
+                "containerd's socket"
             )
         if not self.root.is_absolute():
-            raise ConfigError(f"--containerd-root {self.root}: give the absolute path of containerd's root")
+            raise ConfigError(
+                f"--containerd-root {self.root} is a relative path: give the absolute path of "
+                "containerd's root directory"
+            )
         if not self.namespace or not all(c.isalnum() or c in "._-" for c in self.namespace):
             raise ConfigError(
                 f"--containerd-namespace {self.namespace!r} is invalid: use letters, digits, '.', '_' and "
