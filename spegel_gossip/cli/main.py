@@ -222,7 +222,9 @@ def run_cli(arguments: Sequence[str]) -> int:
         # The usual cause is a full disk, while writing a file or redirected output.
         _drop_output()
         return _fail(
-            f"{exc.filename or 'the output'} cannot be used ({exc.strerror or exc}): check its disk", FAILED
+            f"{exc.filename or 'the output'} cannot be used ({exc.strerror or exc}): "
+            "check whether the disk is full or failing",
+            FAILED,
         )
     except (KeyboardInterrupt, click.Abort):
         return INTERRUPTED

@@ -260,7 +260,8 @@ class Explainer:
                 if finding.check is Check.SEEDS and finding.remedy:
                     return from_registry(finding.summary, finding.remedy)
             return from_registry(
-                "this node knows no other node", "if there are other nodes, pass one as --seed"
+                "this node has not discovered any peers",
+                "if there are other nodes, set --seed to the address of one of them",
             )
         if type(failure) is NoHolderError:
             return from_registry(f"none of {some_of(names)} has a complete copy")

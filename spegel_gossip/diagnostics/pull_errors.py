@@ -36,11 +36,13 @@ def _refine(error: PullFailedError, result: ProbeResult) -> PullFailedError:
         case Outcome.FAILED | Outcome.UNREACHABLE, _:
             problem, cause = PullProblem.REGISTRY_DOWN, "the registry is down"
         case Outcome.THROTTLED, _:
-            problem, cause = PullProblem.RATE_LIMITED, "the registry is rate limiting"
+            problem, cause = PullProblem.RATE_LIMITED, "the registry is rate limiting requests"
         case Outcome.DENIED, PullProblem.UNKNOWN_IMAGE:
-            problem, cause = PullProblem.UNAUTHORISED, "the registry requires a login, or the name is wrong"
+            problem = PullProblem.UNAUTHORISED
+            cause = "the registry denied access; either it requires a login, or the image name is wrong"
         case Outcome.FOUND, PullProblem.UNKNOWN_IMAGE:
-            problem, cause = PullProblem.FAILED, "the image exists; run `doctor IMAGE` on that node"
+            problem = PullProblem.FAILED
+            cause = "the registry has the image; run `doctor IMAGE` on the node where the pull failed"
         case Outcome.INCONCLUSIVE, PullProblem.UNKNOWN_IMAGE:
             problem, cause = PullProblem.FAILED, "the registry gave no usable response"
         case _:

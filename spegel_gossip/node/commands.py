@@ -149,7 +149,7 @@ class PrefetchControl:
         except ValueError as exc:
             raise ArgumentError("a prefetch id must be hexadecimal") from exc
         if campaign is None:
-            raise ArgumentError(f"unknown prefetch {text[:64]!r}: it may have ended")
+            raise ArgumentError(f"unknown prefetch id {text[:64]!r}: the prefetch may have ended")
         return campaign
 
 

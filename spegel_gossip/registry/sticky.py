@@ -30,9 +30,9 @@ CHECK_TIMEOUT: Final = 3.0
 CONCURRENT_CHECKS: Final = 8
 
 PROMISE_INTERVAL: Final = 60.0
-"""Seconds for which serving an image index commits the mirror to serving the manifests listed in it.
+"""Seconds after serving an image index during which the mirror also serves the manifests that it lists.
 
-During this time, the mirror serves those manifests without consulting the upstream registry again.
+The upstream registry is not consulted again for those manifests.
 """
 
 RETRY_INTERVAL: Final = 60.0
@@ -60,7 +60,8 @@ class StickyPulls:
     def record_failure(self, digest: Digest) -> None:
         """Record that the cluster failed to serve `digest`.
 
-        Manifests that reference it are refused for `RETRY_INTERVAL`, so the client's retry goes upstream.
+        For the next `RETRY_INTERVAL` seconds, the mirror serves no manifest that references this digest. A
+        client that retries the pull therefore uses the upstream registry.
         """
         self._failed_until[digest] = trio.current_time() + RETRY_INTERVAL
 

@@ -31,8 +31,8 @@ class TransferConfig:
     slow_timeout: float = 10.0
     """Seconds that a download may stay slower than `min_rate` before it is aborted.
 
-    This applies even if there is no other peer to try. The same timeout limits the wait for a peer that is
-    busy with other requests.
+    The download is aborted even if no other peer has the blob. This value is also the timeout for retrying a
+    peer that was busy.
     """
 
     slow_fraction: float = 0.125
@@ -44,7 +44,7 @@ class TransferConfig:
     min_rate: int = 16 << 10
     """The minimum acceptable download rate from a peer, in bytes per second.
 
-    Another peer is tried once the transfer is `stall_timeout` seconds behind this rate.
+    Another peer is tried once a download has taken `stall_timeout` seconds longer than it would at this rate.
     """
 
     max_sources: int = 5
@@ -102,7 +102,7 @@ class TransferConfig:
 BACKGROUND_CONFIG = TransferConfig(
     is_background=True, first_byte_timeout=3 * MAX_BACKGROUND_PAUSE, search_timeout=6 * MAX_BACKGROUND_PAUSE
 )
-"""Settings for low-priority transfers, which a peer may delay while it serves image pulls.
+"""Settings for low-priority transfers.
 
-The timeouts are long, so that a transfer survives even if the first two peers that it tries both delay it.
+A peer may delay such transfers while it serves image pulls. The timeouts allow for two such delays in a row.
 """

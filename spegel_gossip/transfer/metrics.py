@@ -15,8 +15,8 @@ BYTES = Counter(
 
 ARRIVED_BYTES = Counter(
     "spegel_gossip_transfer_arrived_bytes",
-    "Bytes of blobs and manifests that this node pulled, by "
-    "origin: the registry, a node with a complete copy, or one with a partial copy.",
+    "Bytes of blobs and manifests that this node pulled, by origin "
+    "(the registry, a peer with a complete copy, or a peer with a partial copy).",
     ["origin"],
 )
 
@@ -26,7 +26,7 @@ for _origin in ("upstream", "complete", "partial"):
 
 ZONE_BYTES = Counter(
     "spegel_gossip_transfer_zone_bytes",
-    "Bytes of blobs and manifests that this node received, by the sender's zone and its own.",
+    "Bytes of blobs and manifests that this node received, by the sender's zone and this node's zone.",
     ["source_zone", "zone"],
 )
 

@@ -1,7 +1,7 @@
-"""Decides when to stop downloading from a peer that has almost stopped sending.
+"""Decides when to give up on a peer that sends a blob too slowly.
 
-The decision uses only this node's measurements. It therefore also works for peers that do not report their
-own transfer rates, such as faulty peers and those that run release 0.2.0.
+Only this node's own measurements are used, because some peers do not report their transfer rates (faulty
+peers, and those that run release 0.2.0).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Action(Enum):
     """Switch to another peer with the whole blob, or continue if there is none."""
 
     ABANDON = auto()
-    """Stop reading from the peer, even if only the upstream registry is left."""
+    """Stop downloading from the peer, even if no other peer has the blob."""
 
     REASSIGN = auto()
     """Ask the blob's ring owner for another peer to download from.

@@ -72,7 +72,7 @@ def decode_text(raw: bytes, *, name: str = "the file") -> str:
         text = raw[len(mark) :].decode(encoding)
     except UnicodeDecodeError as exc:
         if encoding != "utf-8":
-            raise TextFileError(f"{name} is damaged {encoding[:6].upper()}: save it as UTF-8") from exc
+            raise TextFileError(f"{name} is not valid {encoding[:6].upper()}: save it as UTF-8") from exc
         line = raw.count(b"\n", 0, exc.start + len(mark)) + 1
         raise TextFileError(f"{name} is not UTF-8 from line {line} on: save it as UTF-8") from exc
     return text.replace("\r\n", "\n").replace("\r", "\n")
@@ -113,11 +113,11 @@ def _check_limits(text: str, name: str) -> None:
         depth += (mark in {"[", "{"}) - (mark in {"]", "}"})
         if depth > MAX_DEPTH or word.count(".") >= MAX_DEPTH:
             raise TextFileError(
-                f"{name} is nested more than {MAX_DEPTH} deep in line {line}: reduce the nesting"
+                f"{name} is nested more than {MAX_DEPTH} levels deep in line {line}: reduce the nesting"
             )
         if len(word) > MAX_WORD:
             raise TextFileError(
-                f"{name} has a word of {len(word)} characters without quotes in line {line}: "
+                f"{name} has an unquoted key or value of {len(word)} characters in line {line}: "
                 "shorten or quote it"
             )
         line += mark == "\n"

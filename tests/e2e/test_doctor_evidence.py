@@ -146,7 +146,7 @@ def test_the_summary_names_who_resolves_and_who_sends(cluster):
     a, b, _ = cluster.nodes
     name = push(cluster, images.image(next(SEEDS), [0]))
     assert pull(a, name).image_id
-    summary = "a pull gets 3 blobs from a; the registry resolves the name"
+    summary = "a pull gets 3 blobs from a; the registry resolves the image name"
 
     wait_until(lambda: b.admin("/explain", image=name)["summary"] == summary, what=summary)
 
@@ -294,7 +294,7 @@ def test_inbound_tcp_to_the_peer_port_is_dropped(cluster):
     status, output = doctor(a)
     a.namespace.heal()
 
-    assert (status, f"open TCP {PEER_PORT} from the other nodes to this node" in output) == (1, True)
+    assert (status, f"allow TCP port {PEER_PORT} from the other nodes to this node" in output) == (1, True)
     assert problems(a, "peer-tcp") == ""
 
 

@@ -85,8 +85,8 @@ def summarize(explained: ExplainShape) -> str:
     if name is None:
         return plan
     if name["source"] == "upstream":
-        return f"{plan}; the registry resolves the name"
-    return f"{plan}; the cluster resolves the name ({name['why']})"
+        return f"{plan}; the registry resolves the image name"
+    return f"{plan}; the cluster resolves the image name ({name['why']})"
 
 
 def _source(part: ExplainedPartShape) -> str:
@@ -168,7 +168,7 @@ def _platform_mismatch(explained: ExplainShape, machine: str) -> Finding | None:
     except ConfigError:
         return None
     return Check.IMAGE.warn(
-        f"{explained['image']} is built for {some_of(offered)}, but this node is {wanted}",
+        f"{explained['image']} is built for {some_of(offered)}, but this node's platform is {wanted}",
         f"push the image for {wanted} too, or schedule its pods by the node label kubernetes.io/arch",
     )
 
@@ -224,14 +224,14 @@ def _describe(image: str, pull: PullShape) -> str:
     received = " and ".join(f"{_format_size(size)} from {name}" for name, size in sources.items() if size)
     seconds, unpacking = pull["seconds"], pull["unpacking"]
     if pull["state"] == "unpacking":
-        state = f"was downloaded in {seconds:.1f} s and has been unpacking for {unpacking:.0f} s"
+        state = f"{image} was downloaded in {seconds:.1f} s and has been unpacking for {unpacking:.0f} s"
     elif pull["state"] != "whole":
-        state = f"is incomplete after {seconds:.0f} s"
+        state = f"{image} is not fully downloaded after {seconds:.0f} s"
     else:
-        state = f"is here, pulled in {seconds:.1f} s"
+        state = f"{image} is here, pulled in {seconds:.1f} s"
         if unpacking >= 1:
             state += f" and unpacked {unpacking:.1f} s later"
-    return f"{image} {state}: {received or 'no data received'}"
+    return f"{state}: {received or 'no data received'}"
 
 
 def _format_size(size: int) -> str:
@@ -249,7 +249,7 @@ def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Findin
     elif report.status is not RegistryStatus.OK:
         return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy)
     if holders := [holder["name"] for holder in _complete_holders(explained)]:
-        summary += f"; complete copies: {some_of(holders)}"
+        summary += f"; nodes with a complete copy: {some_of(holders)}"
     advice = "" if explained["parts"] else "if a node already runs this image, run `doctor` there"
     return replace(Check.IMAGE.ok(summary), remedy=advice)
 

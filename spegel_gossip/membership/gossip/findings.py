@@ -75,7 +75,7 @@ def _over_tcp(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> I
         if len(failing) > 1:
             summary = f"{names} respond over UDP but not TCP"
         elif first.member in udp_silent:
-            summary = f"{names} is alive but responds over neither UDP nor TCP at {first.address}"
+            summary = f"{names} is alive, but this node cannot reach {first.address} over UDP or TCP"
         else:
             summary = f"{names} is unreachable over TCP at {first.address}"
         yield Check.PEER_TCP.fail(f"{summary}: {symptom}", first.remedy(names))
@@ -86,13 +86,15 @@ def _over_udp(live: Sequence[MemberDetail]) -> Finding:
     if not blocked:
         return Check.PEER_UDP.ok(_ok_summary(live, "respond over UDP"))
     names, address = some_of(_names(blocked)), blocked[0].address
-    where = (
-        f"responds over TCP but not UDP at {address}" if len(blocked) == 1 else "respond over TCP but not UDP"
+    summary = (
+        f"{names} responds over TCP but not UDP at {address}"
+        if len(blocked) == 1
+        else f"{names} respond over TCP but not UDP"
     )
     return Check.PEER_UDP.fail(
-        f"{names} {where}",
-        f"open UDP {address.port} in both directions between this node and {names}; if it is already "
-        "open, check whether a transfer is saturating the link",
+        summary,
+        f"allow UDP port {address.port} in both directions between this node and {names}; if the port is "
+        "already open, check whether a transfer is saturating the link",
     )
 
 
@@ -116,14 +118,17 @@ def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding
         # It is more likely that this node is isolated than that all others died.
         return Check.MEMBERS.fail(
             f"no other member responds: {some_of(_names(related))}",
-            f"open UDP and TCP {latest.address.port} both ways between this node and the others",
+            f"allow UDP and TCP port {latest.address.port} in both directions between all nodes",
             cause="no other member responds",
             age=latest.state_age,
         )
     # With no live peer this node may be the isolated one, so the warning does not expire.
     recent = _names(detail for detail in dead if detail.state_age < DEATH_WARNING_INTERVAL or not live)
     if not recent:
-        return Check.MEMBERS.ok(f"{_ok_summary(live, 'are alive')}; dead for hours: {some_of(_names(dead))}")
+        return Check.MEMBERS.ok(
+            f"{_ok_summary(live, 'are alive')}; nodes that stopped responding hours ago: "
+            f"{some_of(_names(dead))}"
+        )
     return Check.MEMBERS.warn(
         f"{some_of(recent)} stopped responding",
         f"check that the node is running, and that UDP and TCP are open to {latest.address}; ignore this if "

@@ -106,11 +106,12 @@ class TcpFailure:
         if self.is_misaddressed:
             return (
                 f"set --advertise-address {self.source_host} on {to}; "
-                f"if {self.address.host} is correct (NAT, several interfaces), open or forward TCP {port}"
+                f"if {self.address.host} is the correct address (because of NAT or multiple interfaces), "
+                f"allow or forward TCP port {port} instead"
             )
         match self.fault:
             case TcpFault.NO_CONNECTION:
-                return f"open TCP {port} from {source} to {to}"
+                return f"allow TCP port {port} from {source} to {to}"
             case TcpFault.NO_RESPONSE:
                 return f"check whether a proxy or firewall intercepts TCP {port} between {source} and {to}"
             case TcpFault.LARGE_PACKETS_LOST:

@@ -69,7 +69,7 @@ Observer = Callable[[BodyWriter], AbstractContextManager[object]]
 READ_CHUNK = 256 << 10
 """Bytes per read from a blob that has no file descriptor.
 
-containerd's Read API sends at most 1 MiB at once.
+The value is within the 1 MiB that containerd's Read API sends at once.
 """
 
 CLOSE_TIMEOUT = 1.0
@@ -232,7 +232,7 @@ class Pump:
                 await growing.aclose()
 
     def close(self) -> None:
-        """Release the idle pipes."""
+        """Close the idle pipes that are kept for the splice system call."""
         self._pipes.close()
 
     def _writer(

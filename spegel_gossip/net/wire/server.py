@@ -75,8 +75,9 @@ class PeerExchange:
     ) -> None:
         """Send a complete response. Content-Length is added, and the body is omitted for HEAD.
 
-        If this node has a cluster key, the body is encrypted in two cases: when the request asked for
-        encryption, and when `sealed` is True. `sealed` is ignored if this node accepts unencrypted traffic.
+        The body is encrypted if the request asked for that and this node has a cluster key. Pass
+        `sealed=True` to encrypt without being asked. This option has no effect on a node that accepts
+        unencrypted traffic.
         """
         fields = {**headers, signing.SENDER: signing.encode_name(self._own_name)}
         wants_sealed = self._wants_sealed or (sealed and not self._sealer.accepts_plaintext)

@@ -84,8 +84,8 @@ def decide(state: RegistryState, origin: Origin) -> Action:
 def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -> Action:
     """Decide whether the cluster serves an image to a client whose credentials cannot be checked.
 
-    Clients such as podman never contact the registry once the mirror responds, so nothing checks their
-    credentials. They are therefore served only images that were pulled from a public repository.
+    Only the registry can check credentials, but clients such as podman skip the registry if the mirror
+    responds. Such clients are therefore served only images that were pulled from a public repository.
     """
     return decide(state, origin) if is_public and origin is Origin.PULLED else Action.DEFER
 
@@ -93,8 +93,8 @@ def decide_anonymous(state: RegistryState, origin: Origin, *, is_public: bool) -
 def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
     """Return the `--resolve-policy` that applies to an image name.
 
-    If a `--tag-policy` rule matches the tag, the default policy (`fallback`: prefer the registry) is replaced
-    with `cluster` (prefer the cluster's nodes).
+    This is the configured policy, with one exception. For a tag that matches a `--tag-policy` rule,
+    `fallback` (ask the registry first) becomes `cluster` (ask the cluster first).
     """
     policy, tag = config.resolve_policies.policy_of(name), name.tag_name
     if policy is ResolvePolicy.FALLBACK and tag is not None and config.tag_policies.has_rule_for(tag):

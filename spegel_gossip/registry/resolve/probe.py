@@ -32,14 +32,14 @@ PROBE_TIMEOUT: Final = 2.9
 """Seconds for a whole probe, including the token request and redirects."""
 
 MIN_SILENCE: Final = 1.8
-"""Seconds that a single HTTP request must go unanswered before the registry counts as down.
+"""Seconds that an HTTP request must go unanswered before the registry counts as down.
 
-A probe sends several requests under one deadline. If the last request had less time than this, a timeout only
-shows that the registry is slow.
+All requests of a probe share one deadline, so the last request may time out sooner than this. The registry
+then counts as slow, not down.
 """
 
 NEXT_ENDPOINT_AFTER: Final = 1.0
-"""Seconds for which a probe tries a registry's endpoints one by one, before trying the rest in parallel."""
+"""Seconds after which a probe stops trying registry endpoints in turn, and tries the rest in parallel."""
 
 MAX_LOOP_LAG: Final = 1.0
 """Seconds of event loop lag above which a failed probe is blamed on this process, not on the registry."""
@@ -97,9 +97,9 @@ class ProbeResult:
     """A description for operators, such as `registry.example: connection refused`."""
 
     server: ProbeResult | None = None
-    """The result for the registry's own server, as opposed to the other mirrors listed in hosts.toml.
+    """The result of probing the upstream registry itself.
 
-    The server is tried last. This is None if a mirror's result ended the probe first.
+    Any other mirrors in hosts.toml are probed first. This is None if the probe ended at one of those mirrors.
     """
 
     digest: Digest | None = None
@@ -226,7 +226,7 @@ class _EndpointProbe:
         except Exception as exc:  # noqa: BLE001 - a malformed response is no outage, and must not stop the node
             return Outcome.INCONCLUSIVE, f"unusable response ({type(exc).__name__})"
         if deadline - self._requested_at < MIN_SILENCE:
-            return Outcome.INCONCLUSIVE, "responded too slowly for the probe to finish"
+            return Outcome.INCONCLUSIVE, "the registry responded too slowly for the probe to finish"
         return Outcome.FAILED if self._has_connected else Outcome.UNREACHABLE, "timed out"
 
     async def _status(self) -> int:

@@ -44,7 +44,7 @@ MAX_TARGETS: Final = 4
 PROBE_INTERVAL: Final = 600.0
 """Seconds between checks of whether an unavailable upstream registry has recovered.
 
-An expired image replica is deleted only while its registry is up, so that the image can be pulled again.
+While a registry is down, its images cannot be pulled again, so even expired replicas of them are kept.
 """
 
 
@@ -77,9 +77,9 @@ class Replicator:
     is_registry_up: Callable[[Reference], Awaitable[bool]]
 
     adopt_name: Callable[[Image], Awaitable[None]]
-    """Advertises from this node which digest a replicated image's name points to.
+    """Makes this node advertise the name-to-digest mapping of a replicated image.
 
-    The name can then still be resolved after the node that originally pulled the image is gone.
+    The name then still resolves after the node that originally pulled the image is gone.
     """
 
     def __post_init__(self) -> None:
@@ -110,7 +110,7 @@ class Replicator:
                 "and --min-free-space",
             )
         else:
-            yield Check.COPIES.ok("no image is known to have too few copies")
+            yield Check.COPIES.ok("this node found no images with fewer copies than --min-copies")
 
     def _under_replicated(self) -> list[str]:
         now = trio.current_time()

@@ -41,10 +41,10 @@ def view_of(owners: Sequence[str]) -> int:
 
 
 def query_order(owners: Sequence[str], requester: str) -> tuple[str, ...]:
-    """Return the order in which to query a key's ring owners.
+    """Return the order in which the node `requester` queries a key's ring owners.
 
-    The requester comes first if it is an owner, which saves a packet. Otherwise its name hash picks the
-    starting owner, which spreads the load of a popular key.
+    A requester that is an owner queries itself first, which saves a packet. Otherwise, a hash of the
+    requester's name selects the first owner, so that lookups of a popular key are spread over all owners.
     """
     if not owners:
         return ()
@@ -69,7 +69,7 @@ class HedgedLookup:
 
     @property
     def hedges(self) -> int:
-        """The number of ring owners that were queried in addition to the first."""
+        """The number of hedged requests, that is, of ring owners that were queried after the first one."""
         return max(0, len(self._queried) - 1)
 
     def owners_to_query(self, now: float) -> list[str]:
@@ -94,7 +94,7 @@ class HedgedLookup:
         return [owner for owner in self._queried if owner not in self._answered]
 
     def next_timer_at(self) -> float:
-        """Return the time of the next hedge, retry or timeout."""
+        """Return when the lookup next has to query another ring owner, retry a request, or time out."""
         queried = len(self._queried)
         after = [delay for count, delay in enumerate(HEDGE_AFTER, 1) if queried <= count < len(self._order)]
         if not self._repeated:

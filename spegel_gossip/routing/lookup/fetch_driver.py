@@ -81,8 +81,8 @@ class FetchDriver:
             set_note: sets the payload that is piggybacked on SWIM pings to a member
             on_purged: called when an operator has purged a tag on any node
             first_id: the first ID to use for messages that coordinate downloads
-            can_yield: whether the mirror may end a blob request with an empty response, so that a more
-                urgent download can start. The container runtime must retry such requests.
+            can_yield: whether a waiting download may yield to a more urgent one by ending its response
+                early. Pass True only if the container runtime retries interrupted downloads.
         """
         self._directory = directory
         self._transport = transport
@@ -187,9 +187,9 @@ class FetchDriver:
             uplink.closed(upload, delivered=upload.poll()[0])
 
     def ingest_limit(self) -> float:
-        """Return the rate at which containerd stores data, in bytes/s, if containerd is the bottleneck.
+        """Return containerd's disk write rate in bytes/s, if writing slows a download from the registry.
 
-        Otherwise return infinity. Only slow downloads from the registry are considered.
+        Otherwise return infinity.
         """
         return self.node.steering.ingest_limit(self._backlog.unread_bytes)
 

@@ -24,16 +24,16 @@ SIMILAR_RATIO: Final = 1.5
 """Two transfer rates that differ by less than this factor are treated as roughly equal."""
 
 MIN_GAIN: Final = 3.0
-"""The minimum expected time saving, in seconds, that justifies switching a download to another peer.
+"""Seconds that switching a download to another peer must be expected to save.
 
-Shorter downloads are left alone, because their measured rates are too noisy.
+This keeps short downloads from switching, because their measured rates are too noisy.
 """
 
 MIN_SHORTFALL: Final = 10e6
 """How many bytes a transfer must fall behind its expected progress before it counts as slow.
 
-The threshold is in bytes so that low-bandwidth links get more time. On those links, ordinary packet loss can
-slow a connection for several seconds.
+Ordinary packet loss can slow a low-bandwidth link for several seconds. A threshold in bytes, rather than in
+seconds, gives such a link more time to recover.
 """
 
 ASSUMED_RATE: Final = 25e6
@@ -45,12 +45,12 @@ RECHECK_INTERVAL: Final = 30.0
 MAX_SUSPECTS: Final = 2
 """If downloads from more than this many peers are slow, this node concludes that its own link is the cause.
 
-The threshold is one higher if this node has recently reached a high download rate.
+If this node recently downloaded at a high rate, one more slow peer is required as evidence.
 """
 
 
 class Bottleneck(Enum):
-    """The end of a slow link that limits the transfer rate."""
+    """Which node is the cause of a slow transfer: the receiver (`READER`) or the sender (`SOURCE`)."""
 
     READER = auto()
     SOURCE = auto()
@@ -85,7 +85,7 @@ class ReaderState:
 
 
 class Bottlenecks:
-    """Tracks this node's download rates, and whether this node or its sources were found to be slow."""
+    """Tracks this node's download rates, which peers are slow, and whether this node itself is slow."""
 
     def __init__(self) -> None:
         self.download = Meter()
@@ -106,8 +106,8 @@ class Bottlenecks:
     def received(self, count: int, now: float, *, buffered_bytes: int = 0) -> None:
         """Update this node's download rates after containerd wrote `count` more bytes to disk.
 
-        containerd buffers data before writing it, so up to `buffered_bytes` of the written data may have been
-        downloaded earlier. That amount is left out of the peak rate, which would otherwise be too high.
+        `buffered_bytes` is how much downloaded data containerd may buffer before writing. These bytes are
+        left out of the peak rate, so that flushing a buffer does not look like a fast download.
         """
         for meter in (self.download, self._sustained_download):
             meter.add(count, now)
@@ -121,7 +121,10 @@ class Bottlenecks:
             self._slow_download, self._proven_slow_until = (-math.inf, 0.0), -math.inf
 
     def sent(self, rate: float) -> None:
-        """Clear this node's "slow uploads" status if `rate`, its total upload rate, has recovered enough."""
+        """Stop treating this node's uploads as slow if they have become over `SLOW_RATIO` times as fast.
+
+        `rate` is the current total upload rate in bytes/s.
+        """
         if rate > SLOW_RATIO * self._slow_upload[1]:
             self._slow_upload = (-math.inf, 0.0)
 
@@ -213,10 +216,10 @@ class Bottlenecks:
         return Bottleneck.UNKNOWN if can_do_better else None
 
     def can_do_better(self, rate: float, upload_capacity: float, now: float) -> bool:
-        """Return whether this node might be able to download much faster than `rate` bytes/s.
+        """Return whether this node's link might allow downloads much faster than `rate` bytes/s.
 
-        False means that this node's own link seems about as slow, so switching peers would not help.
-        `upload_capacity` is this node's highest measured upload rate, or 0 if unknown.
+        If not, switching peers would not help. The link's speed is estimated from past downloads and from
+        `upload_capacity`, this node's highest measured upload rate (0 if unknown).
         """
         return not upload_capacity or max(upload_capacity, self._best_download.rate(now)) > SLOW_RATIO * rate
 
@@ -233,20 +236,23 @@ class Bottlenecks:
             self._slow_sources[source] = (now, upload_rate or math.inf)
 
     def slow_upload_rate(self, now: float) -> float:
-        """Return this node's upload rate in bytes/s if a peer recently reported it as slow, or else 0."""
+        """Return this node's upload rate, in bytes/s, from when a peer last reported slow uploads.
+
+        Return 0 if there is no recent report.
+        """
         at, rate = self._slow_upload
         return rate if now < at + RECENT else 0.0
 
     def is_slow(self, now: float) -> bool:
-        """Return whether this node was recently found slow, and so should not relay blobs to peers."""
+        """Return whether this node's recent transfers were too slow for it to relay blobs to peers."""
         return now < max(self._slow_download[0], self._slow_upload[0]) + MEMORY
 
     def slow_sources(self, now: float) -> list[str]:
-        """Return the names of the peers to avoid downloading from, because they were recently found slow.
+        """Return the names of the peers to avoid downloading from, because they were recently slow.
 
-        A peer is listed for `MEMORY` seconds if its upload rate was measured. A peer that merely declared
-        itself slow is listed for `RECENT` seconds. That is enough, because such a peer also notifies the
-        nodes that coordinate downloads.
+        A peer that was measured as slow is listed for `MEMORY` seconds. A peer that reported itself as slow
+        is listed for only `RECENT` seconds, because the nodes that assign peers to downloads get that report
+        too.
         """
         return [
             name

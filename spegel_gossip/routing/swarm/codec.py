@@ -26,7 +26,7 @@ from spegel_gossip.routing.swarm.messages import (
 from spegel_gossip.swim.fields import U16, U64, integer
 
 MAX_FETCH_BYTES: Final = 4_096
-"""The maximum size of a message that is parsed. Every valid message fits in a datagram."""
+"""Incoming messages larger than this many bytes are rejected. Every valid message fits in a datagram."""
 
 _MAX_FIELDS = 64
 _FLAG_MUST_DECIDE = 1

@@ -74,14 +74,15 @@ class Source:
     size: int
     """The blob's size; 0 if unknown."""
     stamp: int
-    """A sequence number that this node was given for its download of the blob, used as a tie-breaker.
+    """This node's sequence number among the nodes that are downloading the blob.
 
-    If two nodes have equally many bytes, only the one with the lower number may serve the other.
+    Two nodes must not download the blob from each other. If both have the same number of bytes, only the node
+    with the lower sequence number may be the sender.
     """
     stall_timeout: float | None
-    """Seconds without data after which a peer that is still downloading the blob counts as stalled.
+    """Seconds to wait for data before the peer counts as stalled.
 
-    None if the peer has the whole blob, because this timeout does not apply to such peers.
+    Set only if the peer is still downloading the blob itself. None if the peer has the whole blob.
     """
 
 
@@ -128,10 +129,10 @@ class SwarmRequest:
         """
 
         self.may_lease = False
-        """Whether this node may fetch the blob from the registry without having passed a network speed test.
+        """Whether this node may skip the speed test for a lease (the right to fetch from the registry).
 
-        A node can be told to pass such a test before it gets the lease (the right to fetch the blob for the
-        cluster). This becomes True when the wait for the test times out.
+        A node may be asked to test its network speed before it takes a lease. This flag is set when the wait
+        for that test times out.
         """
 
         self.has_bytes = False
@@ -145,10 +146,7 @@ class SwarmRequest:
         """
 
         self.retries = 0
-        """Number of repeated attempts to switch this download from a slow peer to a faster one.
-
-        The delay between attempts grows with this number. The first attempt to leave a peer is not counted.
-        """
+        """How many times this download has retried switching away from a slow peer. Used for backoff."""
 
         self.attached_at = -math.inf
         self.is_blocked = False
@@ -168,10 +166,12 @@ class SwarmRequest:
             self.failed[name_hash(source)] = None
 
     def need(self, *, missing_bytes: int = 0) -> FetchNeed:
-        """Return this download's progress and failed peers, to send when asking where to download from.
+        """Build the `FetchNeed` that this node sends to ask which peer to download the blob from.
 
-        Each stall of a peer is reported only once, so this call clears the list of stalled peers.
-        `missing_bytes` is how much of the whole image this node lacked when the pull began, or 0 if unknown.
+        The result holds the download's progress and the peers that failed or stalled. Each stall is included
+        in only one result.
+
+        `missing_bytes` is how much of the image this node lacked when the pull began, or 0 if unknown.
         """
         stalled, self._stalled = tuple(self._stalled), {}
         return FetchNeed(

@@ -151,7 +151,7 @@ async def test_explain_shows_the_tag_its_conflict_and_the_source_of_each_blob(ru
 
     assert lines[0] == (
         "nginx on node-a: a pull gets 1 blob from this node, 1 blob from node-1, 1 blob from the registry; "
-        "the registry resolves the name"
+        "the registry resolves the image name"
     )
     assert lines[2] == f"tag docker.io/library/nginx:latest -> {NEW}"
     assert lines[3] == "  from upstream: tag policy fresh:30s, seen 40 s ago: too old"

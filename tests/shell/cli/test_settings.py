@@ -134,9 +134,12 @@ def test_windows_encodings_are_accepted(toml: Path) -> None:
         ("seed = [1]", r"--seed .*'1' is not an IP address"),
         ("seed = [['a']]", r"--seed .*must be a string in quotes, not an array"),
         ("max-uploads = 12.8", r"--max-uploads .*'12.8' is not a number from 1 to 999999"),
-        (".".join("a" * 16_000) + " = 1", r"--config: .*node.toml is nested more than 16 deep in line 1"),
-        ("max-uploads = " + "[" * 600 + "]" * 600, r"--config: .*nested more than 16 deep in line 1"),
-        ("max-uploads = " + "1" * 5000, r"--config: .*a word of 5000 characters"),
+        (
+            ".".join("a" * 16_000) + " = 1",
+            r"--config: .*node.toml is nested more than 16 levels deep in line 1",
+        ),
+        ("max-uploads = " + "[" * 600 + "]" * 600, r"--config: .*nested more than 16 levels deep in line 1"),
+        ("max-uploads = " + "1" * 5000, r"--config: .*an unquoted key or value of 5000 characters"),
         ('seed = ["a:b:c"]', r"--seed \(from .*node.toml\): 'a:b:c'"),
         (
             'mirror_registries = "x"',

@@ -31,7 +31,7 @@ def test_all_supported_encodings_decode_to_the_same_text(raw: bytes) -> None:
         (TEXT.encode("utf-16-le"), "is UTF-16 without a byte-order mark"),
         (TEXT.encode("utf-16-be"), "is UTF-16 without a byte-order mark"),
         (b"a\nb\n" + TEXT.encode("cp1252"), "is not UTF-8 from line 3 on"),
-        (codecs.BOM_UTF16_LE + b"a", "is damaged UTF-16"),
+        (codecs.BOM_UTF16_LE + b"a", "is not valid UTF-16"),
     ],
 )
 def test_an_unmarked_encoding_is_reported_and_not_guessed(raw: bytes, cause: str) -> None:
@@ -62,12 +62,12 @@ def test_only_real_nesting_counts_towards_the_depth_limit(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("b = 1\n" + " . ".join("a" * 16_000) + " = 1", "is nested more than 16 deep in line 2"),
-        ('b = """\n\n"""\n[' + '."x"' * 16_000 + "]", "is nested more than 16 deep in line 4"),
-        ("a = " + "[" * 600 + "]" * 600, "is nested more than 16 deep in line 1"),
-        ("a = " + "{a = " * 600 + "1" + "}" * 600, "is nested more than 16 deep in line 1"),
-        ("a = " + "1" * 5000, "has a word of 5000 characters without quotes in line 1"),
-        ("a = 0x" + "f" * 5000, "has a word of 5002 characters without quotes in line 1"),
+        ("b = 1\n" + " . ".join("a" * 16_000) + " = 1", "is nested more than 16 levels deep in line 2"),
+        ('b = """\n\n"""\n[' + '."x"' * 16_000 + "]", "is nested more than 16 levels deep in line 4"),
+        ("a = " + "[" * 600 + "]" * 600, "is nested more than 16 levels deep in line 1"),
+        ("a = " + "{a = " * 600 + "1" + "}" * 600, "is nested more than 16 levels deep in line 1"),
+        ("a = " + "1" * 5000, "has an unquoted key or value of 5000 characters in line 1"),
+        ("a = 0x" + "f" * 5000, "has an unquoted key or value of 5002 characters in line 1"),
         ("a = " + '"""' + '\\"""' * 100_000, "is not TOML"),
         ("a =\u00a01", "has a no-break space outside of quotes in line 1"),
         ("# “a”\na = “b”", "has a left double quotation mark outside of quotes in line 2"),

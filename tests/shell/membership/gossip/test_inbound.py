@@ -21,7 +21,7 @@ OLD_RELEASE = object()
         ({"b": FAILS, "c": FAILS, "d": None}, OWN.host, "bcd", None),
         ({"b": OLD_RELEASE, "c": OLD_RELEASE}, OWN.host, "bc", None),
         ({"b": None}, "10.9.9.9", "b", None),
-        ({"b": FAILS}, OWN.host, "bb", "open TCP 29501 from the other nodes to this node"),
+        ({"b": FAILS}, OWN.host, "bb", "allow TCP port 29501 from the other nodes to this node"),
         ({"b": OLD_RELEASE, "c": FAILS}, "10.9.9.9", "bc", "set --advertise-address 10.9.9.9 on this node"),
     ],
 )

@@ -72,7 +72,7 @@ def test_complete_and_unreachable_holders_are_listed() -> None:
 
     served, unreached = image_findings(shape)
 
-    assert served.summary.endswith("a pull gets 2 blobs from b; complete copies: b and c")
+    assert served.summary.endswith("a pull gets 2 blobs from b; nodes with a complete copy: b and c")
     assert (unreached.level, unreached.remedy) == (Level.WARN, "open TCP 1")
     assert "c has nginx but is unreachable over TCP" in unreached.summary
 
@@ -131,7 +131,7 @@ def test_the_slow_source_is_named() -> None:
     assert {one.level for one in (by_peer, by_registry, stuck)} == {Level.WARN}
     assert by_peer.summary.startswith("b is slow: nginx is here")
     assert by_registry.summary.startswith("the registry is slow: nginx is here")
-    assert stuck.summary == "the registry is slow: nginx is incomplete after 40 s: no data received"
+    assert stuck.summary == "the registry is slow: nginx is not fully downloaded after 40 s: no data received"
 
 
 def test_a_pull_that_stopped_is_not_blamed_on_a_source() -> None:
@@ -201,7 +201,7 @@ def test_a_platform_mismatch_is_reported(offered: list[str], is_told: bool) -> N
 
     found = [one.summary for one in image_findings(shape, machine="x86_64")]
 
-    told = "nginx is built for linux/arm64 and linux/s390x, but this node is linux/amd64"
+    told = "nginx is built for linux/arm64 and linux/s390x, but this node's platform is linux/amd64"
     assert (found == [told]) is is_told
 
 

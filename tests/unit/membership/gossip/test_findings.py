@@ -58,7 +58,7 @@ def test_a_closed_tcp_port_is_named_with_its_remedy() -> None:
     assert finding.check is Check.PEER_TCP
     assert finding.level is Level.FAIL
     assert finding.summary == "node-c is unreachable over TCP at 10.0.0.99:29501: the connection fails"
-    assert finding.remedy == "open TCP 29501 from this node to node-c"
+    assert finding.remedy == "allow TCP port 29501 from this node to node-c"
 
 
 def test_members_with_the_same_fault_share_a_finding() -> None:
@@ -71,13 +71,13 @@ def test_members_with_the_same_fault_share_a_finding() -> None:
 
 def test_a_member_reachable_only_through_relays_fails_both_protocols() -> None:
     [finding] = problems(replace(B, missed_acks=3), C, failures=(failure(B),))
-    assert "neither UDP nor TCP" in finding.summary
+    assert "over UDP or TCP" in finding.summary
 
 
 def test_blocked_udp_is_distinguished_from_blocked_tcp() -> None:
     [finding] = problems(replace(B, is_udp_blocked=True, missed_acks=5), C)
     assert finding.check is Check.PEER_UDP
-    assert "UDP 29501" in finding.remedy
+    assert "UDP port 29501" in finding.remedy
 
 
 def test_a_dead_member_is_distinguished_from_local_isolation() -> None:
@@ -86,7 +86,7 @@ def test_a_dead_member_is_distinguished_from_local_isolation() -> None:
     assert (finding.check, finding.level, finding.age) == (Check.MEMBERS, Level.WARN, 1.0)
     [finding] = problems(*dead)
     assert (finding.check, finding.level) == (Check.MEMBERS, Level.FAIL)
-    assert "open UDP and TCP 29501" in finding.remedy
+    assert "allow UDP and TCP port 29501" in finding.remedy
 
 
 def test_the_warning_about_a_dead_member_expires_after_two_hours() -> None:
@@ -96,7 +96,7 @@ def test_the_warning_about_a_dead_member_expires_after_two_hours() -> None:
     [said] = [
         one for one in membership_findings("node-a", [SELF, gone, C], (), ()) if one.check is Check.MEMBERS
     ]
-    assert said.summary.endswith("dead for hours: node-b")
+    assert said.summary.endswith("stopped responding hours ago: node-b")
     [finding] = problems(gone, recent, C)
     assert finding.summary == "node-d stopped responding"
 
