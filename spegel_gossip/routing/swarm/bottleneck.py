@@ -185,6 +185,9 @@ class Bottlenecks:
     def _blame(
         self, source: str, link: LinkReport, reader: ReaderState, *, enough: float, total: float, now: float
     ) -> Bottleneck | None:
+        is_shared = link.saturated_readers > 1 and link.upload_rate >= min(enough, ASSUMED_RATE)
+        if is_shared and reader.is_blocked and SLOW_RATIO * total > link.fair_rate:
+            return None  # containerd limits this reader, but the source's other readers are no faster
         is_reader_fast = self.recent_download.rate(now) >= enough
         is_outrun = (
             link.fair_rate >= SLOW_RATIO * total and link.peak_upload_rate >= enough and not is_reader_fast

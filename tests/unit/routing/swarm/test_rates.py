@@ -60,6 +60,12 @@ def test_a_pause_of_the_process_hardly_lowers_the_rate():
             Bottleneck.READER,
             id="socket buffers hide a slow containerd",
         ),
+        pytest.param(
+            {**FAST_SOURCE, "rate": 12 * MB, "fair_rate": 12 * MB, "saturated_readers": 4},
+            {"is_blocked": True, "write_rate": 10 * MB},
+            None,
+            id="equally slow disks",
+        ),
         pytest.param({}, {"is_relaying": True, "can_test_speed": True}, None, id="a relay tests first"),
         pytest.param(FAST_SOURCE, {}, None, id="shared by many"),
         pytest.param({}, {"remaining_bytes": 5 * MB}, None, id="almost done"),
