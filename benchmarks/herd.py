@@ -31,9 +31,9 @@ WARM = replace(
 CASES = {
     "cold": COLD,
     "warm": WARM,
-    "many_layers": replace(COLD, layers=[5 * MB] * 20, contestants=(*BASELINES, "ours")),
-    "cold_1.6": replace(COLD, containerd="1.6.20", contestants=["no_mirror", "ours"]),
-    "warm_1.6": replace(WARM, containerd="1.6.20", contestants=["no_mirror", "ours"]),
+    "many_layers": replace(COLD, layers=[5 * MB] * 20),
+    "cold_1.6": replace(COLD, containerd="1.6.20", contestants=["no_mirror", "ours", "before"]),
+    "warm_1.6": replace(WARM, containerd="1.6.20", contestants=["no_mirror", "ours", "before"]),
     "large": Case(
         nodes=4,
         links=Links(registry=1000.0, node=2000.0),
