@@ -187,7 +187,7 @@ class ErrorResponse:
     code: str
     """The distribution-spec error code.
 
-    If empty, it is MANIFEST_UNKNOWN or BLOB_UNKNOWN, to match the request.
+    An empty string selects the default: MANIFEST_UNKNOWN for a manifest, and BLOB_UNKNOWN for a blob.
     """
 
     advice: str

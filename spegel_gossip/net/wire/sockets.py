@@ -17,7 +17,7 @@ Gossip arrives in bursts after a network partition, and the kernel silently drop
 
 LISTEN_BACKLOG = 512
 PORT_ATTEMPTS = 16
-"""Attempts to find an ephemeral port that is free for both TCP and UDP."""
+"""The maximum number of attempts to find an ephemeral port that is free for both TCP and UDP."""
 
 _NO_IPV6 = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPROTONOSUPPORT})
 

@@ -212,7 +212,7 @@ class TagObservations:
         self._observed[name] = (digest, observed_at)
 
     def purge(self, name: TagName, until: float) -> None:
-        """Forget when the upstream registry resolved a tag, unless that was after the Unix time `until`."""
+        """Delete the record of a tag's upstream resolution, if it dates from Unix time `until` or earlier."""
         known = self._observed.get(name)
         if known is not None and known[1] <= until:
             # Keep the digest, or the next resolve request would be credited to this old image.

@@ -38,7 +38,7 @@ from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 
 FAILED_PAUSE: Final = 1.0
-"""Seconds before any node may retry a blob's registry download that failed without receiving data.
+"""Seconds before any node may request a blob from the registry again, if the last attempt got no data.
 
 The delay doubles with each failure, up to four times this value. Without it, a brief registry outage would
 fail the pull on every node in quick succession.

@@ -31,7 +31,7 @@ PEERS_PER_CHECK: Final = 2
 """How many peers a node tests its own link with. One is not enough, because that peer may be slow."""
 
 LIVENESS_FRACTION: Final = 1 / 64
-"""The fraction of the current download rate that a peer must reach to show that it is still responding.
+"""The fraction of its reported download rate that a peer must reach to show that it is still responding.
 
 The value is so low that even a slow peer reaches it.
 """

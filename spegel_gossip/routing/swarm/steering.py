@@ -202,9 +202,9 @@ class Steering:
         return is_slow and bool(self.uplink.readers()) and bool(self._downloads.leases())
 
     def ingest_limit(self, unread_bytes: int) -> float:
-        """Return the download rate in bytes/s if containerd's disk writes limit it, or else infinity.
+        """Return the measured download rate in bytes/s if containerd is the bottleneck, or else infinity.
 
-        `unread_bytes` is the amount of received data waiting in containerd's sockets. The writes count as the
+        `unread_bytes` is the amount of received data waiting in containerd's sockets. containerd is the
         bottleneck if a download from the registry is slow while at least 1 MiB is waiting.
         """
         rate = self._download.rate

@@ -76,7 +76,7 @@ class _WatchedDownload:
 
 
 class IngestVerifier:
-    """Verifies the digest of fully downloaded blobs that containerd does not commit."""
+    """Verifies the digest of fully downloaded blobs that containerd has left uncommitted."""
 
     def __init__(self, link: Link, on_wrong_blob: Callable[[Digest], None]) -> None:
         """Create the verifier. `on_wrong_blob` is called with a corrupt download's expected digest.
