@@ -14,9 +14,9 @@ from typing import Final
 
 import trio
 
-SAMPLE_INTERVAL: Final = 0.25
+from spegel_gossip.net.tcp_table import TABLES, tcp_sockets
 
-LISTEN_STATE: Final = "0A"
+SAMPLE_INTERVAL: Final = 0.25
 
 
 class ReceiveBacklog:
@@ -66,23 +66,15 @@ def receive_queues() -> dict[str, int]:
     The keys have the form `socket:[inode]`. Connections without unread data are omitted.
     """
     queues = {}
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        with suppress(OSError, ValueError):  # IPv6 may be disabled, and sandboxes emulate the table
-            queues.update(_client_queues(Path(table).read_text(encoding="ascii")))
+    for table in TABLES:
+        server_ports = set()
+        for sock in tcp_sockets(table):
+            if sock.is_listening:
+                server_ports.add(sock.local_port)
+            elif sock.unread_bytes and sock.local_port not in server_ports:
+                queues[sock.name] = sock.unread_bytes
     with suppress(OSError):
         for descriptor in Path("/proc/self/fd").iterdir():
             with suppress(OSError):  # closed meanwhile
                 queues.pop(str(descriptor.readlink()), None)
-    return queues
-
-
-def _client_queues(table: str) -> dict[str, int]:
-    queues, server_ports = {}, set()
-    for line in table.splitlines()[1:]:
-        _, local, _, state, lengths, _, _, _, _, inode, *_ = line.split()
-        port = local.partition(":")[2]
-        if state == LISTEN_STATE:  # the kernel lists these first
-            server_ports.add(port)
-        elif port not in server_ports and (unread := int(lengths.partition(":")[2], 16)):
-            queues[f"socket:[{inode}]"] = unread
     return queues

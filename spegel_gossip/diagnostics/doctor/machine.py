@@ -16,13 +16,13 @@ from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import docker
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.net.tcp_table import TABLES, tcp_sockets
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level
 
 _PROGRAM = "spegel-gossip"
-_LISTENING = "0A"
-"""The state of a listening socket in /proc/net/tcp."""
+
 
 MIN_FREE_FOR_STATE = 1 << 20
 """Free bytes needed in the state directory. Its files are small, but an atomic write needs two copies."""
@@ -107,12 +107,12 @@ def bind_error(address: Address) -> int | None:
 
 def _listening_at(port: int) -> str:
     """Return the name and PID of the process that listens on a TCP port, or "" if none is found."""
-    sockets = set()
-    for table in (Path("/proc/net/tcp"), Path("/proc/net/tcp6")):
-        with suppress(OSError):
-            for fields in (line.split() for line in table.read_text().splitlines()[1:]):
-                if fields[3] == _LISTENING and int(fields[1].rpartition(":")[2], 16) == port:
-                    sockets.add(f"socket:[{fields[9]}]")
+    sockets = {
+        sock.name
+        for table in TABLES
+        for sock in tcp_sockets(table)
+        if sock.is_listening and sock.local_port == port
+    }
     for descriptor in Path("/proc").glob("[0-9]*/fd/*") if sockets else ():
         with suppress(OSError):
             if str(descriptor.readlink()) in sockets:
