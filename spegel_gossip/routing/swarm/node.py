@@ -230,14 +230,14 @@ class SwarmNode:
                 self.steering.notice_received(sender, message, now)
             case _:
                 pass  # the sender is no longer a member
-        self._send_deferred()
+        self._send_queued_responses()
         return reply
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
         """Record that the member `name` has the whole blob `key`, and offer it to waiting nodes."""
         self._now = now
         self.owner.holder_added(key, name, now)
-        self._send_deferred()
+        self._send_queued_responses()
 
     def describe(self, key: PackedKey, requester: str, now: float, unix_ms: int) -> SwarmState:
         """Return which nodes are downloading a blob, and where node `requester` would be told to get it."""
@@ -252,7 +252,7 @@ class SwarmNode:
         for request, lease_request in list(self._lease_requests.items()):
             lease_request.gone(name)
             self._advance(request, lease_request)
-        self._send_deferred()
+        self._send_queued_responses()
 
     def next_timer_at(self) -> float | None:
         """Return the time at which to call `handle_timer` (possibly in the past), or None if idle."""
@@ -274,7 +274,7 @@ class SwarmNode:
         for request, lease_request in list(self._lease_requests.items()):
             self._advance(request, lease_request)
         self._report()
-        self._send_deferred()
+        self._send_queued_responses()
 
     def messages_to_send(self) -> list[tuple[str, FetchMessage]]:
         """Return and clear the queued outgoing messages, as (recipient, message) pairs."""
@@ -443,7 +443,7 @@ class SwarmNode:
         failed, stalled = self._names(request.need.failed), self._names(request.need.stalled)
         return self.owner.handle_request(requester, request, failed, stalled, self._now, self._unix_ms)
 
-    def _send_deferred(self) -> None:
+    def _send_queued_responses(self) -> None:
         """Send the queued responses to the nodes that asked this node where to download a blob from.
 
         Responses to this node's own requests are handled directly, which can queue further responses.
