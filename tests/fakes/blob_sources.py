@@ -74,8 +74,8 @@ class MemoryReader:
         self.is_closed = True
 
 
-class Then(Enum):
-    """The action that a scripted source takes after sending its bytes."""
+class Ending(Enum):
+    """How a scripted source ends its response after sending its bytes."""
 
     CLOSE = auto()
     STALL = auto()
@@ -89,8 +89,8 @@ class ScriptedSource:
     gives: int | None = None
     """The number of bytes to send, or None for the rest of the blob."""
 
-    then: Then = Then.STALL
-    """The action after sending. By default the connection stays open, as with keep-alive."""
+    ending: Ending = Ending.STALL
+    """By default the connection stays open, as with keep-alive."""
 
     head: int = 0
     """How many of the bytes come along with the response head."""
@@ -147,7 +147,7 @@ class ScriptedStream:
 
     @property
     def source(self) -> str:
-        """The source that serves now."""
+        """The current source."""
         return f"source-{len(self.asked) - 1}"
 
     async def next_segment(self, offset: int) -> ScriptedSegment:
@@ -159,12 +159,12 @@ class ScriptedStream:
         rest = self.data[offset : self.stop]
         given = rest if script.gives is None else rest[: script.gives]
         receiving, sending = await _loopback_pair()
-        stalls = script.then is Then.STALL and len(given) < len(rest)
+        stalls = script.ending is Ending.STALL and len(given) < len(rest)
         # A busy test machine must not make a healthy source time out.
         timeout = self.stall_timeout if stalls else HEALTHY_STALL_TIMEOUT
         segment = ScriptedSegment(self.source, given[: script.head], len(rest), timeout, receiving)
         self._segments.append(segment)
-        self.nursery.start_soon(_feed, sending, given[script.head :], script.then)
+        self.nursery.start_soon(_feed, sending, given[script.head :], script.ending)
         return segment
 
     async def aclose(self, *, delivered: int) -> None:
@@ -185,16 +185,16 @@ async def _loopback_pair() -> tuple[socket.socket, socket.socket]:
     return receiving, sending
 
 
-async def _feed(sending: socket.socket, data: bytes, then: Then) -> None:
+async def _feed(sending: socket.socket, data: bytes, ending: Ending) -> None:
     sending.setblocking(False)
     with trio.socket.from_stdlib_socket(sending) as sock:
         view = memoryview(data)
         try:
             while view:
                 view = view[await sock.send(view[:PIECE]) :]
-            if then is Then.STALL:
+            if ending is Ending.STALL:
                 await sock.recv(1)
-            elif then is Then.RESET:
+            elif ending is Ending.RESET:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         except OSError:
             return

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from fakes.blob_sources import Then
+from fakes.blob_sources import Ending
 from fakes.memory_peers import MemoryRouter
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.interface import Holders, NoHolderError, Peer, Purpose
@@ -63,7 +63,7 @@ class RawAnswer:
     status: int
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
-    then: Then = Then.STALL
+    ending: Ending = Ending.STALL
     piece: int = 0
     """Bytes of the body sent at once; 0 for all of them."""
 
@@ -117,7 +117,7 @@ class ScriptedHolder:
                 await trio.sleep_forever()
             else:
                 await self._send(stream, answer)
-                await self._end(stream, answer.then)
+                await self._end(stream, answer.ending)
         except trio.BrokenResourceError:
             return
 
@@ -130,8 +130,8 @@ class ScriptedHolder:
             await trio.sleep(answer.pause)
             await stream.send_all(answer.body[start : start + answer.piece])
 
-    async def _end(self, stream: trio.SocketStream, then: Then) -> None:
-        if then is Then.STALL:
+    async def _end(self, stream: trio.SocketStream, ending: Ending) -> None:
+        if ending is Ending.STALL:
             await stream.receive_some()
-        elif then is Then.RESET:
+        elif ending is Ending.RESET:
             stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

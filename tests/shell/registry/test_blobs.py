@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from fakes.blob_sources import ScriptedSource, Then
+from fakes.blob_sources import Ending, ScriptedSource
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher
 from fakes.memory_store import MemoryStore
@@ -195,7 +195,7 @@ async def test_a_blob_without_a_descriptor_is_read_through_the_store(
 
 
 async def test_the_next_source_resumes_at_the_same_offset(client: HttpClient, fetcher: MemoryFetcher) -> None:
-    sources = [ScriptedSource(gives=100_000, then=Then.CLOSE), ScriptedSource(head=10)]
+    sources = [ScriptedSource(gives=100_000, ending=Ending.CLOSE), ScriptedSource(head=10)]
     fetcher.add_blob(BLOB, sources=sources)
 
     reply = await client.ask(PATH)
@@ -207,7 +207,7 @@ async def test_the_next_source_resumes_at_the_same_offset(client: HttpClient, fe
 async def test_the_response_is_truncated_if_all_sources_fail(
     client: HttpClient, fetcher: MemoryFetcher
 ) -> None:
-    fetcher.add_blob(BLOB, sources=[ScriptedSource(gives=100_000, then=Then.CLOSE)])
+    fetcher.add_blob(BLOB, sources=[ScriptedSource(gives=100_000, ending=Ending.CLOSE)])
 
     reply = await client.ask(PATH)
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 from prometheus_client import REGISTRY
 
-from fakes.blob_sources import ScriptedSource, ScriptedStream, Then
+from fakes.blob_sources import Ending, ScriptedSource, ScriptedStream
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryReader, MemoryStore
@@ -206,7 +206,7 @@ async def test_a_truncated_transfer_is_not_counted_as_complete(
         return counted("blob_deliveries_total", ending=ending.value)
 
     complete, failed = endings(EndReason.COMPLETE), endings(EndReason.SOURCE_FAILED)
-    fetcher.add_blob(BLOB, sources=[ScriptedSource(gives=1000, then=Then.CLOSE)])
+    fetcher.add_blob(BLOB, sources=[ScriptedSource(gives=1000, ending=Ending.CLOSE)])
 
     assert (await client.ask(PATH)).is_cut
 

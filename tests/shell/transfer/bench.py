@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
-from fakes.blob_sources import Then
+from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, ScriptedHolder
 from fakes.memory_store import MemoryStore
 from spegel_gossip.net.splice.delivery import Delivery
@@ -37,8 +37,8 @@ def answer(
     if "range" in lines:
         headers["Content-Range"] = f"bytes {start}-{stop - 1}/{len(data)}"
     body = data[start:stop] if given is None else data[start : start + given]
-    then = Then.STALL if given is None else Then.CLOSE
-    return RawAnswer(206 if "range" in lines else 200, headers, body, then, piece, pause)
+    ending = Ending.STALL if given is None else Ending.CLOSE
+    return RawAnswer(206 if "range" in lines else 200, headers, body, ending, piece, pause)
 
 
 def is_paced(rate: int, data: bytes) -> Callable[[str], RawAnswer]:

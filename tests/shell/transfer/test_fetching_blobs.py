@@ -2,7 +2,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from fakes.blob_sources import Then
+from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding
@@ -25,11 +25,11 @@ SIZE = 2 * MIB + 5
 
 
 def whole(
-    data: bytes, *, given: int | None = None, then: Then = Then.STALL, length: int | None = None
+    data: bytes, *, given: int | None = None, ending: Ending = Ending.STALL, length: int | None = None
 ) -> RawAnswer:
     """An answer to a request without a range, which may break off or lie about its length."""
     headers = {"Content-Length": str(len(data) if length is None else length)}
-    return RawAnswer(200, headers, data if given is None else data[:given], then)
+    return RawAnswer(200, headers, data if given is None else data[:given], ending)
 
 
 async def test_the_fetcher_implements_its_interface(fetcher: PeerBlobFetcher) -> None:
@@ -186,8 +186,8 @@ async def test_a_holder_whose_store_is_down_is_passed_over_without_a_report(
 
 WRONG_ANSWERS: Mapping[str, RawAnswer | None] = {
     "silence": None,
-    "no head": RawAnswer(200, {}, b"", Then.CLOSE),
-    "a reset": RawAnswer(200, {}, b"", Then.RESET),
+    "no head": RawAnswer(200, {}, b"", Ending.CLOSE),
+    "a reset": RawAnswer(200, {}, b"", Ending.RESET),
     "an error": RawAnswer(500, {"Content-Length": "0"}),
     "a redirect": RawAnswer(307, {"Content-Length": "0", "Location": "http://elsewhere/"}),
     "a refusal": RawAnswer(401, {"Content-Length": "0"}),
@@ -248,7 +248,7 @@ async def test_a_second_holder_that_does_not_resume_exactly_is_skipped(
     consume: Consume,
     blob: Blob,
 ) -> None:
-    first = script_holder("first", lambda head: whole(blob(SIZE), given=1000, then=Then.CLOSE))
+    first = script_holder("first", lambda head: whole(blob(SIZE), given=1000, ending=Ending.CLOSE))
     second = script_holder("second", lambda head: WRONG_RANGES[wrong])
     router.name_holders([first.peer, second.peer, await serve_store("a", holding(blob(SIZE)))])
 
@@ -259,10 +259,10 @@ async def test_a_second_holder_that_does_not_resume_exactly_is_skipped(
     assert "range: bytes=1000-" in second.requests[0].lower()
 
 
-@pytest.mark.parametrize("then", list(Then))
+@pytest.mark.parametrize("ending", list(Ending))
 @pytest.mark.parametrize("given", [0, 1, 700_000])
 async def test_a_source_that_dies_in_the_middle_is_replaced_within_the_same_body(
-    then: Then,
+    ending: Ending,
     given: int,
     fetcher: PeerBlobFetcher,
     router: TableRouter,
@@ -271,17 +271,17 @@ async def test_a_source_that_dies_in_the_middle_is_replaced_within_the_same_body
     consume: Consume,
     blob: Blob,
 ) -> None:
-    dying = script_holder("dying", lambda head: whole(blob(SIZE), given=given, then=then))
+    dying = script_holder("dying", lambda head: whole(blob(SIZE), given=given, ending=ending))
     router.name_holders([dying.peer, await serve_store("a", holding(blob(SIZE)))])
 
     delivery, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))
 
     assert delivery == Delivery(SIZE, EndReason.COMPLETE)
     assert received == blob(SIZE)
-    assert router.unreachable == (["dying"] if then is Then.STALL else [])
-    if then is not Then.RESET:
+    assert router.unreachable == (["dying"] if ending is Ending.STALL else [])
+    if ending is not Ending.RESET:
         # Whose first byte never came was no transfer, and neither is one that ended in silence.
-        is_transfer = given and then is not Then.STALL
+        is_transfer = given and ending is not Ending.STALL
         assert router.transfers == [*([("dying", given)] if is_transfer else []), ("a", SIZE - given)]
 
 
@@ -293,7 +293,7 @@ async def test_when_the_list_is_used_up_the_owners_are_asked_again(
     consume: Consume,
     blob: Blob,
 ) -> None:
-    dying = script_holder("dying", lambda head: whole(blob(SIZE), given=5000, then=Then.CLOSE))
+    dying = script_holder("dying", lambda head: whole(blob(SIZE), given=5000, ending=Ending.CLOSE))
     newcomer = await serve_store("newcomer", holding(blob(SIZE)))
     router.name_holders([dying.peer], [dying.peer, newcomer])
 
@@ -307,7 +307,7 @@ async def test_when_the_list_is_used_up_the_owners_are_asked_again(
 async def test_when_every_source_died_the_body_ends_short(
     fetcher: PeerBlobFetcher, router: TableRouter, script_holder: ScriptHolder, consume: Consume, blob: Blob
 ) -> None:
-    dying = script_holder("dying", lambda head: whole(blob(SIZE), given=5000, then=Then.CLOSE))
+    dying = script_holder("dying", lambda head: whole(blob(SIZE), given=5000, ending=Ending.CLOSE))
     router.name_holders([dying.peer])
 
     delivery, received = await consume(await fetcher.open(Digest.of(blob(SIZE))))

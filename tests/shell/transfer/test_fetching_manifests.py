@@ -3,7 +3,7 @@ from functools import partial
 import pytest
 import trio
 
-from fakes.blob_sources import Then
+from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, ScriptHolder, ServeStore
@@ -16,8 +16,8 @@ MANIFEST = b'{"schemaVersion": 2, "layers": []}'
 DIGEST = Digest.of(MANIFEST)
 
 
-def answer(body: bytes, *, length: int | None = None, then: Then = Then.STALL) -> RawAnswer:
-    return RawAnswer(200, {"Content-Length": str(len(body) if length is None else length)}, body, then)
+def answer(body: bytes, *, length: int | None = None, ending: Ending = Ending.STALL) -> RawAnswer:
+    return RawAnswer(200, {"Content-Length": str(len(body) if length is None else length)}, body, ending)
 
 
 @pytest.fixture
@@ -50,9 +50,9 @@ async def test_a_large_manifest_arrives(
         answer(MANIFEST[:-1] + b"?"),
         answer(MANIFEST[:-1]),
         answer(b""),
-        answer(MANIFEST[:9], length=len(MANIFEST), then=Then.CLOSE),
-        answer(MANIFEST[:9], length=len(MANIFEST), then=Then.RESET),
-        answer(MANIFEST[:9], length=len(MANIFEST), then=Then.STALL),
+        answer(MANIFEST[:9], length=len(MANIFEST), ending=Ending.CLOSE),
+        answer(MANIFEST[:9], length=len(MANIFEST), ending=Ending.RESET),
+        answer(MANIFEST[:9], length=len(MANIFEST), ending=Ending.STALL),
         answer(b"", length=MAX_MANIFEST_BYTES + 1),
         RawAnswer(404, {"Content-Length": "0"}),
         None,

@@ -7,7 +7,7 @@ import pytest
 import trio
 from prometheus_client import REGISTRY
 
-from fakes.blob_sources import Then
+from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.http_client import HttpClient
 from fakes.memory_store import MemoryStore
@@ -52,8 +52,8 @@ async def mirror(fetcher: PeerBlobFetcher, running: trio.Nursery) -> AsyncIterat
     mirror.pump.close()
 
 
-def dying(data: bytes, given: int, then: Then) -> Callable[[str], RawAnswer]:
-    return lambda head: RawAnswer(200, {"Content-Length": str(len(data))}, data[:given], then)
+def dying(data: bytes, given: int, ending: Ending) -> Callable[[str], RawAnswer]:
+    return lambda head: RawAnswer(200, {"Content-Length": str(len(data))}, data[:given], ending)
 
 
 async def download(port: int, digest: Digest) -> tuple[bytes, bool]:
@@ -64,9 +64,9 @@ async def download(port: int, digest: Digest) -> tuple[bytes, bool]:
     return reply.body, reply.is_cut
 
 
-@pytest.mark.parametrize("then", list(Then))
+@pytest.mark.parametrize("ending", list(Ending))
 async def test_a_pull_outlives_the_death_of_its_source(
-    then: Then,
+    ending: Ending,
     mirror: Mirror,
     router: TableRouter,
     serve_store: ServeStore,
@@ -75,7 +75,7 @@ async def test_a_pull_outlives_the_death_of_its_source(
 ) -> None:
     store = MemoryStore()
     digest = store.add_blob(blob(SIZE))
-    first = script_holder("first", dying(blob(SIZE), 1_000_000, then))
+    first = script_holder("first", dying(blob(SIZE), 1_000_000, ending))
     router.name_holders([first.peer, await serve_store("second", store)])
 
     assert await download(mirror.port, digest) == (blob(SIZE), False)
@@ -95,18 +95,18 @@ async def test_one_connection_carries_blob_after_blob(
     assert bodies == [blob(SIZE), blob(1), blob(70_000)]
 
 
-@pytest.mark.parametrize("then", list(Then))
+@pytest.mark.parametrize("ending", list(Ending))
 async def test_when_every_source_died_the_client_reads_an_end_short_of_the_length(
-    then: Then, mirror: Mirror, router: TableRouter, script_holder: ScriptHolder, blob: Blob
+    ending: Ending, mirror: Mirror, router: TableRouter, script_holder: ScriptHolder, blob: Blob
 ) -> None:
-    router.name_holders([script_holder("only", dying(blob(SIZE), 500_000, then)).peer])
+    router.name_holders([script_holder("only", dying(blob(SIZE), 500_000, ending)).peer])
 
     body, is_cut = await download(mirror.port, Digest.of(blob(SIZE)))
 
     assert is_cut
     assert blob(SIZE).startswith(body)
     assert mirror.deliveries[0].ending is EndReason.SOURCE_FAILED
-    if then is not Then.RESET:
+    if ending is not Ending.RESET:
         assert len(body) == 500_000
 
 
@@ -142,7 +142,7 @@ async def test_nothing_is_counted_as_in_flight_once_everything_has_ended(
     store = MemoryStore()
     digest = store.add_blob(blob(SIZE))
     before = in_flight()
-    first = script_holder("first", dying(blob(SIZE), 1000, Then.CLOSE))
+    first = script_holder("first", dying(blob(SIZE), 1000, Ending.CLOSE))
     router.name_holders([dead_peer, first.peer, await serve_store("second", store)], [dead_peer])
 
     await download(mirror.port, digest)

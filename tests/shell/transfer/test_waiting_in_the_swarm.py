@@ -5,7 +5,7 @@ import trio
 import trio.testing
 from prometheus_client import REGISTRY
 
-from fakes.blob_sources import Then
+from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, ScriptedHolder, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Consume, ScriptHolder, ServeStore, holding
@@ -216,7 +216,7 @@ async def test_a_request_whose_client_left_at_once_keeps_no_later_one_from_endin
 ) -> None:
     digest = Digest.of(b"cut")
     head = {"Content-Length": str(SIZE - 1_000), "Content-Range": f"bytes 1000-{SIZE - 1}/{SIZE}"}
-    holder = script_holder("short", lambda _head: RawAnswer(206, head, bytes(500), Then.CLOSE))
+    holder = script_holder("short", lambda _head: RawAnswer(206, head, bytes(500), Ending.CLOSE))
     fetcher = fetcher_of(OnceThenNobody([holder.peer]), client, digest)
     with trio.CancelScope() as left:
         left.cancel()
@@ -264,7 +264,7 @@ async def test_the_owner_is_asked_to_replace_a_stalled_partial_source(
     data = blob(SIZE)
     digest = Digest.of(data)
     head = {"Content-Length": str(SIZE)}
-    silent = script_holder("silent", lambda _head: RawAnswer(200, head, data[:1_000], Then.STALL))
+    silent = script_holder("silent", lambda _head: RawAnswer(200, head, data[:1_000], Ending.STALL))
     whole = MemoryStore()
     whole.add_blob(data)
     owners = Owners([silent.peer, await serve_store("whole", whole)], depth=0)

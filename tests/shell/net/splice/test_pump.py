@@ -11,11 +11,11 @@ import trio
 import trio.testing
 
 from fakes.blob_sources import (
+    Ending,
     FileReader,
     MemoryReader,
     ScriptedSource,
     ScriptedStream,
-    Then,
 )
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.file_copy import THREADS
@@ -239,19 +239,19 @@ async def test_a_peer_stream_is_relayed_completely(
     assert stream.delivered == size
 
 
-@pytest.mark.parametrize("then", list(Then))
+@pytest.mark.parametrize("ending", list(Ending))
 @pytest.mark.parametrize("gives", [0, 1, 700_000])
 async def test_the_next_source_resumes_at_the_failed_offset(
-    then: Then, gives: int, tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
+    ending: Ending, gives: int, tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
-    sources = [ScriptedSource(gives, then), ScriptedSource(gives, then, head=gives), ScriptedSource()]
+    sources = [ScriptedSource(gives, ending), ScriptedSource(gives, ending, head=gives), ScriptedSource()]
     stream = ScriptedStream(blob(3 * MIB), sources, nursery)
 
     delivery, received = await deliver(lambda sock: Pump().send(sock, stream, 0, 3 * MIB), tcp_pair)
 
     assert delivery.is_complete
     assert received == blob(3 * MIB)
-    if then is not Then.RESET:  # a reset may discard bytes in flight
+    if ending is not Ending.RESET:  # a reset may discard bytes in flight
         assert stream.asked == [0, gives, 2 * gives]
 
 
@@ -259,7 +259,7 @@ async def test_a_range_of_a_stream_switches_sources_at_the_right_offset(
     tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
     data = blob(3 * MIB)
-    sources = [ScriptedSource(123_457, Then.CLOSE), ScriptedSource()]
+    sources = [ScriptedSource(123_457, Ending.CLOSE), ScriptedSource()]
     stream = ScriptedStream(data, sources, nursery, start=MIB, stop=2 * MIB)
 
     _, received = await deliver(lambda sock: Pump().send(sock, stream, MIB, MIB), tcp_pair)
@@ -271,7 +271,7 @@ async def test_a_range_of_a_stream_switches_sources_at_the_right_offset(
 async def test_the_body_is_truncated_if_all_sources_fail(
     tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
-    sources = [ScriptedSource(1000, Then.CLOSE), ScriptedSource(500, Then.STALL)]
+    sources = [ScriptedSource(1000, Ending.CLOSE), ScriptedSource(500, Ending.STALL)]
     stream = ScriptedStream(blob(MIB), sources, nursery)
 
     delivery, received = await deliver(lambda sock: Pump().send(sock, stream, 0, MIB), tcp_pair)
@@ -292,7 +292,7 @@ async def test_a_relay_falls_back_to_copying_without_splice(
         calls.append(count)
         raise OSError(error, "not here")
 
-    sources = [ScriptedSource(400_000, Then.CLOSE), ScriptedSource(head=9)]
+    sources = [ScriptedSource(400_000, Ending.CLOSE), ScriptedSource(head=9)]
     stream = ScriptedStream(blob(MIB), sources, nursery)
     pump = Pump(make_copier=partial(SocketCopier, splice=no_splice))
 
@@ -395,7 +395,7 @@ async def test_a_client_that_stops_reading_times_out(
 async def test_a_cancelled_transfer_closes_its_source(
     tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
 ) -> None:
-    stream = ScriptedStream(blob(MIB), [ScriptedSource(1000, Then.STALL)], nursery, stall_timeout=60)
+    stream = ScriptedStream(blob(MIB), [ScriptedSource(1000, Ending.STALL)], nursery, stall_timeout=60)
     near, far = await tcp_pair()
     pump = Pump()
 
@@ -438,7 +438,7 @@ async def test_a_hundred_concurrent_transfers_complete(
         source = (
             FileReader(tmp_path / "blob")
             if number % 2
-            else ScriptedStream(expected, [ScriptedSource(600_000, Then.CLOSE), ScriptedSource()], nursery)
+            else ScriptedStream(expected, [ScriptedSource(600_000, Ending.CLOSE), ScriptedSource()], nursery)
         )
         _, received = await deliver(lambda sock: pump.send(sock, source, 0, size), tcp_pair)
         arrived.append(received == expected)
