@@ -43,19 +43,13 @@ def config_of(containerd: Containerd, directory: Path) -> ContainerdConfig:
     )
 
 
-def ctr_argv(containerd: Containerd, *arguments: str, namespace: str = NAMESPACE) -> list[str]:
+def ctr_argv(containerd: Containerd, *arguments: str) -> list[str]:
     ctr, socket = str(containerd.build.ctr), str(containerd.socket)
-    return [ctr, "--address", socket, "--namespace", namespace, *arguments]
+    return [ctr, "--address", socket, "--namespace", NAMESPACE, *arguments]
 
 
-async def ctr(
-    containerd: Containerd, *arguments: str, data: bytes | None = None, namespace: str = NAMESPACE
-) -> None:
-    await trio.run_process(
-        ctr_argv(containerd, *arguments, namespace=namespace),
-        stdin=b"" if data is None else data,
-        capture_stdout=True,
-    )
+async def ctr(containerd: Containerd, *arguments: str) -> None:
+    await trio.run_process(ctr_argv(containerd, *arguments), capture_stdout=True)
 
 
 def write_archive(path: Path, artifact: images.Artifact, name: str) -> None:
@@ -140,10 +134,9 @@ class ContainerdBench:
     async def remove_image(self, name: TagName) -> None:
         await ctr(self.containerd, "images", "rm", "--sync", str(name))
 
-    async def put_blob(self, data: bytes) -> None:
-        digest = str(Digest.of(data))
-        sizes = ["--expected-size", str(len(data)), "--expected-digest", digest]
-        await ctr(self.containerd, "content", "ingest", *sizes, f"layer-{digest}", data=data)
+    async def put_blob(self, data: bytes, *, namespace: str = NAMESPACE) -> None:
+        blob = images.Blob.of("application/octet-stream", data)
+        await trio.to_thread.run_sync(lambda: self.containerd.ingest(blob, namespace=namespace))
 
     async def remove_blob(self, digest: Digest) -> None:
         await ctr(self.containerd, "content", "rm", str(digest))

@@ -160,7 +160,7 @@ async def test_a_blob_lost_on_disk_is_withdrawn_when_requested(
 async def test_content_of_another_namespace_is_ignored(bench: ContainerdBench) -> None:
     data, ours = os.urandom(5_000), os.urandom(5_000)
     digest = Digest.of(data)
-    await ctr(bench.containerd, "content", "ingest", f"layer-{digest}", data=data, namespace="other")
+    await bench.put_blob(data, namespace="other")
     await bench.put_blob(ours)
     await bench.witness.until(lambda: Digest.of(ours) in bench.witness.blobs)
 

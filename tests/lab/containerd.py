@@ -7,13 +7,17 @@ import signal
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from lab.images import Blob
 from lab.network import Namespace
 from lab.process import WAIT_TIMEOUT, CommandError, Process, run, tail, wait_until
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.service import ContainerdService
 
 TOOLS = Path(__file__).resolve().parents[2] / ".tools"
 """Where scripts/build-containerd leaves the versions it builds."""
@@ -238,11 +242,22 @@ class Containerd:
         arguments = ("content", "fetch", "--all-platforms", "--hosts-dir", str(self._hosts), reference)
         self.ctr(*arguments, timeout=timeout)
 
-    def ingest(self, blob: Blob) -> None:
+    def ingest(self, blob: Blob, *, namespace: str = "k8s.io") -> None:
         """Add a blob to the content store, and protect it from garbage collection."""
-        argv = self._ctr_argv("content", "ingest", "--expected-digest", blob.digest, f"lab-{blob.digest}")
-        run(*argv, input_text=b"".join(blob.chunks()).decode())
-        self.ctr("content", "label", blob.digest, "containerd.io/gc.root=1")
+        descriptor = Descriptor(Digest.parse(blob.digest), blob.size, blob.media_type)
+        # `ctr content ingest` takes no lease, so a garbage collection could remove the blob before its label.
+        lease = f"lab-{descriptor.digest.hex}"
+        with closing(
+            ContainerdService(ContainerdConfig(address=self.socket, namespace=namespace))
+        ) as service:
+            service.create_lease(lease)
+            with closing(service.writer(descriptor, lease=lease)) as writer:
+                writer.open()
+                for chunk in blob.chunks():
+                    writer.write(chunk)
+                writer.commit()
+            service.set_labels(descriptor.digest, {"containerd.io/gc.root": "1"})
+            service.delete_lease(lease)
 
     def remove(self, *references: str) -> None:
         """Remove images and garbage-collect their content."""
