@@ -204,12 +204,13 @@ def own_addresses(
 ) -> tuple[Address, ...]:
     """Return the addresses at which other members can reach this node.
 
-    If `bound_host` is a specific address, it is used. Otherwise the order of preference is: routes to the
-    seeds, previously advertised addresses that are still local, default routes, directly connected networks,
-    and finally loopback, so that a node without a network can run alone.
+    If `bound_host` is a specific address, it is used. Otherwise the order of preference is:
 
-    `previous` lists the addresses advertised so far. They are kept where possible, so that a partial or
-    reordered DNS response does not change the result.
+    1. The source address of a route to a seed. Addresses in `previous`, which were advertised so far, come
+       first, so that the order in which DNS lists the seeds does not matter.
+    2. An address in `previous` that is still local.
+    3. The source address of a default route, or else of a directly connected network.
+    4. Loopback, so that a node without a network can run alone.
 
     Raises:
         ConfigError: only loopback is available, but the seeds are not on loopback.

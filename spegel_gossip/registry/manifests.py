@@ -191,10 +191,10 @@ class Tags:
         return sorted([cluster, local], key=lambda seen: seen.observed_at, reverse=True)
 
     def report(self, name: TagName, observation: Observation | None) -> None:
-        """Record how a tag request was resolved, so that the age of the pulled image is known later.
+        """Record how a tag request was resolved, to track when the registry last confirmed the tag.
 
-        `observation` holds the digest that the mirror served. It is None if the mirror left the request to
-        the upstream registry.
+        `observation` holds the served digest and its confirmation time. It is None if the mirror left the
+        request to the registry, which then confirms the tag now.
         """
         self._router.tag_answered(name, None if observation is None else observation.observed_at)
 

@@ -84,7 +84,8 @@ class ContentRoot:
         except FileNotFoundError as exc:
             if not self.blobs.is_dir():
                 raise ContentStoreUnavailableError(
-                    f"the blob directory {self.blobs} no longer exists: mount the content directory again"
+                    f"the blob directory {self.blobs} no longer exists: check that its volume is mounted, "
+                    "and restart the mirror"
                 ) from exc
             raise BlobVanishedError(digest, "the blob's file no longer exists") from exc
         except OSError as exc:

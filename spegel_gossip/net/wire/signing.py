@@ -150,7 +150,7 @@ class BodySealer:
         if credentials.keyring is None:
             raise DecodeError("received an encrypted body, but no cluster key is configured")
         if len(data) < _HEADER.size or data[0] != BODY_VERSION:
-            raise DecodeError("malformed encrypted body")
+            raise DecodeError(f"the encrypted body from {sender} is truncated or has an unknown version")
         _, boot, counter = _HEADER.unpack_from(data)
         header, sealed = data[: _HEADER.size], data[_HEADER.size :]
         for key in credentials.keyring.keys:
