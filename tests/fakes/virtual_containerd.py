@@ -14,7 +14,7 @@ from spegel_gossip.transfer.config import TransferConfig
 if TYPE_CHECKING:
     from fakes.virtual_swarm import VirtualSwarm
 
-PULL_AGAIN_AFTER: Final = 10.0
+PULL_RETRY_DELAY: Final = 10.0
 """Seconds before a failed pull is retried, as in the kubelet's first backoff."""
 
 YIELD_TIME: Final = 0.005
@@ -36,14 +36,14 @@ class VirtualContainerd:
             held = {number for number, one in node.fetches.items() if one.is_done}
             lacking = [number for number in swarm.blobs() if number not in held]
             node.swarm.pull_started({swarm.digests[number]: swarm.sizes[number] for number in lacking})
-            for blob in swarm.wanted(swarm.blobs()[: 1 if swarm.has_manifest else None]):
+            for blob in swarm.in_request_order(swarm.blobs()[: 1 if swarm.has_manifest else None]):
                 self.fetch(node, blob)
 
     def fetch(self, node: VirtualNode, blob: int) -> None:
         """Open an ingest, and request the blob once there is a slot; a second pull waits for the first."""
         if blob not in node.fetches:
             request = SwarmRequest(self._swarm.digests[blob])
-            fetch = node.fetches[blob] = Fetch(blob, request, asked_at=self._swarm.now)
+            fetch = node.fetches[blob] = Fetch(blob, request, requested_at=self._swarm.now)
             self._with_slot(node, fetch, self.request)
 
     def cancel(self, node: VirtualNode) -> None:
@@ -54,7 +54,7 @@ class VirtualContainerd:
                 fetch.turn += 1
                 fetch.requests += 1
                 fetch.is_open = False
-                self._swarm.mirror.leave(node, fetch)
+                self._swarm.mirror.disconnect(node, fetch)
                 node.swarm.cancel(fetch.request)
                 node.downloads.ended(self._swarm.digests[fetch.blob], is_done=False)
         self._swarm.flush(node)
@@ -68,19 +68,19 @@ class VirtualContainerd:
             if not fetch.is_done:
                 fetch.turn += 1
                 fetch.requests += 1
-                self._swarm.mirror.gave_back(node, fetch)
+                self._swarm.mirror.abort_request(node, fetch)
                 fetch.is_open = False
                 self._free_slot(node, fetch)
                 self._with_slot(node, fetch, self.request)
 
-    def upstream_broke(self, node: VirtualNode, fetch: Fetch) -> None:
+    def handle_upstream_failure(self, node: VirtualNode, fetch: Fetch) -> None:
         """Retry a broken registry download from the first host, or fail the pull if no byte arrived.
 
         After a failed pull, containerd 1.6 keeps the partial data and 2.2 discards it. The kubelet retries
         later.
         """
-        if fetch.has_upstream_given:
-            fetch.has_upstream_given = False
+        if fetch.has_upstream_bytes:
+            fetch.has_upstream_bytes = False
             self.request(node, fetch)
             return
         swarm = self._swarm
@@ -88,7 +88,7 @@ class VirtualContainerd:
             if not one.is_done:
                 one.turn += 1
                 one.requests += 1
-                swarm.mirror.gave_back(node, one)
+                swarm.mirror.abort_request(node, one)
                 one.is_open = False
                 if not swarm.keeps_ingests:
                     one.offset = 0
@@ -98,19 +98,19 @@ class VirtualContainerd:
                 swarm.mirror.copy_ended(node, one)
         node.queue.clear()
         swarm.failed_pulls += 1
-        swarm.after(PULL_AGAIN_AFTER, partial(self._begin_again, node))
+        swarm.after(PULL_RETRY_DELAY, partial(self._retry_pull, node))
 
-    def _begin_again(self, node: VirtualNode) -> None:
+    def _retry_pull(self, node: VirtualNode) -> None:
         if node.is_alive:
             self.restart(node)
 
     def request(self, node: VirtualNode, fetch: Fetch) -> None:
         """Send a blob request to the node's mirror."""
         swarm = self._swarm
-        fetch.asked_at, fetch.requests, fetch.is_open = swarm.now, fetch.requests + 1, True
-        fetch.asked_with = fetch.offset
+        fetch.requested_at, fetch.requests, fetch.is_open = swarm.now, fetch.requests + 1, True
+        fetch.requested_offset = fetch.offset
         if not swarm.has_swarm:
-            self.go_upstream(node, fetch)
+            self.fall_back_to_registry(node, fetch)
             return
         request = fetch.request = SwarmRequest(
             swarm.digests[fetch.blob],
@@ -121,10 +121,10 @@ class VirtualContainerd:
         request.registry = REGISTRY if swarm.is_confirmed else None
         # A request that starts mid-blob may be one of several ranges.
         node.swarm.watch_slot(request, swarm.now)
-        swarm.mirror.ask(node, fetch)
-        swarm.after(request.check_at - swarm.now, partial(self._look, node, fetch, fetch.requests))
+        swarm.mirror.request_source(node, fetch)
+        swarm.after(request.check_at - swarm.now, partial(self._check_response, node, fetch, fetch.requests))
 
-    def give_way(self, node: VirtualNode, fetch: Fetch) -> None:
+    def schedule_yield(self, node: VirtualNode, fetch: Fetch) -> None:
         """Free a download slot that a leased download is waiting for."""
         self._swarm.after(YIELD_TIME, partial(self._yield_slot, node, fetch, fetch.requests))
 
@@ -132,24 +132,24 @@ class VirtualContainerd:
         """End a response that has bytes. It cannot become a 404, so containerd requests the rest."""
         self._yield_slot(node, fetch, fetch.requests, has_no_bytes=False)
 
-    def _look(self, node: VirtualNode, fetch: Fetch, request: int) -> None:
+    def _check_response(self, node: VirtualNode, fetch: Fetch, request: int) -> None:
         """End a response if it is stuck, or if a leased download needs its slot."""
         if request != fetch.requests or not fetch.is_open or not node.is_alive:
             return
         swarm = self._swarm
-        waited = swarm.now - fetch.waits_since
+        waited = swarm.now - fetch.waiting_since
         swarm.longest_wait = max(swarm.longest_wait, waited)
         has_no_bytes = fetch.has_no_bytes
         if waited >= CONFIG.search_timeout:
             if has_no_bytes and not node.swarm.slots.may_yield(fetch.request.digest, swarm.now):
-                swarm.left_alone(node, fetch)
-                self.go_upstream(node, fetch)
+                swarm.count_unleased_404(node, fetch)
+                self.fall_back_to_registry(node, fetch)
             else:
                 self._yield_slot(node, fetch, request, has_no_bytes=has_no_bytes)
         elif self._must_end(node, fetch):
             self._yield_slot(node, fetch, request)
         else:
-            swarm.after(RESEND_INTERVAL, partial(self._look, node, fetch, request))
+            swarm.after(RESEND_INTERVAL, partial(self._check_response, node, fetch, request))
 
     def _must_end(self, node: VirtualNode, fetch: Fetch) -> bool:
         now = self._swarm.now
@@ -170,22 +170,22 @@ class VirtualContainerd:
             return
         swarm.yields += has_no_bytes
         fetch.turn += 1
-        swarm.mirror.gave_back(node, fetch)
+        swarm.mirror.abort_request(node, fetch)
         fetch.is_open = False
         if swarm.has_shared_slots:
             self._free_slot(node, fetch)
             self._with_slot(node, fetch, self.request)
         else:
-            swarm.after(YIELD_TIME, partial(self._ask_again, node, fetch, request))
+            swarm.after(YIELD_TIME, partial(self._retry_request, node, fetch, request))
 
-    def _ask_again(self, node: VirtualNode, fetch: Fetch, request: int) -> None:
+    def _retry_request(self, node: VirtualNode, fetch: Fetch, request: int) -> None:
         if request == fetch.requests and node.is_alive and not fetch.is_done:
             self.request(node, fetch)
 
-    def go_upstream(self, node: VirtualNode, fetch: Fetch) -> None:
+    def fall_back_to_registry(self, node: VirtualNode, fetch: Fetch) -> None:
         """Handle a 404 by fetching from the registry, after queueing again if slots are shared."""
         fetch.turn += 1
-        self._swarm.mirror.gave_back(node, fetch)
+        self._swarm.mirror.abort_request(node, fetch)
         fetch.is_open = False
         if self._swarm.has_shared_slots:
             self._free_slot(node, fetch)
@@ -196,8 +196,8 @@ class VirtualContainerd:
     def _fetch_upstream(self, node: VirtualNode, fetch: Fetch) -> None:
         swarm = self._swarm
         fetch.source, fetch.turn = REGISTRY, fetch.turn + 1
-        fetch.has_upstream_given = False
-        swarm.upstream_began(fetch.blob)
+        fetch.has_upstream_bytes = False
+        swarm.count_upstream_fetch(fetch.blob)
         swarm.after(swarm.registry_latency, partial(swarm.step, node, fetch, fetch.turn, None))
 
     def complete(self, node: VirtualNode, fetch: Fetch) -> None:
@@ -215,7 +215,7 @@ class VirtualContainerd:
         node.downloads.ended(swarm.digests[fetch.blob], is_done=True)
         swarm.committed(node, fetch.blob)
         if swarm.has_manifest and fetch.blob == 0:
-            for blob in swarm.wanted(swarm.blobs()[1:]):
+            for blob in swarm.in_request_order(swarm.blobs()[1:]):
                 self.fetch(node, blob)
         elif len(node.fetches) == len(swarm.sizes) and all(one.is_done for one in node.fetches.values()):
             node.finished_at = swarm.now

@@ -46,8 +46,12 @@ class VirtualDirectory:
     def lookup_locally(self, key: PackedKey, now: float, unix_ms: int) -> KeyResult:
         swarm = self._swarm
         number = swarm.blob_of[key]
-        told = [one for one in swarm.holders[number] if (self.name, one, number) not in swarm.untold]
-        held = [one for one in told if one != self.name and not swarm.is_cut(self.name, one)]
+        reported = [
+            one
+            for one in swarm.holders[number]
+            if (self.name, one, number) not in swarm.blocked_advertisements
+        ]
+        held = [one for one in reported if one != self.name and not swarm.is_cut(self.name, one)]
         if len(held) > MAX_HOLDERS_ANSWERED:
             held = swarm.rng.sample(held, MAX_HOLDERS_ANSWERED)
         holders = tuple(name_hash(one) for one in held)

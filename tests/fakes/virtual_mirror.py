@@ -27,17 +27,17 @@ class VirtualMirror:
     def __init__(self, swarm: VirtualSwarm) -> None:
         self._swarm = swarm
 
-    # -- asking -------------------------------------------------------------------------------
+    # -- source requests ----------------------------------------------------------------------
 
-    def ask(self, node: VirtualNode, fetch: Fetch) -> None:
+    def request_source(self, node: VirtualNode, fetch: Fetch) -> None:
         """Request a source from the blob's ring owners."""
-        self.leave(node, fetch)
+        self.disconnect(node, fetch)
         fetch.turn += 1
         fetch.request.offset = fetch.offset
         node.swarm.request_source(fetch.request, self._swarm.now, self._swarm.unix_ms)
         self._swarm.flush(node)
 
-    def go_on(self, node: VirtualNode, request: SwarmRequest) -> None:
+    def run_next_action(self, node: VirtualNode, request: SwarmRequest) -> None:
         """Carry out a request's next action."""
         swarm = self._swarm
         fetch = node.fetches[swarm.number_of[request.digest]]
@@ -48,7 +48,7 @@ class VirtualMirror:
                 self._read_from(node, fetch)
                 return
             case NextAction.YIELD_SLOT:
-                swarm.containerd.give_way(node, fetch)
+                swarm.containerd.schedule_yield(node, fetch)
                 return
             case NextAction.FETCH:
                 swarm.leased(node, fetch)
@@ -56,22 +56,22 @@ class VirtualMirror:
                     swarm.containerd.reopen(node, fetch)
                     return
             case NextAction.FETCH_UNLEASED:
-                swarm.left_alone(node, fetch)
+                swarm.count_unleased_404(node, fetch)
             case _:
                 swarm.uncounted_404s += 1
-        swarm.containerd.go_upstream(node, fetch)
+        swarm.containerd.fall_back_to_registry(node, fetch)
 
-    def gave_back(self, node: VirtualNode, fetch: Fetch) -> None:
+    def abort_request(self, node: VirtualNode, fetch: Fetch) -> None:
         """Disconnect a request from its source, and stop waiting for a new source."""
-        self.leave(node, fetch)
+        self.disconnect(node, fetch)
         node.swarm.cancel(fetch.request)
         node.downloads.request_aborted(fetch.request.digest)
         self._swarm.flush(node)
-        self.end_given_up(node)
+        self.end_abandoned_uploads(node)
 
     # -- reading ------------------------------------------------------------------------------
 
-    def leave(self, node: VirtualNode, fetch: Fetch) -> None:
+    def disconnect(self, node: VirtualNode, fetch: Fetch) -> None:
         """Disconnect a download from its source."""
         parent = self._swarm.nodes.get(fetch.source)
         if parent is not None:
@@ -91,7 +91,7 @@ class VirtualMirror:
             swarm.now,
             fetch.turn + 1,
         )
-        fetch.looked_at, fetch.had = swarm.now, fetch.offset
+        fetch.checked_at, fetch.checked_bytes = swarm.now, fetch.offset
         swarm.after(LATENCY, partial(self._open, node, fetch, fetch.turn))
         fetch.request.interrupt = partial(swarm.after, 0.0, partial(self._move, node, fetch, fetch.turn))
 
@@ -99,7 +99,7 @@ class VirtualMirror:
         if fetch.turn == turn:
             self._swarm.moves += 1
             fetch.offset, fetch.buffered = fetch.delivered, 0
-            self.ask(node, fetch)
+            self.request_source(node, fetch)
 
     def _open(self, node: VirtualNode, fetch: Fetch, turn: int) -> None:
         """Connect to the source, which refuses if it is not ahead of the reader or is at its limit."""
@@ -109,16 +109,16 @@ class VirtualMirror:
             return
         held = parent.fetches.get(fetch.blob)
         if held is None or not (parent.can_serve_partial or held.is_done):
-            self._left(node, fetch, Reason.MISS)
+            self._abandon_source(node, fetch, Reason.MISS)
             return
         if not held.is_done:
             status = PartialStatus(held.offset, swarm.sizes[fetch.blob])
             if not is_ahead(status, held.stamp, TailRequest(fetch.offset, fetch.stamp)):
-                self._left(node, fetch, Reason.STALLED)
+                self._abandon_source(node, fetch, Reason.STALLED)
                 return
             if parent.partial_uploads >= swarm.max_partial_uploads and parent.readers.get(fetch.blob):
                 swarm.busy += 1
-                self._left(node, fetch, Reason.BUSY)
+                self._abandon_source(node, fetch, Reason.BUSY)
                 return
             parent.readers.setdefault(fetch.blob, {})[node.name] = None
         start = fetch.offset
@@ -127,10 +127,10 @@ class VirtualMirror:
         swarm.flush(parent)
         self.tail(node, fetch, turn)
 
-    def _left(self, node: VirtualNode, fetch: Fetch, reason: Reason) -> None:
+    def _abandon_source(self, node: VirtualNode, fetch: Fetch, reason: Reason) -> None:
         """Abandon a source for the given reason, and request another."""
         fetch.request.source_failed(fetch.source, fault_of(reason, is_growing=True))
-        self.ask(node, fetch)
+        self.request_source(node, fetch)
 
     def tail(self, node: VirtualNode, fetch: Fetch, turn: int) -> None:
         """Read the next bytes from the source, or wait until it has more."""
@@ -146,7 +146,7 @@ class VirtualMirror:
         else:
             parent.tails.setdefault(fetch.blob, []).append(partial(self.tail, node, fetch, turn))
 
-    def end_given_up(self, parent: VirtualNode) -> None:
+    def end_abandoned_uploads(self, parent: VirtualNode) -> None:
         """Disconnect the readers that wait for more bytes of a node's abandoned downloads."""
         for blob, readers in list(parent.readers.items()):
             gone = parent.fetches[blob]
@@ -162,24 +162,24 @@ class VirtualMirror:
         for node in self._swarm.nodes.values():
             fetch = node.fetches.get(gone.blob)
             if fetch is not None and fetch.source == parent.name and fetch.is_open:
-                self._left(node, fetch, Reason.EMPTY if fetch.has_no_bytes else Reason.ENDED)
+                self._abandon_source(node, fetch, Reason.EMPTY if fetch.has_no_bytes else Reason.ENDED)
 
-    def leave_stalled(self, node: VirtualNode) -> None:
+    def abandon_stalled_sources(self, node: VirtualNode) -> None:
         """Abandon sources that sent nothing for too long, or fell far below the earlier rate."""
         swarm = self._swarm
         for fetch in list(node.fetches.values()):
-            waited, moved = swarm.now - fetch.looked_at, fetch.delivered - fetch.had
-            fetch.looked_at, fetch.had = swarm.now, fetch.delivered
+            waited, moved = swarm.now - fetch.checked_at, fetch.delivered - fetch.checked_bytes
+            fetch.checked_at, fetch.checked_bytes = swarm.now, fetch.delivered
             source = fetch.request.source
             if fetch.is_done or not fetch.is_open or fetch.source in {"", REGISTRY} or source is None:
                 continue
             stall_timeout = source.stall_timeout or CONFIG.stall_timeout
             is_gone = swarm.is_cut(node.name, fetch.source)
-            is_silent = (is_gone or fetch.drips_until <= swarm.now) and (
-                max(fetch.grown_at, fetch.drips_until) + stall_timeout <= swarm.now
+            is_silent = (is_gone or fetch.in_transit_until <= swarm.now) and (
+                max(fetch.grown_at, fetch.in_transit_until) + stall_timeout <= swarm.now
             )
             if is_silent or fetch.request.trickle_detector.update(
                 moved, waited=waited, timeout=stall_timeout
             ):
                 fetch.grown_at = swarm.now
-                self._left(node, fetch, Reason.UNREACHABLE if is_gone else Reason.STALLED)
+                self._abandon_source(node, fetch, Reason.UNREACHABLE if is_gone else Reason.STALLED)

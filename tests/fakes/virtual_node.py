@@ -45,25 +45,25 @@ class Fetch:
     request: SwarmRequest
     """containerd's current or most recent request."""
     offset: int = 0
-    asked_at: float = 0.0
+    requested_at: float = 0.0
     """When containerd's current request began."""
-    asked_with: int = 0
-    """The offset at `asked_at`."""
+    requested_offset: int = 0
+    """The offset at `requested_at`."""
     source: str = ""
     """The name of the sending node, or `registry`; empty if there is no source."""
     arrived_at: float = -1.0
     """When the last chunk arrived."""
     grown_at: float = 0.0
     """The time from which the source's stall timeout is measured."""
-    drips_until: float = 0.0
+    in_transit_until: float = 0.0
     """Until when a chunk is in transit from a peer. The peer does not count as silent before then."""
     buffered: int = 0
     """Bytes of the next step that have arrived from a peer."""
     upload: Upload | None = None
     """The source's view of this transfer."""
-    looked_at: float = 0.0
-    had: int = 0
-    """The bytes received as of `looked_at`."""
+    checked_at: float = 0.0
+    checked_bytes: int = 0
+    """The bytes received as of `checked_at`."""
     stamp: int = 0
     """The node's sequence number among the receivers of the blob."""
     turn: int = 0
@@ -74,7 +74,7 @@ class Fetch:
     is_done: bool = False
     is_leased: bool = False
     """Whether a ring owner granted a lease for the registry download."""
-    has_upstream_given: bool = False
+    has_upstream_bytes: bool = False
     """Whether the current request to the registry has received bytes."""
     is_open: bool = False
     """A request to the mirror is open."""
@@ -85,14 +85,14 @@ class Fetch:
         return self.offset + self.buffered
 
     @property
-    def waits_since(self) -> float:
+    def waiting_since(self) -> float:
         """The time since which the request has received no bytes."""
-        return max(self.asked_at, self.arrived_at)
+        return max(self.requested_at, self.arrived_at)
 
     @property
     def has_no_bytes(self) -> bool:
         """Whether the current request has received no bytes."""
-        return self.arrived_at < self.asked_at
+        return self.arrived_at < self.requested_at
 
 
 class VirtualNode:

@@ -13,39 +13,47 @@ if TYPE_CHECKING:
 GROWING_INTERVAL: Final = 2.0
 """Seconds after its last write for which a partial copy counts as growing."""
 
-ANSWER_DELAY: Final = 0.001
+RESPONSE_DELAY: Final = 0.001
 """Seconds between an owner's decision and the check of that decision."""
 
 
-def has_source(swarm: VirtualSwarm, asker: VirtualNode, asked: Fetch) -> bool:
+def has_source(swarm: VirtualSwarm, requester: VirtualNode, download: Fetch) -> bool:
     """Return whether the requester had a usable source that had not failed it.
 
     An owner knows of a partial copy only from recent reports, which a partition blocks. It knows of a
     complete copy once the advertisement has arrived.
     """
-    blob, asking = asked.blob, asked.request.lease_request
-    decider = "" if asking is None else asking.owner
+    blob, lease_request = download.blob, download.request.lease_request
+    decider = "" if lease_request is None else lease_request.owner
     rollout = swarm.owners[decider].rollouts.get(swarm.keys[blob]) if decider else None
-    known = None if rollout is None else rollout.receivers.get(asker.name)
+    known = None if rollout is None else rollout.receivers.get(requester.name)
     # The owner remembers sources that failed before the node's last request or restart.
-    if rollout is not None and rollout.bypasser == asker.name:
+    if rollout is not None and rollout.bypasser == requester.name:
         return False
-    given_up = set() if known is None else {*known.failed}
+    failed = set() if known is None else {*known.failed}
     for node in swarm.nodes.values():
         fetch = node.fetches.get(blob)
-        if node is asker or fetch is None or swarm.is_cut(asker.name, node.name) or node.name in given_up:
+        if (
+            node is requester
+            or fetch is None
+            or swarm.is_cut(requester.name, node.name)
+            or node.name in failed
+        ):
             continue
-        told_at, told = swarm.reported.get((decider, node.name, swarm.keys[blob]), (float("-inf"), 0))
-        is_known = ANSWER_DELAY < swarm.now - told_at < SILENCE_TIMEOUT and node.can_serve_partial
+        reported_at, reported = swarm.reported.get((decider, node.name, swarm.keys[blob]), (float("-inf"), 0))
+        is_known = RESPONSE_DELAY < swarm.now - reported_at < SILENCE_TIMEOUT and node.can_serve_partial
         has_more = not node.downloads.is_abandoned(swarm.digests[blob], fetch.offset)
-        is_ahead = told > asked.offset and is_known and has_more
-        is_recorded = node.name in swarm.holders[blob] and (decider, node.name, blob) not in swarm.untold
-        if is_recorded or (is_ahead and _is_fed(swarm, node.name, blob)):
+        is_ahead = reported > download.offset and is_known and has_more
+        is_recorded = (
+            node.name in swarm.holders[blob]
+            and (decider, node.name, blob) not in swarm.blocked_advertisements
+        )
+        if is_recorded or (is_ahead and _has_live_root(swarm, node.name, blob)):
             return True
     return False
 
 
-def _is_fed(swarm: VirtualSwarm, name: str, blob: int) -> bool:
+def _has_live_root(swarm: VirtualSwarm, name: str, blob: int) -> bool:
     """Return whether a node's chain of sources leads to the registry or a complete copy."""
     for _ in swarm.nodes:
         fetch = swarm.nodes[name].fetches[blob]

@@ -42,7 +42,7 @@ RECORD_RETRY: Final = 1.0
 
 MANIFEST_BYTES: Final = 2_000
 
-LOOK_INTERVAL: Final = 0.25
+STALL_CHECK_INTERVAL: Final = 0.25
 """Seconds between a reader's checks for stalled sources."""
 
 
@@ -101,7 +101,7 @@ class VirtualSwarm:
         self.blob_of = {key: number for number, key in enumerate(self.keys)}
         self.number_of = {digest: number for number, digest in enumerate(self.digests)}
         self.holders: dict[int, dict[str, None]] = {number: {} for number in self.blobs()}
-        self.untold: set[tuple[str, str, int]] = set()
+        self.blocked_advertisements: set[tuple[str, str, int]] = set()
         """The advertisements that a partition has blocked, as (owner, holder, blob)."""
 
         self.most_upstream: Counter[int] = Counter()
@@ -129,18 +129,18 @@ class VirtualSwarm:
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
         self._rings = [self.rng.sample(sorted(self.nodes), n) for _ in self.sizes]
-        self._wanting: dict[str, VirtualNode] = {}
+        self._pulling: dict[str, VirtualNode] = {}
         self.reported: dict[tuple[str, str, PackedKey], tuple[float, int]] = {}
         """The time and offset of the last progress report that each owner got for each download."""
         self.mirror, self.containerd = VirtualMirror(self), VirtualContainerd(self)
-        self.after(LOOK_INTERVAL, self._look)
+        self.after(STALL_CHECK_INTERVAL, self._check_stalls)
 
-    # -- driving it ---------------------------------------------------------------------------
+    # -- control ------------------------------------------------------------------------------
 
     def pull(self, names: list[str] | None = None, *, spread: float = 0.01) -> None:
         """Make nodes start pulling all blobs within `spread` seconds of each other."""
         for name in names or list(self.nodes):
-            self._wanting[name] = self.nodes[name]
+            self._pulling[name] = self.nodes[name]
             self.after(self.rng.uniform(0.0, spread), partial(self.containerd.begin, self.nodes[name]))
 
     def give(self, name: str, *, but: Collection[int] = ()) -> None:
@@ -160,7 +160,7 @@ class VirtualSwarm:
 
     def want_no_more(self, node: VirtualNode) -> None:
         """Stop waiting for a node's pull to finish."""
-        self._wanting.pop(node.name, None)
+        self._pulling.pop(node.name, None)
 
     def run(self, until: float) -> None:
         """Run the simulation until all pulls have finished, or until the time `until`."""
@@ -172,12 +172,12 @@ class VirtualSwarm:
 
     def is_over(self) -> bool:
         """Whether every live node has finished its pull."""
-        return all(node.finished_at is not None for node in self._wanting.values() if node.is_alive)
+        return all(node.finished_at is not None for node in self._pulling.values() if node.is_alive)
 
     @property
     def makespan(self) -> float:
         """The time at which the last pull finished."""
-        living = [node for node in self._wanting.values() if node.is_alive]
+        living = [node for node in self._pulling.values() if node.is_alive]
         return max((float("inf") if one.finished_at is None else one.finished_at) for one in living)
 
     @property
@@ -193,11 +193,11 @@ class VirtualSwarm:
         self._count += 1
         heapq.heappush(self._events, (when, self._count, action))
 
-    def wanted(self, blobs: list[int]) -> list[int]:
-        """Return blobs in the order in which a containerd asks for them."""
+    def in_request_order(self, blobs: list[int]) -> list[int]:
+        """Return blobs in the order in which containerd requests them."""
         return blobs if self.asks_in_order else self.rng.sample(blobs, len(blobs))
 
-    # -- what is where ------------------------------------------------------------------------
+    # -- topology -----------------------------------------------------------------------------
 
     def blobs(self) -> list[int]:
         """Return the numbers of all blobs."""
@@ -207,11 +207,11 @@ class VirtualSwarm:
         """Return all nodes in a blob's ring order, with its owners first."""
         return self._rings[number]
 
-    def owners_of(self, number: int, asker: str) -> list[str]:
-        """Return a blob's ring owners among the nodes that `asker` believes to be alive."""
+    def owners_of(self, number: int, requester: str) -> list[str]:
+        """Return a blob's ring owners among the nodes that `requester` believes to be alive."""
         owners: list[str] = []
         for name in self._rings[number]:
-            if self.nodes[name].is_alive and not (self.is_split_known and self.is_cut(name, asker)):
+            if self.nodes[name].is_alive and not (self.is_split_known and self.is_cut(name, requester)):
                 owners.append(name)
             if len(owners) == OWNERS:
                 break
@@ -236,7 +236,7 @@ class VirtualSwarm:
         for to, message in node.swarm.messages_to_send():
             self.after(LATENCY, partial(self._deliver, node.name, to, message))
         for request in node.swarm.decided():
-            self.mirror.go_on(node, request)
+            self.mirror.run_next_action(node, request)
         for test in node.swarm.speed_tests.drain():
             self._run_speed_test(node, test, test.size, self.now + test.timeout)
         timer_at = node.swarm.next_timer_at()
@@ -263,7 +263,7 @@ class VirtualSwarm:
             node.wakes_at = float("inf")
             node.swarm.handle_timer(self.now, self.unix_ms)
             self.flush(node)
-            self.mirror.end_given_up(node)
+            self.mirror.end_abandoned_uploads(node)
 
     def _deliver(self, sender: str, to: str, message: FetchMessage) -> None:
         if self.is_cut(sender, to):
@@ -276,11 +276,11 @@ class VirtualSwarm:
             self.after(LATENCY, partial(self._deliver, to, sender, reply))
         self.flush(node)
 
-    def _look(self) -> None:
+    def _check_stalls(self) -> None:
         for node in self.nodes.values():
             if node.is_alive:
-                self.mirror.leave_stalled(node)
-        self.after(LOOK_INTERVAL, self._look)
+                self.mirror.abandon_stalled_sources(node)
+        self.after(STALL_CHECK_INTERVAL, self._check_stalls)
 
     # -- bytes --------------------------------------------------------------------------------
 
@@ -298,7 +298,7 @@ class VirtualSwarm:
         if fetch.turn != turn or not node.is_alive:
             return
         if parent is None and self.is_registry_away:
-            self.containerd.upstream_broke(node, fetch)
+            self.containerd.handle_upstream_failure(node, fetch)
             return
         if parent is None and (not node.upstream_rate or not self.registry.rate):
             # Poll an unresponsive registry again, because it may recover.
@@ -314,7 +314,7 @@ class VirtualSwarm:
             links = [parent.uplink, node.downlink]
             links += [self.site_link] * (self.zones[parent.name] != self.zones[node.name])
             piece = min(count - sent, int(min(link.rate for link in links) * TURN_SECONDS))
-            done_at = fetch.drips_until = max(link.send(piece, self.now) for link in links)
+            done_at = fetch.in_transit_until = max(link.send(piece, self.now) for link in links)
             fetch.buffered = sent
         if sent + piece < count:
             self._at(
@@ -334,13 +334,13 @@ class VirtualSwarm:
         is_first = fetch.offset == count
         fetch.grown_at = fetch.arrived_at = self.now
         if is_first:
-            self.answered_at.append(self.now - fetch.asked_at)
+            self.answered_at.append(self.now - fetch.requested_at)
         self._grown(node, fetch)
         if fetch.offset >= self.sizes[fetch.blob]:
-            self.mirror.leave(node, fetch)
+            self.mirror.disconnect(node, fetch)
             self.containerd.complete(node, fetch)
         elif parent is None:
-            fetch.has_upstream_given = True
+            fetch.has_upstream_bytes = True
             self.step(node, fetch, turn, None)
         else:
             self.mirror.tail(node, fetch, turn)
@@ -362,25 +362,25 @@ class VirtualSwarm:
         if node.is_alive:
             self.holders[number][node.name] = None
             for owner in self.owners_of(number, node.name):
-                self._tell_record(owner, node, number)
+                self._deliver_advertisement(owner, node, number)
 
-    def _tell_record(self, owner: str, node: VirtualNode, number: int) -> None:
+    def _deliver_advertisement(self, owner: str, node: VirtualNode, number: int) -> None:
         """Deliver a holder's advertisement to an owner, retrying until the owner is reachable."""
         record = (owner, node.name, number)
         if not (node.is_alive and self.nodes[owner].is_alive):
-            self.untold.discard(record)
+            self.blocked_advertisements.discard(record)
             return
         if self.is_cut(owner, node.name):
-            self.untold.add(record)
-            self.after(RECORD_RETRY, partial(self._tell_record, owner, node, number))
+            self.blocked_advertisements.add(record)
+            self.after(RECORD_RETRY, partial(self._deliver_advertisement, owner, node, number))
             return
-        self.untold.discard(record)
+        self.blocked_advertisements.discard(record)
         self.nodes[owner].swarm.holder_added(self.keys[number], node.name, self.now)
         self.flush(self.nodes[owner])
 
     # -- counting -----------------------------------------------------------------------------
 
-    def upstream_began(self, blob: int) -> None:
+    def count_upstream_fetch(self, blob: int) -> None:
         """Update the peak number of nodes that fetch a blob from the registry."""
         fetching = sum(
             one.is_alive
@@ -398,7 +398,7 @@ class VirtualSwarm:
         if has_source(self, node, fetch):
             self.needless_404s.append((self.now, node.name, fetch.blob))
 
-    def left_alone(self, node: VirtualNode, fetch: Fetch) -> None:
+    def count_unleased_404(self, node: VirtualNode, fetch: Fetch) -> None:
         """Count a 404 that was sent without a lease."""
         fetch.is_leased = False
         self.uncounted_404s += 1

@@ -54,7 +54,7 @@ def assert_sound(swarm: VirtualSwarm, *, faults: int = 0) -> None:
     assert swarm.longest_wait <= MAX_EMPTY_RESPONSES * CONFIG.search_timeout + 2 * RESEND_INTERVAL
     assert swarm.most_partial_uploads <= swarm.max_partial_uploads + len(swarm.sizes)
     assert swarm.needless_404s == []
-    assert circles(swarm) == []
+    assert nodes_in_cycles(swarm) == []
 
 
 def fetching(swarm: VirtualSwarm, blob: int = 0) -> list[str]:
@@ -66,7 +66,7 @@ def fetching(swarm: VirtualSwarm, blob: int = 0) -> list[str]:
     ]
 
 
-def circles(swarm: VirtualSwarm) -> list[str]:
+def nodes_in_cycles(swarm: VirtualSwarm) -> list[str]:
     """Return the nodes whose chain of sources forms a cycle."""
     found = []
     for number in swarm.blobs():
