@@ -67,7 +67,7 @@ def test_a_node_waits_for_its_seed_and_is_ready_meanwhile(lab: Lab) -> None:
     a, b = lab.nodes[:2]
     b.start(seeds=[a.address])
     b.wait_ready()
-    b.wait_explained("seed")
+    b.wait_readiness_reason("seed")
     assert b.live_members() == ["b"]
     a.start(seeds=[])
     a.wait_ready()

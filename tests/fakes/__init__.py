@@ -1,1 +1,1 @@
-"""Stand-ins for tests and benchmarks: stores, peers, networks and whole swarms in memory and virtual time."""
+"""Fakes for tests and benchmarks: stores, peers, networks and whole swarms in memory and virtual time."""

@@ -45,7 +45,7 @@ JOIN_DELAY: Final = 0.5
 MAX_RINGS: Final = 256
 """Number of rings cached for reuse by other members."""
 
-MAX_LATENESS: Final = 30.0
+MAX_DUPLICATE_DELAY: Final = 30.0
 """Maximum delay in seconds of a duplicated packet. Tombstones are kept for longer."""
 
 PING_INTERVAL: Final = 1.0
@@ -74,7 +74,7 @@ class SimDirectories:
         self.loss = loss
         self.cut: Callable[[str, str], bool] = lambda _from, _to: False
         self.duplication = 0.0
-        """The share of messages that arrive twice, the second time up to `MAX_LATENESS` later."""
+        """The share of messages that arrive twice, the second time up to `MAX_DUPLICATE_DELAY` later."""
 
         self.slow: dict[str, float] = {}
         """Extra latency in seconds for all packets to and from a member."""
@@ -103,7 +103,7 @@ class SimDirectories:
         self.after(self.rng.uniform(0.0, JOIN_DELAY), lambda: self._join(member))
         for other in list(self.members.values()):
             if other is not member:
-                self._hear(other, member)
+                self._notify_alive(other, member)
         self.begin(member)
         return member
 
@@ -133,23 +133,23 @@ class SimDirectories:
         member.engine.boot_raised(member.boot, self.now)
         for other in list(self.members.values()):
             if other is not member:
-                self._hear(other, member)
+                self._notify_alive(other, member)
         self._drive(name)
 
     def stop(self, name: str) -> None:
         """Crash a member. The other members detect the failure after a delay."""
         gone = self._dying[name] = self.members.pop(name)
-        self.after(self.detection + GOSSIP_DELAY, lambda: self._bury_at_last(name, gone))
+        self.after(self.detection + GOSSIP_DELAY, lambda: self._finish_removal(name, gone))
         for other in list(self.members.values()):
             delay = self.detection + self.rng.uniform(0.0, GOSSIP_DELAY)
-            self.after(delay, self._forgetting(other, name, gone.boot))
+            self.after(delay, self._removal_callback(other, name, gone.boot))
 
     def leave(self, name: str) -> None:
         """Shut a member down gracefully. The other members learn of it within half a second."""
         gone = self._dying[name] = self.members.pop(name)
-        self.after(GOSSIP_DELAY, lambda: self._bury_at_last(name, gone))
+        self.after(GOSSIP_DELAY, lambda: self._finish_removal(name, gone))
         for other in list(self.members.values()):
-            self.after(self.rng.uniform(0.0, JOIN_DELAY), self._forgetting(other, name, gone.boot))
+            self.after(self.rng.uniform(0.0, JOIN_DELAY), self._removal_callback(other, name, gone.boot))
 
     def put(self, name: str, key: PackedKey, size: int = 1) -> None:
         """Add a blob to a member's store and advertise it."""
@@ -200,28 +200,28 @@ class SimDirectories:
 
     def holders(self, owner: str, key: PackedKey) -> set[str]:
         """Return the holders of a key that an owner reports to a non-member."""
-        return {self._name_of(hashed) for hashed in self.ask(owner, key).holders}
+        return {self._name_of(hashed) for hashed in self.query(owner, key).holders}
 
-    def holders_named(self, owner: str, key: PackedKey) -> set[str]:
+    def holders_including_dead(self, owner: str, key: PackedKey) -> set[str]:
         """Like `holders`, but resolve the name hashes of dead members too."""
         engine = self.members[owner].engine
-        names = {engine.name_of(hashed) for hashed in self.ask(owner, key).holders}
-        return {name or "a member it does not know" for name in names}
+        names = {engine.name_of(hashed) for hashed in self.query(owner, key).holders}
+        return {name or "unknown member" for name in names}
 
-    def ask(self, owner: str, key: PackedKey) -> KeyResult:
+    def query(self, owner: str, key: PackedKey) -> KeyResult:
         """Return an owner's response to a lookup from a non-member with the same ring."""
         engine = self.members[owner].engine
-        asked = LookupKey(key, view_of(engine.owners(key)))
-        body = encode(LookupRequest(0, LookupPurpose.READ, (asked,)))
-        reply = engine.receive(body, "a stranger", self.now, UNIX_MS)
-        answer = decode_untrusted(reply or b"")
-        assert isinstance(answer, LookupResponse)  # the engine answers every lookup
-        return answer.answers[0]
+        lookup_key = LookupKey(key, view_of(engine.owners(key)))
+        body = encode(LookupRequest(0, LookupPurpose.READ, (lookup_key,)))
+        reply = engine.receive(body, "non-member", self.now, UNIX_MS)
+        response = decode_untrusted(reply or b"")
+        assert isinstance(response, LookupResponse)  # the engine answers every lookup
+        return response.answers[0]
 
-    def look_up(self, asker: str, key: PackedKey) -> LookupOutcome:
+    def look_up(self, requester: str, key: PackedKey) -> LookupOutcome:
         """Return the outcome of a lookup with zero latency. Dead members do not respond."""
-        engine = self.members[asker].engine
-        order = query_order(engine.live_owners(key), asker)
+        engine = self.members[requester].engine
+        order = query_order(engine.live_owners(key), requester)
         lookup = HedgedLookup(order, self.now)
         while owners := lookup.owners_to_query(self.now):
             for owner in owners:
@@ -229,22 +229,22 @@ class SimDirectories:
                     lookup.failed(owner)
                     continue
                 _, body = engine.lookup_request(key, LookupPurpose.READ)
-                reply = self.members[owner].engine.receive(body, asker, self.now, UNIX_MS)
-                answer = decode_untrusted(reply or b"")
-                assert isinstance(answer, LookupResponse)  # as above
-                lookup.answered(owner, answer.answers[0])
+                reply = self.members[owner].engine.receive(body, requester, self.now, UNIX_MS)
+                response = decode_untrusted(reply or b"")
+                assert isinstance(response, LookupResponse)  # as above
+                lookup.answered(owner, response.answers[0])
         lookup.handle_timer(self.now + LOOKUP_TIMEOUT)
         return lookup.outcome[1]
 
-    def names_found(self, asker: str, key: PackedKey) -> set[str]:
+    def names_found(self, requester: str, key: PackedKey) -> set[str]:
         """Return the holders, including dead ones, that the first owner queried by a member reports."""
-        engine = self.members[asker].engine
-        for owner in query_order(engine.live_owners(key), asker):
+        engine = self.members[requester].engine
+        for owner in query_order(engine.live_owners(key), requester):
             if owner in self.members:
-                return self.holders_named(owner, key)
+                return self.holders_including_dead(owner, key)
         return set()
 
-    def bury(self, name: str, other: str) -> None:
+    def mark_dead(self, name: str, other: str) -> None:
         """Make one member consider another dead, whether or not it is."""
         self.members[name].engine.member_gone(other, self.now)
         self._drive(name)
@@ -254,68 +254,68 @@ class SimDirectories:
         for member in self.members.values():
             for other in self.members.values():
                 if other is not member:
-                    self._hear(member, other)
+                    self._notify_alive(member, other)
 
     def live_holders(self, key: PackedKey) -> set[str]:
         """Return the live members whose store has a key."""
         return {name for name, member in self.members.items() if key in member.held}
 
     def _name_of(self, hashed: int) -> str:
-        return next((name for name in self.members if name_hash(name) == hashed), "a member that is no more")
+        return next((name for name in self.members if name_hash(name) == hashed), "removed member")
 
-    def _bury_at_last(self, name: str, gone: SimMember) -> None:
+    def _finish_removal(self, name: str, gone: SimMember) -> None:
         if self._dying.get(name) is gone:
             del self._dying[name]
 
     def _join(self, member: SimMember) -> None:
         """Give a member the full member list, as a push-pull would. Recent deaths are not yet known."""
-        if not self._is_here(member):
+        if not self._is_running(member):
             return
         for about in [*self._dying.values(), *self.members.values()]:
             name = about.engine.name
             if about is not member and name != member.engine.name:
                 member.engine.member_alive(name, about.boot, about.zone, self.now)
                 if name not in self.members:
-                    forget = self._forgetting(member, name, about.boot)
-                    self.after(self.detection + self.rng.uniform(0.0, GOSSIP_DELAY), forget)
+                    remove = self._removal_callback(member, name, about.boot)
+                    self.after(self.detection + self.rng.uniform(0.0, GOSSIP_DELAY), remove)
         self._drive(member.engine.name)
 
-    def _hear(self, member: SimMember, about: SimMember) -> None:
-        def hear() -> None:
-            if self.members.get(about.engine.name) is about and self._is_here(member):
+    def _notify_alive(self, member: SimMember, about: SimMember) -> None:
+        def notify() -> None:
+            if self.members.get(about.engine.name) is about and self._is_running(member):
                 member.engine.member_alive(about.engine.name, about.boot, about.zone, self.now)
                 self._drive(member.engine.name)
 
-        self.after(self.rng.uniform(0.0, GOSSIP_DELAY), hear)
+        self.after(self.rng.uniform(0.0, GOSSIP_DELAY), notify)
 
-    def _forgetting(self, member: SimMember, name: str, boot: int) -> Callable[[], None]:
-        def forget() -> None:
-            back = self.members.get(name)
-            if self._is_here(member) and (back is None or back.boot == boot):
+    def _removal_callback(self, member: SimMember, name: str, boot: int) -> Callable[[], None]:
+        def remove() -> None:
+            restarted = self.members.get(name)
+            if self._is_running(member) and (restarted is None or restarted.boot == boot):
                 member.engine.member_gone(name, self.now)
                 self._drive(member.engine.name)
 
-        return forget
+        return remove
 
-    def _is_here(self, member: SimMember) -> bool:
+    def _is_running(self, member: SimMember) -> bool:
         return self.members.get(member.engine.name) is member
 
     def _ping(self, name: str, member: SimMember) -> None:
         """Exchange record checksums with one other member, as a ping and its ack would."""
-        if not self._is_here(member):
+        if not self._is_running(member):
             return
         other = self.rng.choice(self._started)
         if other != name and other in self.members and other in member.engine.members:
-            self._carry(name, other)
-            self._carry(other, name)
+            self._send_note(name, other)
+            self._send_note(other, name)
         self.after(PING_INTERVAL, lambda: self._ping(name, member))
 
-    def _carry(self, source: str, target: str) -> None:
+    def _send_note(self, source: str, target: str) -> None:
         note = self.members[source].notes.get(target)
         if note is not None and self.rng.random() >= self.loss and not self.cut(source, target):
-            self.after(self._delay(), lambda: self._note(source, target, note))
+            self.after(self._delay(), lambda: self._receive_note(source, target, note))
 
-    def _note(self, source: str, target: str, note: bytes) -> None:
+    def _receive_note(self, source: str, target: str, note: bytes) -> None:
         if target in self.members:
             self.members[target].engine.receive_note(source, note)
             self._drive(target)
@@ -359,7 +359,7 @@ class SimDirectories:
         member.wake_at = at
 
         def wake() -> None:
-            if self._is_here(member) and member.wake_at == at:
+            if self._is_running(member) and member.wake_at == at:
                 member.wake_at = None
                 self._drive(member.engine.name)
 
@@ -368,38 +368,38 @@ class SimDirectories:
     def _send(self, sender: SimMember, message: Outgoing) -> None:
         source, target = sender.engine.name, message.to
         self.packets += 1
-        told = decode_untrusted(message.body)
-        if isinstance(told, Advertise):
-            self.records_sent += len(told.records)
+        decoded = decode_untrusted(message.body)
+        if isinstance(decoded, Advertise):
+            self.records_sent += len(decoded.records)
         is_lost = self.cut(source, target) or (not message.by_stream and self.rng.random() < self.loss)
         if not is_lost:
-            self.after(self._delay(source, target), lambda: self._arrive(sender, target, message, told))
+            self.after(self._delay(source, target), lambda: self._arrive(sender, target, message, decoded))
             if self.rng.random() < self.duplication:
-                again = self.rng.uniform(0.0, MAX_LATENESS)
-                self.after(again, lambda: self._arrive(sender, target, message, told))
+                again = self.rng.uniform(0.0, MAX_DUPLICATE_DELAY)
+                self.after(again, lambda: self._arrive(sender, target, message, decoded))
         elif message.by_stream:
             self.after(self._delay(), lambda: self._fail(sender, message))
 
-    def _arrive(self, sender: SimMember, target: str, message: Outgoing, told: Message | None) -> None:
+    def _arrive(self, sender: SimMember, target: str, message: Outgoing, decoded: Message | None) -> None:
         if target not in self.members:
             if message.by_stream:
                 self._fail(sender, message)
             return
         reply = self.members[target].engine.receive(message.body, sender.engine.name, self.now, UNIX_MS)
-        if isinstance(told, Advertise):
-            self.delivered(sender.engine.name, target, told)
+        if isinstance(decoded, Advertise):
+            self.delivered(sender.engine.name, target, decoded)
         self._drive(target)
         if reply is not None and (message.by_stream or self.rng.random() >= self.loss):
             delay = self._delay(sender.engine.name, target)
-            self.after(delay, lambda: self._answer(sender, target, reply))
+            self.after(delay, lambda: self._receive_response(sender, target, reply))
 
-    def _answer(self, sender: SimMember, answerer: str, reply: bytes) -> None:
-        if self._is_here(sender):
+    def _receive_response(self, sender: SimMember, responder: str, reply: bytes) -> None:
+        if self._is_running(sender):
             self.packets += 1
-            sender.engine.receive(reply, answerer, self.now, UNIX_MS)
+            sender.engine.receive(reply, responder, self.now, UNIX_MS)
             self._drive(sender.engine.name)
 
     def _fail(self, sender: SimMember, message: Outgoing) -> None:
-        if self._is_here(sender):
+        if self._is_running(sender):
             sender.engine.failed(message.to, message.id, self.now)
             self._drive(sender.engine.name)

@@ -29,7 +29,7 @@ class Reply:
 
 
 class HttpClient:
-    """One connection, kept alive from request to request as long as the server does."""
+    """One keep-alive connection."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream

@@ -68,17 +68,17 @@ class MemoryStore:
         """Remove a blob, as garbage collection does. Open readers keep working."""
         del self._data[digest]
         del self._blobs[digest]
-        self._tell(BlobRemoved(digest))
-        self._judge_tags()
+        self._emit(BlobRemoved(digest))
+        self._update_tags()
 
     def tag(self, name: TagName, target: Descriptor, *, updated_at: float = 0.0) -> None:
         """Point a tag at a manifest. The tag is published once its image is complete."""
         self._images[name] = TagChanged(name, target, updated_at)
-        self._judge_tags()
+        self._update_tags()
 
     def untag(self, name: TagName) -> None:
         del self._images[name]
-        self._judge_tags()
+        self._update_tags()
 
     def begin_ingest(self, digest: Digest, *, total: int = 0) -> MemoryIngest:
         """Start a blob download. `total` is 0 if the size is unknown."""
@@ -90,7 +90,7 @@ class MemoryStore:
     def set_availability(self, availability: Availability) -> None:
         """Simulate an outage of the store, or its recovery."""
         self._availability = availability
-        self._tell(AvailabilityChanged(availability))
+        self._emit(AvailabilityChanged(availability))
 
     # The ContentStore interface.
 
@@ -160,32 +160,32 @@ class MemoryStore:
     def _commit(self, digest: Digest, data: bytes) -> None:
         self._data[digest] = data
         self._blobs[digest] = len(data)
-        self._tell(BlobAdded(digest, len(data)))
-        self._judge_tags()
+        self._emit(BlobAdded(digest, len(data)))
+        self._update_tags()
 
     def _progress(self, ingest: MemoryIngest) -> None:
         self._partials[ingest.digest] = ingest.status
-        self._tell(PartialChanged(ingest.digest, ingest.status))
+        self._emit(PartialChanged(ingest.digest, ingest.status))
 
     def _end_ingest(self, ingest: MemoryIngest) -> None:
         if self._ingests.get(ingest.digest) is ingest:
             del self._ingests[ingest.digest]
             del self._partials[ingest.digest]
-            self._tell(PartialRemoved(ingest.digest))
+            self._emit(PartialRemoved(ingest.digest))
 
-    def _judge_tags(self) -> None:
+    def _update_tags(self) -> None:
         for name in self._tags.keys() - self._images.keys():
             del self._tags[name]
-            self._tell(TagRemoved(name))
+            self._emit(TagRemoved(name))
         for name, image in self._images.items():
-            if not self._is_whole(image.target.digest):
+            if not self._is_complete(image.target.digest):
                 if self._tags.pop(name, None) is not None:
-                    self._tell(TagRemoved(name))
+                    self._emit(TagRemoved(name))
             elif self._tags.get(name) != image:
                 self._tags[name] = image
-                self._tell(image)
+                self._emit(image)
 
-    def _is_whole(self, root: Digest) -> bool:
+    def _is_complete(self, root: Digest) -> bool:
         try:
             verdict = wholeness(root, is_held=self._data.__contains__, manifest=self._manifest)
         except InvalidManifestError:
@@ -195,7 +195,7 @@ class MemoryStore:
     def _manifest(self, digest: Digest) -> Manifest:
         return parse_manifest_untrusted(self._data[digest])
 
-    def _tell(self, event: ContentEvent) -> None:
+    def _emit(self, event: ContentEvent) -> None:
         # Events before `run` are not needed, because it starts by emitting the whole inventory.
         if self._is_followed:
             self._news.append(event)
@@ -240,7 +240,7 @@ class MemoryIngest:
 
     def keep(self) -> None:
         """Stop writing, but keep the data so that another pull can resume."""
-        self._store._tell(PartialInterrupted(self.digest))
+        self._store._emit(PartialInterrupted(self.digest))
 
     def abort(self) -> None:
         """Discard the download."""

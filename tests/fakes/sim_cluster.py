@@ -75,7 +75,7 @@ class SimCluster:
         self._config = config or SwimConfig()
         self.network = SimNetwork(self._rng, loss=loss, duplication=duplication)
         self.log: list[tuple[float, str, MembershipEvent]] = []
-        self._on_event = on_event or self._keep
+        self._on_event = on_event or self._log_event
         self.on_datagram: Callable[[str, Datagram], None] | None = None
         """Called with (source, datagram) for every datagram sent."""
         self.nodes: dict[str, SimNode] = {}
@@ -91,14 +91,14 @@ class SimCluster:
 
     def add(self, name: str, *, seeds: Sequence[str] = ("n0",), address: Address | None = None) -> SimNode:
         """Start another node that knows the addresses of `seeds`, not their names."""
-        node = self._place(name, address or self._new_address())
+        node = self._create_node(name, address or self._new_address())
         self.nodes[name] = node
         self._begin(node, seeds)
         return node
 
     def twin(self, name: str, *, seeds: Sequence[str] = ("n0",)) -> SimNode:
         """Start a second process with the name of a running node. `nodes` still lists the first."""
-        node = self._place(name, self._new_address())
+        node = self._create_node(name, self._new_address())
         self._begin(node, seeds)
         return node
 
@@ -150,7 +150,7 @@ class SimCluster:
         """Make a node leave gracefully, and stop it once the announcement is sent."""
         node = self.nodes[name]
         node.engine.leave(self.now)
-        self._settle_effects(node)
+        self._flush(node)
 
     def run_until(self, when: float) -> None:
         self.network.run_until(when)
@@ -199,7 +199,7 @@ class SimCluster:
             (at, name, _subject(event)) for at, name, event in self.log if type(event) is kind and at >= since
         ]
 
-    def _place(self, name: str, address: Address) -> SimNode:
+    def _create_node(self, name: str, address: Address) -> SimNode:
         node = SimNode(name, address, self._engine(name, address))
         self._by_address[address] = node
         return node
@@ -216,18 +216,18 @@ class SimCluster:
     def _begin(self, node: SimNode, seeds: Sequence[str]) -> None:
         node.engine.start(self.now)
         node.engine.join([self.nodes[seed].address for seed in seeds], self.now)
-        self._settle_effects(node)
+        self._flush(node)
 
-    def _keep(self, at: float, name: str, event: MembershipEvent) -> None:
+    def _log_event(self, at: float, name: str, event: MembershipEvent) -> None:
         self.log.append((at, name, event))
 
-    def _settle_effects(self, node: SimNode) -> None:
+    def _flush(self, node: SimNode) -> None:
         """Process the engine's pending output, and schedule its next timer."""
         engine = node.engine
         for datagram in engine.datagrams_to_send():
-            self._do(node, partial(self._send, node, datagram))
+            self._run_or_defer(node, partial(self._send, node, datagram))
         for stream in engine.streams_to_open():
-            self._do(node, partial(self._open, node, engine, stream))
+            self._run_or_defer(node, partial(self._open, node, engine, stream))
         for event in engine.events():
             self._on_event(self.now, node.name, event)
         if engine.has_left:
@@ -237,7 +237,7 @@ class SimCluster:
             node.timer_at = timer_at
             self.network.at(timer_at, lambda: self._on_timer(node, engine, timer_at))
 
-    def _do(self, node: SimNode, effect: Callable[[], None]) -> None:
+    def _run_or_defer(self, node: SimNode, effect: Callable[[], None]) -> None:
         if not node.is_stalling:
             effect()
             return
@@ -253,7 +253,7 @@ class SimCluster:
         node.timer_at = None
         if node.is_awake:
             node.engine.handle_timer(self.now)
-            self._settle_effects(node)
+            self._flush(node)
 
     def _send(self, node: SimNode, datagram: Datagram) -> None:
         if self.on_datagram is not None:
@@ -280,7 +280,7 @@ class SimCluster:
         if not node.is_running:
             return
         node.engine.receive_datagram(data, sender, sender_name, self.now)
-        self._settle_effects(node)
+        self._flush(node)
 
     def _open(self, node: SimNode, engine: Swim, stream: Stream) -> None:
         target = next(
@@ -290,25 +290,25 @@ class SimCluster:
         def fail() -> None:
             if isinstance(stream, PushPull) and node.engine is engine and node.is_running:
                 engine.push_pull_failed(stream, self.now)
-                self._settle_effects(node)
+                self._flush(node)
 
         if target is None:
             self.network.wait_for_timeout(fail)
         elif stream.peer not in {"", target.name}:
             fail()
         elif isinstance(stream, TcpPing):
-            self._ask(node, target, lambda: b"", lambda _: self._tcp_answered(node, engine, stream), fail)
+            self._request(node, target, lambda: b"", lambda _: self._tcp_answered(node, engine, stream), fail)
         else:
             body = engine.push_pull_hashes(self.now)
-            self._ask(
+            self._request(
                 node,
                 target,
                 lambda: target.engine.answer_push_pull(body, node.name, self.now),
-                lambda answer: self._second_half(node, target, engine, stream, answer, fail),
+                lambda answer: self._exchange_claims(node, target, engine, stream, answer, fail),
                 fail,
             )
 
-    def _second_half(
+    def _exchange_claims(
         self, node: SimNode, target: SimNode, engine: Swim, stream: PushPull, answer: bytes,
         fail: Callable[[], None],
     ) -> None:  # fmt: skip
@@ -320,23 +320,23 @@ class SimCluster:
 
         def done(_answer: bytes) -> None:
             engine.push_pull_done(stream, self.now)
-            self._settle_effects(node)
+            self._flush(node)
 
         if claims is None:
             done(b"")
             return
-        self._settle_effects(node)
-        self._ask(
+        self._flush(node)
+        self._request(
             node, target, lambda: target.engine.answer_push_pull(claims, node.name, self.now), done, fail
         )
 
     def _tcp_answered(self, node: SimNode, engine: Swim, ping: TcpPing) -> None:
         engine.tcp_ping_answered(ping, self.now)
-        self._settle_effects(node)
+        self._flush(node)
 
-    def _ask(
+    def _request(
         self, node: SimNode, target: SimNode, answer: Callable[[], bytes],
-        then: Callable[[bytes], None], fail: Callable[[], None],
+        on_response: Callable[[bytes], None], fail: Callable[[], None],
     ) -> None:  # fmt: skip
         """Simulate a TCP request and its response."""
         engine = node.engine
@@ -349,12 +349,12 @@ class SimCluster:
                 self.network.wait_for_timeout(fail)
                 return
             body = answer()
-            self._settle_effects(target)
-            self.network.carry_message(target.name, node.name, lambda: back(body), fail)
+            self._flush(target)
+            self.network.carry_message(target.name, node.name, lambda: receive_response(body), fail)
 
-        def back(body: bytes) -> None:
+        def receive_response(body: bytes) -> None:
             if node.is_awake and node.engine is engine:
-                then(body)
+                on_response(body)
 
         self.network.carry_message(node.name, target.name, arrive, fail)
 

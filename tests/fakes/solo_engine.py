@@ -50,14 +50,14 @@ class SoloEngine:
         self.events: list[MembershipEvent] = []
         if others:
             self.push_pull("n1", [make_claim(name) for name in others])
-            self.forget()
+            self.clear_output()
 
     def start(self) -> None:
         """Start probing."""
         self.engine.start(self.now)
         self.drain()
 
-    def hear(self, sender: str, *messages: Message, address: Address | None = None) -> None:
+    def receive(self, sender: str, *messages: Message, address: Address | None = None) -> None:
         """Deliver a datagram with these messages to the engine."""
         data = b"".join(codec.encode(message) for message in messages)
         self.engine.receive_datagram(data, address or address_of(sender), sender, self.now)
@@ -100,21 +100,21 @@ class SoloEngine:
         self.streams.extend(self.engine.streams_to_open())
         self.events.extend(self.engine.events())
 
-    def run_dry(self) -> None:
+    def drain_gossip(self) -> None:
         """Advance time until the gossip queue is empty."""
         while self.engine.queue_length:
             self.run_until(self.now + self.config.gossip_interval)
 
-    def forget(self) -> None:
+    def clear_output(self) -> None:
         """Empty the gossip queue, and discard the output recorded so far."""
-        self.run_dry()
+        self.drain_gossip()
         self.sent, self.datagrams, self.streams, self.events = [], [], [], []
 
     def messages_to(self, target: str, kind: type[T]) -> list[T]:
         """Return the messages of a kind sent to a member."""
         return [one.message for one in self.sent if one.target == target and isinstance(one.message, kind)]
 
-    def table_told(self) -> dict[str, Claim]:
+    def push_pull_claims_by_name(self) -> dict[str, Claim]:
         """Return all claims that the engine would send in a push-pull."""
         body = exchange_codec.encode_push_pull(BucketHashes((1,)))
         answer = exchange_codec.decode_push_pull_untrusted(self.engine.answer_push_pull(body, "n1", self.now))

@@ -189,7 +189,7 @@ class Namespace:
         self.run("iptables", "-I", "INPUT", *match, "-m", "comment", "--comment", _FAULT, "-j", "DROP")
 
     def reset_port(self, port: int, *, above: int = 0) -> None:
-        """Reset connections that bring a packet of more than `above` bytes to a port, until `heal`."""
+        """Reset connections that send a packet of more than `above` bytes to a port, until `heal`."""
         match = f"-p tcp --dport {port} -m length --length {above + 1}:65535".split()
         target = ["-j", "REJECT", "--reject-with", "tcp-reset"]
         self.run("iptables", "-I", "INPUT", *match, "-m", "comment", "--comment", _FAULT, *target)

@@ -143,7 +143,7 @@ class Node:
             still_possible=self.process.is_running,
         )
 
-    def wait_explained(self, words: str) -> None:
+    def wait_readiness_reason(self, words: str) -> None:
         """Wait until the body of /readyz contains `words`, ignoring case."""
         wait_until(
             lambda: words.lower() in json.dumps(self.readiness()[1]).lower(),
@@ -158,7 +158,7 @@ class Node:
         return run(*self.namespace.argv("env", environment, str(PROGRAM), *arguments))
 
     def cli_json(self, *arguments: str) -> Any:
-        """Run an inspecting command with `--json` and return the document."""
+        """Run a command with `--json` and return the document."""
         return json.loads(self.cli(*arguments, "--json"))
 
     def mirror(self, path: str) -> tuple[int, bytes]:
@@ -188,7 +188,7 @@ class Node:
             return {}
 
     def live_members(self) -> list[str]:
-        """The names this node counts as alive, its own included."""
+        """The members that this node considers alive, including itself."""
         return sorted(name for name, state in self.member_states().items() if state == "alive")
 
     def wait_members(self, *names: str) -> float:

@@ -32,7 +32,7 @@ class CommandError(RuntimeError):
 
 
 def run(*argv: str, timeout: float = WAIT_TIMEOUT, input_text: str | None = None) -> str:
-    """Run a command to its end and return its standard output.
+    """Run a command to completion and return its standard output.
 
     Raises:
         CommandError: its status was not 0.

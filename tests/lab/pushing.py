@@ -16,7 +16,7 @@ def push(
     """Push blobs, then manifests, children first; the root gets the tag too, if there is one.
 
     Raises:
-        PushError: the registry answered anything but 201 or 202.
+        PushError: the response status was not 201 or 202.
     """
     for blob in {one.digest: one for one in artifact.blobs}.values():
         _push_blob(connection, blob, repository)

@@ -1,4 +1,4 @@
-"""A second site behind a thin link with latency. A thread delays the frames: not all kernels have netem."""
+"""A second site behind a slow, high-latency link. A thread delays the frames: not all kernels have netem."""
 
 import fcntl
 import os

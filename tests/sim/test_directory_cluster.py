@@ -26,7 +26,7 @@ def assert_owners_agree(cluster: SimDirectories, keys: list[PackedKey]) -> None:
         assert len(views) == 1
         for owner in views.pop():
             assert cluster.holders(owner, one) == really, (owner, one.hex()[:12])
-            assert not cluster.ask(owner, one).is_young
+            assert not cluster.query(owner, one).is_young
 
 
 def disturb(cluster: SimDirectories, rng: random.Random, keys: list[PackedKey], started: list[str]) -> None:
@@ -160,7 +160,7 @@ def test_a_healed_partition_converges_within_a_minute(seed: int) -> None:
     for name, member in cluster.members.items():
         for other in sorted(cluster.members):
             if (name in left) != (other in left):
-                cluster.bury(name, other)
+                cluster.mark_dead(name, other)
         cluster.put(name, key(1_000))
         assert member.engine.members.keys() == (left if name in left else cluster.members.keys() - left)
     cluster.run_for(600.0)
@@ -222,6 +222,6 @@ def test_soon_after_a_join_no_owner_is_young(seed: int) -> None:
         (name, number)
         for name, member in cluster.members.items()
         for number in range(30)
-        if name in member.engine.owners(key(number)) and cluster.ask(name, key(number)).is_young
+        if name in member.engine.owners(key(number)) and cluster.query(name, key(number)).is_young
     ]
     assert young == []

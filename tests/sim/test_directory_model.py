@@ -153,7 +153,7 @@ class Model:
         for name in self.live():
             for other in self.live():
                 if (name in half) != (other in half):
-                    self.cluster.bury(name, other)
+                    self.cluster.mark_dead(name, other)
 
     def meet(self) -> None:
         if self.halves:
@@ -201,7 +201,7 @@ class Model:
         assert all(ring.preference_list(token_of(key)) == anew.preference_list(token_of(key)) for key in KEYS)
         for name, member in self.cluster.members.items():
             for key in keys:
-                named = self.cluster.holders_named(name, key)
+                named = self.cluster.holders_including_dead(name, key)
                 # (b) An owner omits the members that it knows to have died or left.
                 assert named <= set(member.engine.members)
                 # (b) An owner forgets a key a minute after it last owned it or received a record for it.
@@ -235,7 +235,7 @@ class Model:
             assert len(owners) == min(OWNERS, len(self.cluster.members))
             for owner in owners:
                 # This is (a).
-                assert self.cluster.holders_named(owner, key) == really
+                assert self.cluster.holders_including_dead(owner, key) == really
         self.check_bounds()
 
     def check_bounds(self) -> None:

@@ -29,7 +29,7 @@ def grown(size: int, *, seed: int, loss: float = 0.0) -> SimDirectories:
 def named(cluster: SimDirectories) -> set[PackedKey | None]:
     """Return the digests that the tag's owners report."""
     owners = cluster.members["node-0"].engine.owners(TAG)
-    return {cluster.ask(owner, TAG).digest for owner in owners}
+    return {cluster.query(owner, TAG).digest for owner in owners}
 
 
 @pytest.mark.parametrize("seed", range(4))

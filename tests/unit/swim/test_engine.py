@@ -46,11 +46,11 @@ def test_a_member_that_left_stops_probing_and_joining_but_acks_with_its_left_cla
     solo = SoloEngine(*OTHERS)
     solo.start()
     solo.engine.leave(solo.now)
-    solo.forget()
+    solo.clear_output()
     solo.engine.join([address_of("n9")], solo.now)
     solo.run_until(solo.now + 100.0)
     assert (solo.sent, solo.streams) == ([], [])
-    solo.hear("n1", Ping(8, BOOT))
+    solo.receive("n1", Ping(8, BOOT))
     goodbye = make_claim("n0", MemberState.LEFT, age=100.0)
     assert [sent.message for sent in solo.sent] == [Ack(8, BOOT), goodbye]
 
@@ -58,22 +58,22 @@ def test_a_member_that_left_stops_probing_and_joining_but_acks_with_its_left_cla
 def test_a_member_does_not_refute_its_own_leave() -> None:
     solo = SoloEngine(*OTHERS)
     solo.engine.leave(solo.now)
-    solo.hear("n1", make_claim("n0", MemberState.DEAD), make_claim("n0", MemberState.SUSPECT))
+    solo.receive("n1", make_claim("n0", MemberState.DEAD), make_claim("n0", MemberState.SUSPECT))
     assert solo.engine.own.state is MemberState.LEFT
-    solo.hear("n1", make_claim("n0", MemberState.SUSPECT, incarnation=BOOT + 1))
+    solo.receive("n1", make_claim("n0", MemberState.SUSPECT, incarnation=BOOT + 1))
     assert (solo.engine.own.state, solo.engine.own.incarnation) == (MemberState.LEFT, BOOT + 2)
 
 
 def test_a_dead_member_is_pinged_with_its_dead_claim_every_30_seconds() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", make_claim("n7", MemberState.DEAD), make_claim("n8", MemberState.LEFT))
-    solo.forget()
+    solo.receive("n1", make_claim("n7", MemberState.DEAD), make_claim("n8", MemberState.LEFT))
+    solo.clear_output()
     solo.start()
     for _ in range(300):
         solo.run_until(solo.now + 1.0)
         pings = solo.messages_to("n1", Ping)
         if pings:
-            solo.hear("n1", Ack(pings[-1].seq, BOOT))
+            solo.receive("n1", Ack(pings[-1].seq, BOOT))
     to_dead = [sent for sent in solo.sent if sent.target == "n7"]
     assert 9 <= len([sent for sent in to_dead if isinstance(sent.message, Ping)]) <= 11
     assert [sent.message.state for sent in to_dead if isinstance(sent.message, Claim)] == (
@@ -96,8 +96,8 @@ def test_pings_to_dead_members_alternate_between_recent_and_older_deaths() -> No
 
 def test_an_ex_member_rejoins_by_refuting() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", make_claim("n7", MemberState.DEAD))
-    solo.hear("n7", make_claim("n7", incarnation=BOOT + 1))
+    solo.receive("n1", make_claim("n7", MemberState.DEAD))
+    solo.receive("n7", make_claim("n7", incarnation=BOOT + 1))
     assert solo.state_of("n7") is MemberState.ALIVE
 
 
@@ -130,7 +130,7 @@ def test_an_invalid_setting_is_named_in_the_error(wrong: dict[str, float]) -> No
 
 def test_introspection_reflects_the_member_table() -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n1", make_claim("n2", MemberState.SUSPECT, accuser="n1"))
+    solo.receive("n1", make_claim("n2", MemberState.SUSPECT, accuser="n1"))
     solo.run_until(solo.now + 1.0)
     detail = solo.engine.detail("n2", solo.now)
     assert detail is not None

@@ -224,7 +224,7 @@ def test_an_unknown_sender_triggers_a_rate_limited_push_pull() -> None:
     solo = SoloEngine("n1")
     solo.start()
     for seq in range(5):
-        solo.hear("n9", Ping(seq, BOOT))
+        solo.receive("n9", Ping(seq, BOOT))
     assert solo.streams == [PushPull("n9", (address_of("n9"),))]
     assert len(solo.messages_to("n9", Ack)) == 5
 
@@ -233,15 +233,15 @@ def test_an_unknown_sender_triggers_a_rate_limited_push_pull() -> None:
 def test_an_incarnation_mismatch_triggers_a_push_pull(incarnation: int) -> None:
     solo = SoloEngine("n1")
     solo.start()
-    solo.hear("n1", Ping(1, incarnation))
+    solo.receive("n1", Ping(1, incarnation))
     assert solo.streams == [PushPull("n1", (address_of("n1"),))]
 
 
 def test_a_difference_that_the_same_datagram_explains_needs_no_push_pull() -> None:
     solo = SoloEngine("n1")
     solo.start()
-    solo.hear("n1", Ping(1, BOOT + 1), make_claim("n1", incarnation=BOOT + 1))
-    solo.hear("n9", Ping(1, BOOT), make_claim("n9"))
+    solo.receive("n1", Ping(1, BOOT + 1), make_claim("n1", incarnation=BOOT + 1))
+    solo.receive("n9", Ping(1, BOOT), make_claim("n9"))
     assert solo.streams == []
 
 
@@ -288,11 +288,11 @@ def test_a_member_of_a_newer_release_joins_and_its_record_is_forwarded_intact() 
     solo.engine.receive_datagram(data, address_of("n9"), "n9", solo.now)
     solo.drain()
     assert solo.messages_to("n9", Ack) == [Ack(5, BOOT)]
-    solo.run_dry()
+    solo.drain_gossip()
     told = [one.message for one in solo.sent if isinstance(one.message, Claim) and one.message.name == "n9"]
     assert told
     assert all(codec.encode(claim) == msgpack.packb(said) for claim in told)
-    assert codec.encode(solo.table_told()["n9"]) == msgpack.packb(said)
+    assert codec.encode(solo.push_pull_claims_by_name()["n9"]) == msgpack.packb(said)
 
 
 @pytest.mark.parametrize(("news", "is_followed"), [(["m1"], True), ([], False)])
@@ -301,11 +301,11 @@ def test_a_push_pull_that_brought_new_members_is_followed_by_another_soon(
 ) -> None:
     solo = SoloEngine("n1", config=SwimConfig(push_pull_interval=1000.0))
     solo.start()
-    solo.forget()
+    solo.clear_output()
     exchange = PushPull("n1", (address_of("n1"),))
     answer = BucketClaims("n1", 16, tuple(range(16)), tuple(make_claim(name) for name in news))
     solo.engine.push_pull_claims(exchange_codec.encode_push_pull(answer), exchange, solo.now)
     solo.engine.push_pull_done(exchange, solo.now)
-    solo.forget()
+    solo.clear_output()
     solo.run_until(solo.now + 4.0)
     assert any(isinstance(stream, PushPull) for stream in solo.streams) == is_followed

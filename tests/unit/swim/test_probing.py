@@ -25,7 +25,7 @@ def test_an_acked_ping_keeps_a_member_alive_and_measures_the_round_trip() -> Non
     solo = started("n1")
     _, ping = solo.run_until_sent(Ping)
     solo.run_until(solo.now + 0.02)
-    solo.hear("n1", Ack(ping.seq, BOOT))
+    solo.receive("n1", Ack(ping.seq, BOOT))
     solo.run_until(solo.now + 0.97)
     detail = solo.engine.detail("n1", solo.now)
     assert detail is not None
@@ -40,7 +40,7 @@ def test_every_probe_interval_one_member_is_pinged_in_turn() -> None:
     for _ in range(10):
         sent, ping = solo.run_until_sent(Ping)
         targets.append(sent.target)
-        solo.hear(sent.target, Ack(ping.seq, BOOT))
+        solo.receive(sent.target, Ack(ping.seq, BOOT))
     assert sorted(targets[:5]) == sorted(targets[5:]) == sorted(OTHERS)
     pinged_at = [sent.at for sent in solo.sent if isinstance(sent.message, Ping)]
     gaps = [later - earlier for earlier, later in pairwise(pinged_at)]
@@ -84,7 +84,7 @@ def test_a_paused_member_probes_indirectly_before_it_suspects(held: float) -> No
     assert [sent.at for sent in requests] == [solo.now] * 3
     assert solo.streams == [TcpPing(probe.target, (address_of(probe.target),), ping.seq)]
     # The ack was in the socket all the time.
-    solo.hear(probe.target, Ack(ping.seq, BOOT))
+    solo.receive(probe.target, Ack(ping.seq, BOOT))
     solo.run_until(solo.now + 0.51)
     assert solo.events == []
     assert solo.engine.counters.probes_failed == 0
@@ -108,7 +108,7 @@ def test_a_relayed_ack_counts_until_the_round_ends() -> None:
     probe, ping = solo.run_until_sent(Ping)
     asked, _ = solo.run_until_sent(PingReq)
     solo.run_until(probe.at + 0.95)
-    solo.hear(asked.target, Nack(ping.seq), Ack(ping.seq, BOOT))
+    solo.receive(asked.target, Nack(ping.seq), Ack(ping.seq, BOOT))
     solo.run_until(probe.at + 1.01)
     assert solo.events == []
     assert solo.state_of(probe.target) is MemberState.ALIVE
@@ -140,7 +140,7 @@ def test_tcp_alone_three_times_in_a_row_means_that_udp_is_blocked() -> None:
         solo.drain()
     assert [type(event) for event in solo.events] == [UdpBlocked]
     _, ping = solo.run_until_sent(Ping)
-    solo.hear("n1", Ack(ping.seq, BOOT))
+    solo.receive("n1", Ack(ping.seq, BOOT))
     detail = solo.engine.detail("n1", solo.now)
     assert detail is not None
     assert not detail.is_udp_blocked
@@ -154,7 +154,7 @@ def test_missing_nacks_worsen_local_health(nacks: int, score: int) -> None:
     solo.run_until_sent(PingReq)
     relays = [sent.target for sent in solo.sent if isinstance(sent.message, PingReq)]
     for relay in relays[:nacks]:
-        solo.hear(relay, Nack(ping.seq))
+        solo.receive(relay, Nack(ping.seq))
     solo.run_until(probe.at + 1.01)
     assert solo.engine.local_health == score
 
@@ -173,7 +173,7 @@ def test_bad_local_health_stretches_the_round_but_not_the_wait_for_the_ack() -> 
     assert solo.engine.local_health == 3
     asked, _ = solo.run_until_sent(PingReq)
     assert asked.at - second.at == pytest.approx(0.5)
-    solo.hear(second.target, Ack(ping.seq, BOOT))
+    solo.receive(second.target, Ack(ping.seq, BOOT))
     third, _ = solo.run_until_sent(Ping)
     assert second.at - first.at == pytest.approx(1.0)
     assert third.at - second.at == pytest.approx(4.0)
@@ -182,11 +182,11 @@ def test_bad_local_health_stretches_the_round_but_not_the_wait_for_the_ack() -> 
 
 def test_a_relay_forwards_the_ack_with_the_probers_sequence_number() -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n1", PingReq(77, "n2", (Address("10.9.9.9", 1),)))
+    solo.receive("n1", PingReq(77, "n2", (Address("10.9.9.9", 1),)))
     (ping,) = solo.messages_to("n2", Ping)
     # The relay prefers the address in its own table to the address in the request.
     assert solo.sent[-1].to == address_of("n2")
-    solo.hear("n2", Ack(ping.seq, BOOT))
+    solo.receive("n2", Ack(ping.seq, BOOT))
     assert [ack.seq for ack in solo.messages_to("n1", Ack)] == [77]
     solo.run_until(solo.now + 10.0)
     assert solo.messages_to("n1", Nack) == []
@@ -195,45 +195,45 @@ def test_a_relay_forwards_the_ack_with_the_probers_sequence_number() -> None:
 def test_a_relay_nacks_at_80_percent_of_the_timeout_and_still_forwards_a_late_ack() -> None:
     solo = SoloEngine(*OTHERS)
     asked_at = solo.now
-    solo.hear("n1", PingReq(77, "n2", (address_of("n2"),)))
+    solo.receive("n1", PingReq(77, "n2", (address_of("n2"),)))
     nack, _ = solo.run_until_sent(Nack)
     assert nack.at - asked_at == pytest.approx(0.4)
     (ping,) = solo.messages_to("n2", Ping)
-    solo.hear("n2", Ack(ping.seq, BOOT))
+    solo.receive("n2", Ack(ping.seq, BOOT))
     assert [ack.seq for ack in solo.messages_to("n1", Ack)] == [77]
 
 
 def test_a_relay_pings_an_unknown_target_at_the_requested_address() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", PingReq(1, "n9", (Address("10.9.9.9", 1),)))
+    solo.receive("n1", PingReq(1, "n9", (Address("10.9.9.9", 1),)))
     assert [(sent.target, sent.to) for sent in solo.sent] == [("n9", Address("10.9.9.9", 1))]
 
 
 def test_a_relay_that_is_itself_the_target_answers() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", PingReq(5, "n0", (address_of("n0"),)))
+    solo.receive("n1", PingReq(5, "n0", (address_of("n0"),)))
     assert solo.messages_to("n1", Ack) == [Ack(5, BOOT)]
 
 
 def test_concurrent_relays_are_bounded() -> None:
     solo = SoloEngine(*OTHERS, config=SwimConfig(max_relays=2))
     for seq in range(5):
-        solo.hear("n1", PingReq(seq, "n2", (address_of("n2"),)))
+        solo.receive("n1", PingReq(seq, "n2", (address_of("n2"),)))
     assert len(solo.messages_to("n2", Ping)) == 2
     assert solo.engine.counters.relays_refused == 3
     solo.run_until(solo.now + 60.0)
-    solo.hear("n1", PingReq(9, "n2", (address_of("n2"),)))
+    solo.receive("n1", PingReq(9, "n2", (address_of("n2"),)))
     assert len(solo.messages_to("n2", Ping)) == 3
 
 
 def test_datagrams_to_a_suspect_carry_the_suspicion_first() -> None:
     solo = SoloEngine(*OTHERS)
     suspect = make_claim("n1", MemberState.SUSPECT, accuser="n7")
-    solo.hear("n7", suspect)
-    solo.run_dry()
-    solo.hear("n8", make_claim("n20"), make_claim("n21"))
+    solo.receive("n7", suspect)
+    solo.drain_gossip()
+    solo.receive("n8", make_claim("n20"), make_claim("n21"))
     solo.sent.clear()
-    solo.hear("n1", Ping(1, BOOT))
+    solo.receive("n1", Ping(1, BOOT))
     ack, first, *_ = solo.sent
     assert ack.message == Ack(1, BOOT)
     assert first.message == suspect
@@ -241,16 +241,16 @@ def test_datagrams_to_a_suspect_carry_the_suspicion_first() -> None:
 
 def test_without_the_buddy_system_the_order_is_the_ordinary_one() -> None:
     solo = SoloEngine(*OTHERS, config=SwimConfig(has_buddy_system=False))
-    solo.hear("n7", make_claim("n1", MemberState.SUSPECT, accuser="n7"))
-    solo.run_dry()
+    solo.receive("n7", make_claim("n1", MemberState.SUSPECT, accuser="n7"))
+    solo.drain_gossip()
     solo.sent.clear()
-    solo.hear("n1", Ping(1, BOOT))
+    solo.receive("n1", Ping(1, BOOT))
     assert [sent.message for sent in solo.sent] == [Ack(1, BOOT)]
 
 
 def test_an_ack_refutes_the_suspicion_carried_by_its_ping() -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n1", Ping(3, BOOT), make_claim("n0", MemberState.SUSPECT, accuser="n1"))
+    solo.receive("n1", Ping(3, BOOT), make_claim("n0", MemberState.SUSPECT, accuser="n1"))
     ack, refutation = (sent.message for sent in solo.sent if sent.target == "n1")
     assert ack == Ack(3, BOOT + 1)
     assert refutation == make_claim("n0", incarnation=BOOT + 1)
@@ -259,8 +259,8 @@ def test_an_ack_refutes_the_suspicion_carried_by_its_ping() -> None:
 
 def test_a_suspect_that_refutes_is_alive_again() -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n2", make_claim("n1", MemberState.SUSPECT, accuser="n2"))
-    solo.hear("n1", make_claim("n1", incarnation=BOOT + 1))
+    solo.receive("n2", make_claim("n1", MemberState.SUSPECT, accuser="n2"))
+    solo.receive("n1", make_claim("n1", incarnation=BOOT + 1))
     solo.run_until(solo.now + 60.0)
     assert [type(event) for event in solo.events] == [MemberSuspected, MemberRefuted]
     assert solo.state_of("n1") is MemberState.ALIVE
@@ -271,7 +271,7 @@ def test_notes_are_attached_to_pings_and_acks_for_their_member() -> None:
     solo.engine.set_note("n1", b"for n1")
     _, ping = solo.run_until_sent(Ping)
     assert ping.note == b"for n1"
-    solo.hear("n1", Ping(4, BOOT, b"from n1"), Ack(ping.seq, BOOT, b"more"))
+    solo.receive("n1", Ping(4, BOOT, b"from n1"), Ack(ping.seq, BOOT, b"more"))
     assert solo.messages_to("n1", Ack)[0].note == b"for n1"
     assert solo.events == [NoteReceived("n1", b"from n1"), NoteReceived("n1", b"more")]
 
@@ -288,9 +288,9 @@ def test_a_members_source_address_is_used_only_if_advertised() -> None:
     solo = SoloEngine()
     solo.push_pull("n1", [make_claim("n1", record=record)])
     assert solo.engine.details(0.0)[1].address == Address("10.0.0.1", 5)
-    solo.hear("n1", Nack(1), address=Address("10.0.0.2", 5))
+    solo.receive("n1", Nack(1), address=Address("10.0.0.2", 5))
     assert solo.engine.details(0.0)[1].address == Address("10.0.0.2", 5)
-    solo.hear("n1", Nack(1), address=Address("10.6.6.6", 5))
+    solo.receive("n1", Nack(1), address=Address("10.6.6.6", 5))
     assert solo.engine.details(0.0)[1].address == Address("10.0.0.2", 5)
 
 
@@ -307,7 +307,7 @@ def test_the_other_address_family_is_tried_after_two_missed_acks() -> None:
 
 def test_a_long_pause_causes_no_suspicions() -> None:
     solo = started()
-    solo.hear("n2", make_claim("n1", MemberState.SUSPECT, accuser="n2"))
+    solo.receive("n2", make_claim("n1", MemberState.SUSPECT, accuser="n2"))
     probe, _ = solo.run_until_sent(Ping)
     solo.events.clear()
     solo.now += 3600.0
@@ -321,7 +321,7 @@ def test_a_long_pause_causes_no_suspicions() -> None:
 
 def test_gossip_goes_only_to_other_members() -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n1", make_claim("n6"))
+    solo.receive("n1", make_claim("n6"))
     solo.run_until(solo.now + 5.0)
     told = [sent for sent in solo.sent if isinstance(sent.message, Claim)]
     assert told
@@ -333,7 +333,7 @@ def test_gossip_goes_only_to_other_members() -> None:
 def test_three_members_get_each_gossip_round() -> None:
     solo = SoloEngine(*OTHERS)
     heard_at = solo.now
-    solo.hear("n1", make_claim("n6"))
+    solo.receive("n1", make_claim("n6"))
     solo.run_until(heard_at + 0.21)
     assert len({sent.target for sent in solo.sent}) == 3
     assert [sent.at - heard_at for sent in solo.sent] == pytest.approx([0.2] * 3)
@@ -342,12 +342,12 @@ def test_three_members_get_each_gossip_round() -> None:
 def test_a_dead_member_gets_gossip_for_30_seconds_so_that_it_can_refute() -> None:
     def targets_of_gossip(after: float) -> set[str]:
         solo = SoloEngine("n1", "n2")
-        solo.hear("n1", make_claim("n2", MemberState.DEAD))
+        solo.receive("n1", make_claim("n2", MemberState.DEAD))
         solo.run_until(solo.now + after)
         solo.sent.clear()
         for number in range(20, 30):
-            solo.hear("n1", make_claim(f"n{number}", MemberState.LEFT))
-            solo.run_dry()
+            solo.receive("n1", make_claim(f"n{number}", MemberState.LEFT))
+            solo.drain_gossip()
         return {sent.target for sent in solo.sent}
 
     assert targets_of_gossip(3.0) == {"n1", "n2"}
@@ -363,7 +363,7 @@ def test_a_member_with_only_the_other_address_family_is_still_contacted() -> Non
 
 def test_our_own_datagrams_are_ignored() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n0", make_claim("n0", MemberState.DEAD, record=make_record("n0")))
+    solo.receive("n0", make_claim("n0", MemberState.DEAD, record=make_record("n0")))
     assert solo.sent == []
     assert solo.engine.own.incarnation == BOOT
 
@@ -371,7 +371,7 @@ def test_our_own_datagrams_are_ignored() -> None:
 def test_three_pings_in_one_datagram_are_three_acks() -> None:
     # memberlist's TestHandleCompoundPing.
     solo = SoloEngine("n1")
-    solo.hear("n1", Ping(7, BOOT), Ping(8, BOOT), Ping(9, BOOT))
+    solo.receive("n1", Ping(7, BOOT), Ping(8, BOOT), Ping(9, BOOT))
     assert [ack.seq for ack in solo.messages_to("n1", Ack)] == [7, 8, 9]
 
 
@@ -381,10 +381,10 @@ def test_a_late_or_duplicate_ack_changes_nothing() -> None:
     _, late = solo.run_until_sent(Ping)
     _, ping = solo.run_until_sent(Ping)
     assert (solo.state_of("n1"), solo.engine.local_health) == (MemberState.SUSPECT, 1)
-    solo.hear("n1", Ack(late.seq, BOOT))
+    solo.receive("n1", Ack(late.seq, BOOT))
     assert (solo.state_of("n1"), solo.engine.local_health) == (MemberState.SUSPECT, 1)
-    solo.hear("n1", Ack(ping.seq, BOOT))
-    solo.hear("n1", Ack(ping.seq, BOOT))
+    solo.receive("n1", Ack(ping.seq, BOOT))
+    solo.receive("n1", Ack(ping.seq, BOOT))
     assert solo.engine.local_health == 0
     # Only the member itself lifts a suspicion.
     assert solo.state_of("n1") is MemberState.SUSPECT
@@ -396,11 +396,11 @@ def test_probes_are_counted_by_outcome() -> None:
         solo.streams.clear()
         sent, ping = solo.run_until_sent(Ping)
         if outcome == "direct":
-            solo.hear(sent.target, Ack(ping.seq, BOOT))
+            solo.receive(sent.target, Ack(ping.seq, BOOT))
             continue
         asked, _ = solo.run_until_sent(PingReq)
         if outcome == "relayed":
-            solo.hear(asked.target, Ack(ping.seq, BOOT))
+            solo.receive(asked.target, Ack(ping.seq, BOOT))
         elif outcome == "tcp":
             (stream,) = solo.streams
             assert isinstance(stream, TcpPing)
@@ -430,7 +430,7 @@ def test_one_missed_ack_does_not_switch_to_a_family_that_this_node_lacks(
     solo = SoloEngine()
     solo.start()
     record = MemberRecord("x", BOOT, (address_of("x"), *others))
-    solo.hear("x", Claim(record, BOOT, MemberState.ALIVE))
+    solo.receive("x", Claim(record, BOOT, MemberState.ALIVE))
     pinged = []
     for _ in range(2):
         sent, _ = solo.run_until_sent(Ping)
@@ -441,5 +441,5 @@ def test_one_missed_ack_does_not_switch_to_a_family_that_this_node_lacks(
 
 def test_a_relay_that_does_not_know_the_target_uses_a_family_that_it_has() -> None:
     solo = started()
-    solo.hear("n1", PingReq(7, "stranger", (SIX, OTHER_FOUR)))
+    solo.receive("n1", PingReq(7, "stranger", (SIX, OTHER_FOUR)))
     assert [sent.to for sent in solo.sent if sent.target == "stranger"] == [OTHER_FOUR]

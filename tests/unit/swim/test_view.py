@@ -61,7 +61,7 @@ HOUR = 3600.0
 def test_each_change_emits_one_event(claims: list[Claim], events: list[type[MembershipEvent]]) -> None:
     solo = SoloEngine("n1")
     for claim in claims:
-        solo.hear("n1", claim)
+        solo.receive("n1", claim)
     assert [type(event) for event in solo.events] == events
 
 
@@ -69,8 +69,8 @@ def test_each_change_emits_one_event(claims: list[Claim], events: list[type[Memb
 @pytest.mark.parametrize("incarnation", [BOOT - 1, BOOT])
 def test_a_stale_claim_does_not_revive_an_ex_member(state: MemberState, incarnation: int) -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", make_claim("x", state))
-    solo.hear("n1", make_claim("x", incarnation=incarnation))
+    solo.receive("n1", make_claim("x", state))
+    solo.receive("n1", make_claim("x", incarnation=incarnation))
     solo.push_pull("n1", [make_claim("x", incarnation=incarnation)])
     assert solo.state_of("x") is state
     assert solo.events == []
@@ -79,8 +79,8 @@ def test_a_stale_claim_does_not_revive_an_ex_member(state: MemberState, incarnat
 def test_a_death_at_a_higher_incarnation_updates_the_tombstone() -> None:
     # al8n/memberlist#197: an ALIVE claim at incarnation 5 revived a member that died at 10.
     solo = SoloEngine("n1")
-    solo.hear("n1", make_claim("x", DEAD), make_claim("x", DEAD, incarnation=BOOT + 10))
-    solo.hear("n1", make_claim("x", incarnation=BOOT + 5))
+    solo.receive("n1", make_claim("x", DEAD), make_claim("x", DEAD, incarnation=BOOT + 10))
+    solo.receive("n1", make_claim("x", incarnation=BOOT + 5))
     assert solo.state_of("x") is DEAD
 
 
@@ -111,7 +111,7 @@ def test_confirmations_shorten_the_time_until_death() -> None:
         solo = SoloEngine(*OTHERS)
         began_at = solo.now
         for accuser in accusers:
-            solo.hear(accuser, make_claim("n1", SUSPECT, accuser=accuser))
+            solo.receive(accuser, make_claim("n1", SUSPECT, accuser=accuser))
         while solo.state_of("n1") is not DEAD:
             solo.run_until(solo.now + 0.1)
         return solo.now - began_at
@@ -125,10 +125,10 @@ def test_confirmations_shorten_the_time_until_death() -> None:
 def test_a_late_confirmation_does_not_repeat_the_death() -> None:
     # memberlist's TestSuspicion_Timer: a timer that fired does not fire again.
     solo = SoloEngine(*OTHERS)
-    solo.hear("n2", make_claim("n1", SUSPECT, accuser="n2"))
+    solo.receive("n2", make_claim("n1", SUSPECT, accuser="n2"))
     solo.run_until(solo.now + 30.0)
     for accuser in ("n3", "n4", "n5"):
-        solo.hear(accuser, make_claim("n1", SUSPECT, accuser=accuser))
+        solo.receive(accuser, make_claim("n1", SUSPECT, accuser=accuser))
     solo.run_until(solo.now + 60.0)
     assert [type(event) for event in solo.events] == [MemberSuspected, MemberDied]
     assert solo.engine.counters.deaths_declared == 1
@@ -136,11 +136,11 @@ def test_a_late_confirmation_does_not_repeat_the_death() -> None:
 
 def test_only_confirmations_that_count_are_gossiped() -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n2", make_claim("n1", SUSPECT, accuser="n2"))
+    solo.receive("n2", make_claim("n1", SUSPECT, accuser="n2"))
     passed_on = []
     for accuser in ("n3", "n3", "n4", "n5", "n6"):
-        solo.run_dry()
-        solo.hear(accuser, make_claim("n1", SUSPECT, accuser=accuser))
+        solo.drain_gossip()
+        solo.receive(accuser, make_claim("n1", SUSPECT, accuser=accuser))
         passed_on.append(solo.engine.queue_length == 1)
     assert passed_on == [True, False, True, True, False]
     detail = solo.engine.detail("n1", solo.now)
@@ -152,17 +152,17 @@ def test_only_confirmations_that_count_are_gossiped() -> None:
 def test_a_stale_accusation_gets_a_correction() -> None:
     solo = SoloEngine(*OTHERS)
     newer = make_claim("n1", incarnation=BOOT + 1)
-    solo.hear("n1", newer)
-    solo.forget()
-    solo.hear("n2", make_claim("n1", SUSPECT, accuser="n2"))
+    solo.receive("n1", newer)
+    solo.clear_output()
+    solo.receive("n2", make_claim("n1", SUSPECT, accuser="n2"))
     assert [(sent.target, sent.message) for sent in solo.sent] == [("n2", newer)]
 
 
 def test_a_stale_accusation_against_us_gets_a_correction() -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n1", make_claim("n0", SUSPECT))
-    solo.forget()
-    solo.hear("n2", make_claim("n0", SUSPECT))
+    solo.receive("n1", make_claim("n0", SUSPECT))
+    solo.clear_output()
+    solo.receive("n2", make_claim("n0", SUSPECT))
     assert [(sent.target, sent.message) for sent in solo.sent] == [
         ("n2", make_claim("n0", incarnation=BOOT + 1))
     ]
@@ -171,16 +171,16 @@ def test_a_stale_accusation_against_us_gets_a_correction() -> None:
 
 def test_a_dead_claim_is_never_sent_as_a_correction() -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n1", make_claim("n3", DEAD, incarnation=BOOT + 1))
-    solo.forget()
-    solo.hear("n2", make_claim("n3", SUSPECT))
+    solo.receive("n1", make_claim("n3", DEAD, incarnation=BOOT + 1))
+    solo.clear_output()
+    solo.receive("n2", make_claim("n3", SUSPECT))
     assert solo.sent == []
 
 
 @pytest.mark.parametrize("state", [SUSPECT, DEAD, LEFT])
 def test_an_accusation_is_refuted_at_a_higher_incarnation(state: MemberState) -> None:
     solo = SoloEngine(*OTHERS)
-    solo.hear("n1", make_claim("n0", state, incarnation=BOOT + 6))
+    solo.receive("n1", make_claim("n0", state, incarnation=BOOT + 6))
     assert (solo.engine.own.state, solo.engine.own.incarnation) == (ALIVE, BOOT + 7)
     solo.run_until(solo.now + 1.0)
     assert make_claim("n0", incarnation=BOOT + 7) in [sent.message for sent in solo.sent]
@@ -189,14 +189,14 @@ def test_an_accusation_is_refuted_at_a_higher_incarnation(state: MemberState) ->
 def test_a_wrong_claim_about_our_record_is_refuted() -> None:
     # memberlist's TestMemberList_AliveNode_Refute.
     solo = SoloEngine(*OTHERS)
-    solo.hear("n1", make_claim("n0", incarnation=BOOT + 3, record=make_record("n0", zone="elsewhere")))
+    solo.receive("n1", make_claim("n0", incarnation=BOOT + 3, record=make_record("n0", zone="elsewhere")))
     assert solo.engine.own.record == make_record("n0")
     assert (solo.engine.own.state, solo.engine.own.incarnation) == (ALIVE, BOOT + 4)
 
 
 def test_a_forged_maximum_incarnation_is_ignored() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", make_claim("n0", DEAD, incarnation=INCARNATION_LIMIT - 1))
+    solo.receive("n1", make_claim("n0", DEAD, incarnation=INCARNATION_LIMIT - 1))
     assert solo.engine.own.incarnation == BOOT
 
 
@@ -204,7 +204,7 @@ def test_the_boot_is_raised_above_a_higher_boot_at_our_address() -> None:
     # The clock went backwards between two runs.
     solo = SoloEngine("n1")
     earlier = make_record("n0", boot=BOOT + 1000)
-    solo.hear("n1", make_claim("n0", incarnation=BOOT + 1003, record=earlier))
+    solo.receive("n1", make_claim("n0", incarnation=BOOT + 1003, record=earlier))
     assert solo.engine.own.record.boot == BOOT + 1001
     assert solo.engine.own.incarnation == BOOT + 1004
     assert solo.events == [BootRaised(BOOT + 1001)]
@@ -213,7 +213,7 @@ def test_the_boot_is_raised_above_a_higher_boot_at_our_address() -> None:
 def test_the_tombstone_of_an_earlier_run_does_not_change_our_boot() -> None:
     solo = SoloEngine("n1")
     earlier = make_record("n0", boot=BOOT - 5, address=address_of("n77"))
-    solo.hear("n1", make_claim("n0", DEAD, incarnation=BOOT + 2, record=earlier))
+    solo.receive("n1", make_claim("n0", DEAD, incarnation=BOOT + 2, record=earlier))
     assert (solo.engine.own.record.boot, solo.engine.own.incarnation) == (BOOT, BOOT + 3)
 
 
@@ -224,12 +224,12 @@ def test_a_name_conflict_is_reported_and_not_refuted(state: MemberState) -> None
     claim = make_claim(
         "n0", state, incarnation=BOOT + 9, record=make_record("n0", boot=BOOT + 9, address=elsewhere)
     )
-    solo.hear("n1", claim, claim)
+    solo.receive("n1", claim, claim)
     assert solo.events == [NameConflicted("n0", elsewhere, BOOT + 9)]
     assert [(one.address, one.boot) for one in solo.engine.conflicts] == [(elsewhere, BOOT + 9)]
     assert solo.engine.own.incarnation == BOOT
     # We reclaim the name once the other process has died or left.
-    solo.hear("n1", replace(claim, state=LEFT))
+    solo.receive("n1", replace(claim, state=LEFT))
     assert solo.engine.own.incarnation == BOOT + 10
     assert solo.engine.own.record.boot == BOOT + 10
 
@@ -239,9 +239,9 @@ def test_both_processes_detect_a_name_conflict() -> None:
         SoloEngine("n1"),
         SoloEngine("n1", record=make_record("n0", boot=BOOT + 9, address=ELSEWHERE)),
     )
-    newer.hear("n1", make_claim("n0"))
+    newer.receive("n1", make_claim("n0"))
     assert newer.engine.conflicts == ()  # the newer process takes the claim for its own previous run
-    older.hear("n1", make_claim("n0", incarnation=BOOT + 9, record=newer.engine.own.record))
+    older.receive("n1", make_claim("n0", incarnation=BOOT + 9, record=newer.engine.own.record))
     (told,) = [one for one in older.datagrams if one.target == "n0"]
     assert told.to == ELSEWHERE
     newer.engine.receive_datagram(told.data, address_of("n0"), "n0", newer.now)
@@ -256,11 +256,11 @@ def conflicting(number: int, state: MemberState = ALIVE, *, boot: int = BOOT + 9
 
 def test_a_resolved_conflict_expires() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", conflicting(1), conflicting(2))
+    solo.receive("n1", conflicting(1), conflicting(2))
     assert len(solo.engine.conflicts) == 2
     for _ in range(3):
         solo.run_until(solo.now + CONFLICT_AGE / 2)
-        solo.hear("n1", conflicting(1))
+        solo.receive("n1", conflicting(1))
     assert [one.address.host for one in solo.engine.conflicts] == ["10.9.0.1"]
 
     solo.run_until(solo.now + CONFLICT_AGE)
@@ -269,15 +269,15 @@ def test_a_resolved_conflict_expires() -> None:
 
 def test_a_conflict_ends_when_the_other_process_leaves() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", conflicting(1))
-    solo.hear("n1", conflicting(1, LEFT))
+    solo.receive("n1", conflicting(1))
+    solo.receive("n1", conflicting(1, LEFT))
     assert solo.engine.conflicts == ()
 
 
 def test_a_conflicting_process_that_restarts_is_reported_once() -> None:
     solo = SoloEngine("n1")
     for boot in range(BOOT + 9, BOOT + 49):
-        solo.hear("n1", conflicting(1, boot=boot))
+        solo.receive("n1", conflicting(1, boot=boot))
     assert [(one.address.host, one.boot) for one in solo.engine.conflicts] == [("10.9.0.1", BOOT + 48)]
     assert solo.events == [NameConflicted("n0", Address("10.9.0.1", 29501), BOOT + 9)]
 
@@ -285,16 +285,16 @@ def test_a_conflicting_process_that_restarts_is_reported_once() -> None:
 def test_conflicts_are_bounded() -> None:
     solo = SoloEngine("n1")
     for number in range(1, 41):
-        solo.hear("n1", conflicting(number))
+        solo.receive("n1", conflicting(number))
     assert len(solo.engine.conflicts) == 16
 
 
 def test_a_tombstone_keeps_its_age_and_is_shared_for_twelve_hours() -> None:
     solo = SoloEngine("n1")
     solo.push_pull("n1", [make_claim("x", DEAD, age=11 * HOUR)])
-    assert solo.table_told()["x"].age == pytest.approx(11 * HOUR, abs=5)
+    assert solo.push_pull_claims_by_name()["x"].age == pytest.approx(11 * HOUR, abs=5)
     solo.run_until(solo.now + 1.01 * HOUR)
-    assert "x" not in solo.table_told()
+    assert "x" not in solo.push_pull_claims_by_name()
     assert solo.state_of("x") is DEAD
     solo.run_until(solo.now + 12.1 * HOUR)
     assert solo.state_of("x") is None
@@ -309,9 +309,9 @@ def test_an_old_tombstone_of_an_unknown_member_is_ignored() -> None:
 def test_a_full_table_evicts_the_oldest_ex_member_but_no_live_member() -> None:
     solo = SoloEngine("n1", config=SwimConfig(max_members=4))
     solo.push_pull("n1", [make_claim("x", DEAD, age=50.0), make_claim("y", LEFT, age=90.0)])
-    solo.hear("n1", make_claim("z"))
+    solo.receive("n1", make_claim("z"))
     assert [solo.state_of(name) for name in "xyz"] == [DEAD, None, ALIVE]
-    solo.hear("n1", make_claim("v"), make_claim("w"))
+    solo.receive("n1", make_claim("v"), make_claim("w"))
     assert [solo.state_of(name) for name in "xyzvw"] == [None, None, ALIVE, ALIVE, None]
     assert solo.engine.counters.members_refused == 1
 
@@ -321,9 +321,9 @@ def test_a_claim_too_long_for_a_datagram_goes_by_push_pull() -> None:
     long = "n" * 250
     solo.push_pull("n1", [make_claim(long)])
     assert solo.engine.queue_length == 0
-    assert long in solo.table_told()
+    assert long in solo.push_pull_claims_by_name()
     solo.start()
-    solo.hear(long, Ping(1, BOOT))
+    solo.receive(long, Ping(1, BOOT))
     solo.run_until(solo.now + 20.0)
     assert max(len(datagram.data) for datagram in solo.datagrams) <= 256
 
@@ -341,27 +341,27 @@ def test_a_record_change_raises_the_incarnation_and_keeps_the_boot() -> None:
 
 def test_the_tombstone_of_a_later_run_has_its_own_age() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", make_claim("x", DEAD, incarnation=5))
+    solo.receive("n1", make_claim("x", DEAD, incarnation=5))
     solo.now += 23 * HOUR
-    solo.hear(
+    solo.receive(
         "n1", make_claim("x", DEAD, incarnation=900, age=60.0)
     )  # the member restarted and died again without this node noticing
 
     assert state_age(solo, "x") == pytest.approx(60.0)
-    assert "x" in solo.table_told()
+    assert "x" in solo.push_pull_claims_by_name()
 
     solo.run_until(solo.now + 2 * HOUR)
-    solo.hear("n1", make_claim("x", incarnation=800))
+    solo.receive("n1", make_claim("x", incarnation=800))
     assert solo.state_of("x") is DEAD, "no zombie of the life in between"
 
 
 def test_a_restart_resets_the_state_age() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", make_claim("x", incarnation=5, record=make_record("x", boot=5)))
+    solo.receive("n1", make_claim("x", incarnation=5, record=make_record("x", boot=5)))
     solo.now += HOUR
-    solo.hear("n1", make_claim("x", incarnation=6, record=make_record("x", boot=5)))
+    solo.receive("n1", make_claim("x", incarnation=6, record=make_record("x", boot=5)))
     assert state_age(solo, "x") == HOUR
-    solo.hear("n1", make_claim("x", incarnation=900, record=make_record("x", boot=900)))
+    solo.receive("n1", make_claim("x", incarnation=900, record=make_record("x", boot=900)))
     assert state_age(solo, "x") == 0.0
 
 
@@ -374,7 +374,7 @@ def state_age(solo: SoloEngine, name: str) -> float:
 def test_peer_addresses_follow_a_change_of_the_local_address_family() -> None:
     solo = SoloEngine("n1")
     six = Address("fd00::9", 29501)
-    solo.hear("n1", make_claim("x", record=replace(make_record("x"), addresses=(six, address_of("x")))))
+    solo.receive("n1", make_claim("x", record=replace(make_record("x"), addresses=(six, address_of("x")))))
     assert address_in_use(solo, "x") == address_of("x")
 
     solo.engine.change_record(replace(make_record("n0"), addresses=(Address("fd00::1", 29501),)), solo.now)
@@ -393,7 +393,7 @@ def test_tables_stay_bounded_when_ten_thousand_members_join_and_leave() -> None:
     solo = SoloEngine("n1", config=SwimConfig(max_members=256))
     for number in range(10_000):
         name = f"x{number}"
-        solo.hear("n1", make_claim(name), make_claim(name, (DEAD, LEFT)[number % 2]))
+        solo.receive("n1", make_claim(name), make_claim(name, (DEAD, LEFT)[number % 2]))
         assert len(solo.engine.members()) <= 256
         assert solo.engine.queue_length <= 256
     assert solo.engine.n == 2
@@ -402,8 +402,8 @@ def test_tables_stay_bounded_when_ten_thousand_members_join_and_leave() -> None:
 
 def test_all_tombstones_are_dropped_after_a_day() -> None:
     solo = SoloEngine("n1")
-    solo.hear("n1", *(make_claim(f"x{number}", LEFT) for number in range(100)))
-    solo.run_dry()
+    solo.receive("n1", *(make_claim(f"x{number}", LEFT) for number in range(100)))
+    solo.drain_gossip()
     solo.now += 25 * HOUR
     solo.engine.handle_timer(solo.now)
     solo.drain()
