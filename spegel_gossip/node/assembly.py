@@ -93,7 +93,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
 
     def move(addresses: tuple[Address, ...]) -> None:
         gossip.change_record(replace(gossip.own.record, addresses=addresses))
-        lookup.moved(addresses)
+        lookup.set_own_addresses(addresses)
 
     seeds = Seeds(_seed_sources(config, peers.port, rng))
     selector = AddressSelector(

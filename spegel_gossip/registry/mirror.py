@@ -142,7 +142,7 @@ class Mirror:
         resolver = None if client is Client.OTHER else self._resolver
         if isinstance(request, BlobRequest):
             response = await self._blob(request, client, is_head=is_head, range_header=range_header)
-            return response.because(_BY_DIGEST[response.outcome])
+            return response.with_decision(_BY_DIGEST[response.outcome])
         starts_pull = not is_head and not client.is_sticky
         if starts_pull and isinstance(reference, Digest):
             self._unserved_manifests[reference] = None
@@ -156,7 +156,7 @@ class Mirror:
         if starts_pull:
             self._unserved_manifests.pop(manifest.digest, None)
             self._report_missing(manifest)
-        return _manifest_response(manifest).because(why)
+        return _manifest_response(manifest).with_decision(why)
 
     async def _manifest_for_runtime(
         self, request: ManifestRequest, resolver: Resolver, *, is_head: bool

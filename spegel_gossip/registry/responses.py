@@ -97,7 +97,7 @@ class RegistryResponse:
     reason: str = ""
     """The HTTP reason phrase, which is the only error text that containerd shows for a failed `HEAD`."""
 
-    def because(self, decision: str) -> Self:
+    def with_decision(self, decision: str) -> Self:
         """Return a copy of the response with `decision` in the `Spegel-Gossip-Decision` header."""
         return replace(self, headers={**self.headers, DECISION_HEADER: decision})
 

@@ -222,4 +222,4 @@ def test_a_ping_note_round_trips_in_sixteen_bytes(epoch: int, summary: Summary) 
     note = Note.decode_untrusted(raw + b"more of a later release")
     assert note is not None
     assert note.summary == summary
-    assert note.is_of(epoch)
+    assert note.has_epoch(epoch)

@@ -306,7 +306,7 @@ class Gossip:
                 self._client.set_clock_offset(member.name, seconds)
             case MemberJoined(member):
                 self._member_cache.changed()
-                self._gc_freezer.grown_to(self._engine.n)
+                self._gc_freezer.freeze_if_grown(self._engine.n)
                 self._tcp_watch.joined(member.name)
                 self._inbound.has_joined.set()
                 self._credentials.rejected_peers.joined(member.name)
@@ -373,7 +373,7 @@ class GcFreezer:
     def __init__(self) -> None:
         self._peak = 0
 
-    def grown_to(self, members: int) -> None:
+    def freeze_if_grown(self, members: int) -> None:
         if members >= self._peak + FREEZE_STEP:
             self._peak = members
             gc.freeze()

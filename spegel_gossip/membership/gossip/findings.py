@@ -37,8 +37,8 @@ def membership_findings(
     others = [detail for detail in details if detail.member.name != own_name]
     live = [detail for detail in others if detail.member.is_live]
     if live:
-        yield from _over_tcp(live, failures)
-        yield _over_udp(live)
+        yield from _tcp_findings(live, failures)
+        yield _udp_finding(live)
     yield _dead(died(details), live)
     yield _name_conflicts(own_name, conflicts)
     yield _clocks(live)
@@ -61,7 +61,7 @@ def rejection_findings(rejected_peers: RejectedPeers) -> Iterator[Finding]:
             )
 
 
-def _over_tcp(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> Iterator[Finding]:
+def _tcp_findings(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> Iterator[Finding]:
     if not failures:
         yield Check.PEER_TCP.ok(_ok_summary(live, "respond over TCP"))
     udp_silent = {detail.member.name for detail in live if detail.missed_acks >= UDP_BLOCKED_AFTER}
@@ -81,7 +81,7 @@ def _over_tcp(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) -> I
         yield Check.PEER_TCP.fail(f"{summary}: {symptom}", first.remedy(names))
 
 
-def _over_udp(live: Sequence[MemberDetail]) -> Finding:
+def _udp_finding(live: Sequence[MemberDetail]) -> Finding:
     blocked = [detail for detail in live if detail.is_udp_blocked]
     if not blocked:
         return Check.PEER_UDP.ok(_ok_summary(live, "respond over UDP"))

@@ -321,7 +321,7 @@ class Exchange:
         The first piece starts with the status line and headers. `is_end` marks the last piece.
         """
         if not self.has_sent_headers:
-            self._decide_whether_last()
+            self._update_is_last()
             self.has_sent_headers = True
             if self.is_last:
                 piece = piece.replace(b"\r\n", b"\r\nConnection: close\r\n", 1)
@@ -339,14 +339,14 @@ class Exchange:
         if self.is_chunked:
             del fields["Content-Length"]
             fields["Transfer-Encoding"] = "chunked"
-        self._decide_whether_last()
+        self._update_is_last()
         if self.is_last:
             fields["Connection"] = "close"
         head = render_head(status, fields, reason)
         self.has_sent_headers = True
         return head
 
-    def _decide_whether_last(self) -> None:
+    def _update_is_last(self) -> None:
         # An unread request body would be mistaken for the next request.
         self.is_last = self.is_last or self._has_unread_body or self._connection.is_stopping()
 

@@ -122,7 +122,7 @@ class Catalog:
         that first published it leaves.
         """
         if candidate.confirmed_at_ms and candidate.is_presumed:
-            self.presume(name, candidate.digest, candidate.confirmed_at_ms)
+            self.publish_estimate(name, candidate.digest, candidate.confirmed_at_ms)
         elif candidate.confirmed_at_ms:
             self.confirm(name, candidate.digest, candidate.confirmed_at_ms)
         elif candidate.origin is not Origin.PULLED:
@@ -163,7 +163,7 @@ class Catalog:
         for subject in (name, pinned(name, digest)):
             self.facts.publish(FactKey(FactKind.CONFIRMED, str(subject)), Fact(at_ms, digest))
 
-    def presume(self, name: Reference, digest: Digest, at_ms: int) -> None:
+    def publish_estimate(self, name: Reference, digest: Digest, at_ms: int) -> None:
         """Publish the estimated time at which a tag was pulled, for a pull that the mirror did not see.
 
         The estimate comes from the image's timestamp, which containerd also updates when a label changes.
@@ -186,9 +186,9 @@ class Catalog:
             return
         observed_at_ms = self._observed_at_ms(image)
         if self.pull_sources is None or 0 < observed_at_ms < self.started_at_ms:
-            self.presume(image.name, image.digest, observed_at_ms)
+            self.publish_estimate(image.name, image.digest, observed_at_ms)
         elif not has_other_tag:
-            self.presume(image.name, image.digest, int(image.updated_at * 1000))
+            self.publish_estimate(image.name, image.digest, int(image.updated_at * 1000))
 
     async def origin_in_store(self, image: ImageChanged) -> Origin:
         """Return how an image got into the local store: by a pull, an import or a retag.

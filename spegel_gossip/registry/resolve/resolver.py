@@ -203,7 +203,7 @@ class Resolver:
     def resolved_by_cluster(self, name: Reference, digest: Digest, reason: str, detail: str) -> None:
         """Record, count and log that the cluster resolved an image name instead of the registry."""
         self._pulls.resolved_by_cluster(name, self._unix_ms())
-        self.catalog.presume(name, digest, 0)
+        self.catalog.publish_estimate(name, digest, 0)
         metrics.FALLBACKS.labels(reason).inc()
         log.info(
             "resolved without the registry", image=str(name), digest=str(digest), reason=reason, detail=detail
@@ -219,7 +219,7 @@ class Resolver:
         self._pulls.manifest_requested(name, digest)
         self.scope.requested(name, digest)
         manifest = await manifests.get(digest, may_lease=True)
-        if self.handles(name) and not await self.scope.allows_soon(name, digest):
+        if self.handles(name) and not await self.scope.allows_with_retries(name, digest):
             raise ForeignManifestError(name)
         return manifest
 

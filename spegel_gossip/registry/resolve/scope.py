@@ -107,7 +107,7 @@ class ManifestScope:
             return True
         return not await self._is_published(digest) and await self._has_legacy_holder(digest)
 
-    async def allows_soon(self, name: Reference, digest: Digest) -> bool:
+    async def allows_with_retries(self, name: Reference, digest: Digest) -> bool:
         """Return whether a manifest may be served for the repository of image `name`, retrying briefly.
 
         Some node must have announced that the manifest belongs to that repository. The retries are needed

@@ -185,7 +185,7 @@ class Advertisement:
             (name, None) for name, delivery in self._deliveries.items() if delivery.repeat_end_until > now
         )
         self._deliveries.update(new)
-        for key, handover in change.among(self._own):
+        for key, handover in change.handovers_for(self._own):
             touched.update(dict.fromkeys(handover.gained))
             # A newly added owner has no records to remove.
             lost = [name for name in handover.lost if name not in new]

@@ -322,7 +322,7 @@ class Directory:
         """
         note = Note.decode_untrusted(data)
         boot = self._roster.boot_of(sender)
-        if note is None or boot is None or not note.is_of(self._ring.epoch):
+        if note is None or boot is None or not note.has_epoch(self._ring.epoch):
             return False
         if note.summary == self._shard.summary_of(sender, boot):
             return False

@@ -114,7 +114,7 @@ class RingChange:
         self._compare(batch)
         return bool(self._waiting)
 
-    def among(self, keys: Collection[PackedKey]) -> Iterator[tuple[PackedKey, Handover]]:
+    def handovers_for(self, keys: Collection[PackedKey]) -> Iterator[tuple[PackedKey, Handover]]:
         """Yield each key in `keys` whose ring owners change, with the owners added and removed."""
         self._compare([key for key in keys if key not in self._seen])
         for key in list(keys):

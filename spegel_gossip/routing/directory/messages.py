@@ -112,7 +112,7 @@ class Note:
     """The low 32 bits of the sender's hash ring version. A recipient with another ring ignores the note."""
     summary: Summary
 
-    def is_of(self, epoch: int) -> bool:
+    def has_epoch(self, epoch: int) -> bool:
         """Return whether the sender was using version `epoch` of the hash ring."""
         return self.epoch_low == epoch & _LOW_EPOCH
 

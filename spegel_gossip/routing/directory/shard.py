@@ -121,7 +121,7 @@ class Shard:
         The records of keys that move to other members are still served for `FORMER_OWNER_INTERVAL` seconds.
         """
         self._ring = change.after
-        for key, handover in change.among(self._by_key):
+        for key, handover in change.handovers_for(self._by_key):
             is_foreign = self._name in handover.lost
             if is_foreign == (key in self._foreign) or (not is_foreign and self._name not in handover.gained):
                 continue

@@ -309,9 +309,8 @@ class Lookup:
         """Return directory statistics, such as the numbers of stored records and advertised keys."""
         return self._directory.counts()
 
-    def moved(self, own: tuple[Address, ...]) -> None:
-        """Update this node's addresses."""
-        self._transport.moved(own)
+    def set_own_addresses(self, own: tuple[Address, ...]) -> None:
+        self._transport.set_own_addresses(own)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the routing timers and background tasks until cancelled."""

@@ -54,7 +54,7 @@ class Transport:
             is_udp_blocked: whether a member is known to respond over TCP only
         """
         self._is_udp_blocked = is_udp_blocked
-        self.moved(own)
+        self.set_own_addresses(own)
         self._datagrams = datagrams
         self._client = client
         self._peers: dict[str, Peer] = {}
@@ -62,8 +62,7 @@ class Transport:
         self._tcp_only_until: dict[str, float] = {}
         self.streams: deque[Outgoing] = deque(maxlen=MAX_WAITING)
 
-    def moved(self, own: tuple[Address, ...]) -> None:
-        """Update this node's addresses."""
+    def set_own_addresses(self, own: tuple[Address, ...]) -> None:
         self._has_v6 = any(":" in address.host for address in own)
         self._has_v4 = any(":" not in address.host for address in own)
 

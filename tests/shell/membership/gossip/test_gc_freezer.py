@@ -23,15 +23,15 @@ def is_set_aside(kept: object) -> bool:
 def test_gc_is_frozen_on_growth_but_not_on_churn() -> None:
     long_lived = GcFreezer()
     early = [[0]]
-    long_lived.grown_to(FREEZE_STEP - 1)
+    long_lived.freeze_if_grown(FREEZE_STEP - 1)
     assert not is_set_aside(early)
 
-    long_lived.grown_to(FREEZE_STEP)
+    long_lived.freeze_if_grown(FREEZE_STEP)
     assert is_set_aside(early)
     late = [[0]]
 
     for members in (1, FREEZE_STEP, 2 * FREEZE_STEP - 1):
-        long_lived.grown_to(members)
+        long_lived.freeze_if_grown(members)
     assert not is_set_aside(late)
-    long_lived.grown_to(2 * FREEZE_STEP)
+    long_lived.freeze_if_grown(2 * FREEZE_STEP)
     assert is_set_aside(late)

@@ -21,5 +21,7 @@ async def test_lookups_that_time_out_are_retried_only_once(autojump_clock):
     facts = UnreachableOwners()
     scope = ManifestScope(facts, MemoryRouter(), lambda _: False)
 
-    assert not await scope.allows_soon(Reference.parse("registry.test/app:v1"), Digest.of(b"manifest"))
+    assert not await scope.allows_with_retries(
+        Reference.parse("registry.test/app:v1"), Digest.of(b"manifest")
+    )
     assert facts.lookups == 5

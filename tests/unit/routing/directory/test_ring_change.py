@@ -12,7 +12,7 @@ AFTER = Ring.of({**MEMBERS, "joiner": ""})
 
 
 def gained(change: RingChange, keys: list[PackedKey]) -> dict[PackedKey, tuple[str, ...]]:
-    return {key: handover.gained for key, handover in change.among(keys)}
+    return {key: handover.gained for key, handover in change.handovers_for(keys)}
 
 
 def test_reassigned_keys_are_found_with_or_without_precomputation() -> None:
@@ -33,7 +33,7 @@ def test_keys_added_during_the_comparison_are_found() -> None:
 
 
 def test_the_former_owner_is_reported() -> None:
-    for key, handover in RingChange(BEFORE, AFTER).among(KEYS):
+    for key, handover in RingChange(BEFORE, AFTER).handovers_for(KEYS):
         assert set(handover.lost) == set(BEFORE.preference_list(token_of(key))) - set(
             AFTER.preference_list(token_of(key))
         )
