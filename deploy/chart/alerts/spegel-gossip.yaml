@@ -35,7 +35,7 @@ groups:
         annotations:
           summary: "The mirror on {{ $labels.node }} cannot connect to containerd."
           description: >-
-            The mirror still serves the content that it already knew. If containerd is running, compare
+            The mirror still serves the content that it has already listed. If containerd is running, compare
             spegelGossip.containerdSock with the values file for your platform.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#containerd
       - alert: SpegelGossipHostsBlocked
@@ -87,7 +87,7 @@ groups:
         annotations:
           summary: "The mirror on {{ $labels.node }} is responding slowly."
           description: >-
-            The process is short of CPU, and peers may declare it dead. Raise resources.requests.cpu.
+            The process is starved of CPU, and peers may declare it dead. Raise resources.requests.cpu.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#node
       - alert: SpegelGossipNameConflict
         expr: spegel_gossip_check{check="node-name"} == 2

@@ -1,6 +1,6 @@
 # `helm test` asks the mirror on one node, through its admin socket, to check the whole cluster.
 {{- $stateDir := .Values.spegelGossip.persistence.hostPath }}
-{{- /* A name of its own keeps this pod out of the mirror's Services and DaemonSet. */}}
+{{- /* A distinct name keeps this pod out of the mirror's Services and DaemonSet. */}}
 {{- $labels := dict "app.kubernetes.io/name" (printf "%s-test" (include "spegel-gossip.name" .)) "app.kubernetes.io/component" "test" }}
 apiVersion: v1
 kind: Pod
