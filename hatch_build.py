@@ -19,7 +19,7 @@ PROTOS = "spegel_gossip/stores/containerd/protos"
 API = "spegel_gossip/stores/containerd/api"
 
 
-class ContainerdStubs(BuildHookInterface):  # type: ignore[type-arg]  # the config type is hatchling's affair
+class ContainerdStubs(BuildHookInterface):  # type: ignore[type-arg]  # the config type is internal to hatchling
     """Runs protoc before the wheel is built."""
 
     PLUGIN_NAME = "custom"

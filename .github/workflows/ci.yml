@@ -1,5 +1,5 @@
-# Everything that scripts/ci runs. A hosted runner has cgroup v2 alone, so scripts/ci leaves tests/kube out there and says so
-# at its end; a runner booted with cgroup v1 runs them too (CONTRIBUTING.md). Once a week, every case on every containerd.
+# Runs scripts/ci, and scripts/test-all once a week. Hosted runners have only cgroup v2, so scripts/ci skips tests/kube
+# and reports that at the end. A runner booted with cgroup v1 runs them too (CONTRIBUTING.md).
 #
 # This file has not run yet.
 name: ci
@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: ${{ github.event_name == 'schedule' && 240 || 60 }}
     container:
       image: golang:1.26-bookworm # Debian 12 with Python 3.11, and the Go that containerd 2.x needs
-      options: --privileged # network namespaces, overlay mounts and a containerd of its own
+      options: --privileged # for network namespaces, overlay mounts and containerd
       volumes:
         - /mnt:/tmp # the runner's own disk: overlayfs cannot be stacked on the container's
     steps:

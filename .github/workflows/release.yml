@@ -1,7 +1,7 @@
 # A release: images for amd64 and arm64, their SBOMs, the chart and the wheel, signed with cosign (keyless).
 #
-# This file has not run yet. What it calls has: scripts/test-image tests scripts/image and scripts/sbom for amd64. An arm64
-# image is built the same way and has not been started.
+# This file has not run yet. scripts/test-image covers scripts/image and scripts/sbom for amd64. The arm64
+# image is built the same way and has never been run.
 name: release
 on:
   push:
@@ -13,25 +13,25 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: debian:12 # its Python is the one in the image
-      options: --privileged # mmdebstrap and buildah mount
+      image: debian:12 # the same Python as in the image
+      options: --privileged # mmdebstrap and buildah create mounts
     permissions:
       contents: write # the release and its files
       packages: write # ghcr.io
-      id-token: write # whose identity cosign signs with
+      id-token: write # the OIDC identity for cosign
     env:
       IMAGE: ghcr.io/${{ github.repository_owner }}/spegel-gossip
-      REGISTRY_AUTH_FILE: /tmp/auth.json # of skopeo and buildah
+      REGISTRY_AUTH_FILE: /tmp/auth.json # for skopeo and buildah
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git python3 python3-venv skopeo buildah mmdebstrap curl
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: The tag is the version
+      - name: Check that the tag matches the version
         run: |
           version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' spegel_gossip/version.py)
-          [ "v$version" = "$GITHUB_REF_NAME" ] || { echo "the tag is $GITHUB_REF_NAME, the version $version"; exit 1; }
+          [ "v$version" = "$GITHUB_REF_NAME" ] || { echo "the tag is $GITHUB_REF_NAME, but the version is $version"; exit 1; }
           echo "VERSION=$version" >>"$GITHUB_ENV"
-      - name: One wheel for both images
+      - name: Build one wheel for both images
         run: |
           python3 -m venv /tmp/wheel
           /tmp/wheel/bin/pip wheel --quiet --no-deps -w dist .
@@ -56,7 +56,7 @@ jobs:
           echo "$TOKEN" | helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
           helm package deploy/chart --version "$VERSION" --app-version "$VERSION" --destination dist
           helm push "dist/spegel-gossip-$VERSION.tgz" "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
-      - name: Sign, and attest what is inside
+      - name: Sign, and attest the SBOMs
         env:
           TOKEN: ${{ secrets.GITHUB_TOKEN }}
         run: |
