@@ -189,6 +189,25 @@ def test_spares_preserve_a_moved_tag_its_old_digest_and_an_import(lab, nodes, tm
 
 
 @pytest.mark.matrix
+def test_a_tag_pulled_before_the_mirror_was_installed_does_not_roll_back_when_its_node_leaves(lab, nodes):
+    a, b, c = nodes
+    old, new = (images.image(seed) for seed in (3620, 3621))
+    for node, image in ((a, old), (b, new)):
+        name = lab.registry.push(image, "team/earlier")
+        assert kubelet.pull(node, name).image_id
+    lab.registry.stop()
+    lab.start_nodes(*FLAGS, nodes=[a, b])
+    wait_spares([a, b], 2)
+
+    b.stop()
+    c.start(seeds=[a.address])
+    c.wait_members("a", "c")
+    c.wait_settled()
+
+    assert kubelet.pull(c, name).image_id == new.blobs[0].digest
+
+
+@pytest.mark.matrix
 def test_a_spare_goes_to_another_zone_and_a_missing_zone_raises_no_alarm(lab, nodes):
     a, b, c = nodes
     name = lab.registry.push(images.image(3619), "team/zoned")
