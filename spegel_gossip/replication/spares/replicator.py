@@ -85,7 +85,8 @@ class Replicator:
     def __post_init__(self) -> None:
         self._tracked: dict[str, _Tracked] = {}
         self._refresh_at = -math.inf
-        self._probe_at: dict[str, float] = {}
+        self._down_at: dict[str, float] = {}
+        """The time of the last failed probe of each registry."""
         self._idle_interval = 2 * self.delay
         self._busy_interval = self.delay / 6
 
@@ -183,7 +184,7 @@ class Replicator:
         if tracked.local.is_spare:
             if placement.is_surplus(now):
                 return await self._drop(image, "surplus")
-            if await self.census.unused_for(image, copies) >= self.ttl and await self._may_expire(image.name):
+            if await self.census.unused_for(image, copies) >= self.ttl and await self._may_expire(tracked):
                 return await self._drop(image, "expired")
             await self.adopt_name(image)
         return await self._offer(tracked)
@@ -215,11 +216,15 @@ class Replicator:
                 # Each refusal lasts longer, so that the search gets past many full nodes.
                 declined[name] = now + self._idle_interval * (1 + len(declined))
 
-    async def _may_expire(self, name: Reference) -> bool:
-        if trio.current_time() < self._probe_at.get(name.registry, -math.inf):
+    async def _may_expire(self, tracked: _Tracked) -> bool:
+        name, placement = tracked.local.image.name, tracked.placement
+        # A peer may have dropped its copy because the registry is back. Probe before replacing that copy.
+        is_short = len(placement.copies.complete) < placement.wanted
+        interval = min(self.delay if is_short else PROBE_INTERVAL, self.ttl)
+        if trio.current_time() < self._down_at.get(name.registry, -math.inf) + interval:
             return False
         if not (is_up := await self.is_registry_up(name)):
-            self._probe_at[name.registry] = trio.current_time() + min(PROBE_INTERVAL, self.ttl)
+            self._down_at[name.registry] = trio.current_time()
         return is_up
 
     async def _drop(self, image: Image, reason: str) -> None:
