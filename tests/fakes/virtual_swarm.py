@@ -32,7 +32,7 @@ POLL_DELAY: Final = 0.01
 """The average delay, in seconds, before the reader of a partial copy sees a new write."""
 
 TURN_SECONDS: Final = 0.025
-"""The longest that one stream between nodes occupies a link; a slow link splits a step."""
+"""The longest that one stream occupies a node's link; a slow link splits a step."""
 
 RECORD_DELAY: Final = 0.1
 """Seconds from a commit until the owners have the record."""
@@ -307,7 +307,7 @@ class VirtualSwarm:
         size = self.sizes[fetch.blob]
         count = min(self._step, (size if available is None else available) - fetch.offset)
         if parent is None:
-            piece = min(count - sent, self.registry_piece)
+            piece = min(count - sent, self.registry_piece, int(node.downlink.rate * TURN_SECONDS))
             done_at = max(link.send(piece, self.now) for link in (self.registry, node.downlink))
             done_at = max(done_at, self.now + piece / node.upstream_rate)
         else:
