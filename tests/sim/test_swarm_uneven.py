@@ -6,7 +6,8 @@ from fakes.virtual_swarm import VirtualSwarm
 from sim.herds import GBIT, MIB, assert_all_done, fetching, herd
 
 MBIT = GBIT / 1000
-LAYERS = [25_000_000] * 4
+MB = 1_000_000
+LAYERS = [25 * MB] * 4
 SIZE = sum(LAYERS)
 
 
@@ -110,6 +111,26 @@ def test_a_slow_holder_is_bypassed_by_one_node_and_the_others_follow():
     swarm.give("n0")
     assert finish(swarm) < 7.0
     assert swarm.egress <= 1
+
+
+@pytest.mark.parametrize("nodes", [2, 6])
+@pytest.mark.parametrize(
+    "sizes",
+    [[2 * MB] * 40, [MB // 2] * 100, [MB, MB, MB, 3 * MB, 3 * MB, 3 * MB, 40 * MB, 40 * MB]],
+    ids=["small", "tiny", "small-first"],
+)
+def test_a_slow_holder_is_bypassed_although_no_single_layer_can_measure_the_registry(nodes, sizes):
+    swarm = cluster(nodes, upload=20, registry=400, sizes=sizes)
+    swarm.give("n0")
+    assert finish(swarm) < sum(sizes) / (400 * MBIT) + 3.0
+    assert swarm.egress <= 1
+
+
+def test_a_trial_of_small_layers_ends_when_the_registry_proves_no_faster():
+    swarm = cluster(2, upload=20, registry=20, sizes=[2 * MB] * 40)
+    swarm.give("n0")
+    finish(swarm)
+    assert 0 < swarm.egress < 0.2
 
 
 def test_nodes_that_remember_faster_pulls_keep_sources_that_the_registry_limits():

@@ -120,6 +120,7 @@ class SwarmNode:
             self.steering.received(digest, offset - download.offset, now, is_leased=bool(download.token))
         self.downloads.changed(digest, offset=offset, total=total, now=now)
         if download is not None and download.is_whole:
+            self.steering.completed(digest)
             self._resume_deferred(now)
 
     def ingest_ended(self, digest: Digest, *, is_done: bool, now: float) -> None:
@@ -337,7 +338,7 @@ class SwarmNode:
             self._track_download(request)
         if response.verdict == Verdict.LEASE:
             self.downloads.leased(request.digest, response.token, owner, now=self._now)
-            self.steering.leased(request, self._now)
+            self.steering.leased(request)
             return NextAction.FETCH
         if response.verdict not in {Verdict.READ, Verdict.ATTACH}:
             return NextAction.FETCH_UNLEASED

@@ -104,7 +104,7 @@ class Steering:
             request.may_ask_at = max(request.may_ask_at, pull.started_at + HEAD_START)
         slower_than_registry = self._slower_than_registry(request, now)
         if slower_than_registry:
-            pull.upstream.reserve_trial(digest, now)
+            pull.upstream.reserve_trial(digest, request.total - request.offset, now)
         return replace(
             request.need(missing_bytes=pull.missing_bytes),
             slow=tuple(map(name_hash, self.bottlenecks.slow_sources(now))),
@@ -123,7 +123,7 @@ class Steering:
         """Record that a request has stopped downloading its blob from a peer."""
         self._reading.pop(request, None)
 
-    def leased(self, request: SwarmRequest, now: float) -> None:
+    def leased(self, request: SwarmRequest) -> None:
         """Record that this node was chosen to download the requested blob from the registry.
 
         The mirror sends containerd to the registry by responding with 404. If the response has already
@@ -133,8 +133,6 @@ class Steering:
         pull.has_bypassed |= bool(_last_need(request).slower_than_registry)
         if not request.has_bytes:
             pull.fetched.add(request.digest)
-        if all(download.has_no_bytes for download in self._downloads.leases()):
-            pull.upstream.start_sample(now)
 
     def received(self, digest: Digest, count: int, now: float, *, is_leased: bool) -> None:
         """Update the measured download rates after containerd wrote `count` more bytes of a blob.
@@ -146,8 +144,13 @@ class Steering:
         growing = sum(not download.has_no_bytes for download in self._downloads.leases()) + len(self._reading)
         self.bottlenecks.received(count, now, buffered_bytes=(growing + 1) * STEP_BYTES)
         if is_leased and digest in pull.fetched:
-            pull.upstream.received(count, now)
+            was_idle = not any(download.digest in pull.fetched for download in self._downloads.growing())
+            pull.upstream.received(count, now, was_idle=was_idle)
         self._download.add(count, now)
+
+    def completed(self, digest: Digest) -> None:
+        """Record that a blob is complete, so that another can take its place in a trial of the registry."""
+        self.pulls.of(digest).upstream.release_trial(digest)
 
     def _slower_than_registry(self, request: SwarmRequest, now: float) -> list[str]:
         pull = self.pulls.of(request.digest)

@@ -6,15 +6,19 @@ The estimates are conservative, because the mirror cannot cancel a download from
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE, SLOW_RATIO
+from spegel_gossip.routing.swarm.downloads import STEP_BYTES
 from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW
+from spegel_gossip.util.bounded import BoundedTable
 
-MIN_SAMPLE_BYTES: Final = 4 << 20
+MIN_SAMPLE_BYTES: Final = 4 * STEP_BYTES
 """Bytes that must arrive before a rate is computed, because containerd writes in chunks of 1 MiB."""
+
+MAX_TRIAL_BLOBS: Final = 256
 
 
 @dataclass(slots=True)
@@ -23,24 +27,29 @@ class Upstream:
 
     _rate: float = 0.0
     _measured_at: float = -math.inf
-    _sample_since: float = 0.0
+    _written_at: float = 0.0
+    _sample_seconds: float = 0.0
     _sample_bytes: int = 0
-    _trial: Digest | None = None
+    _trial: BoundedTable[Digest, int] = field(default_factory=lambda: BoundedTable(MAX_TRIAL_BLOBS))
+    """The blobs that are downloaded to measure the rate, with the bytes that each adds to the sample."""
     _trial_at: float = -math.inf
     _failed_at: float = -math.inf
 
-    def start_sample(self, now: float) -> None:
-        """Start a new measurement of the registry's download rate."""
-        self._sample_since, self._sample_bytes = now, 0
+    def received(self, count: int, now: float, *, was_idle: bool) -> None:
+        """Count bytes that containerd wrote, and update the registry's rate once enough have arrived.
 
-    def received(self, count: int, now: float) -> None:
-        """Count bytes received from the registry, and update its rate once enough have arrived."""
+        `was_idle` means that no download from the registry was in progress. Such a write is not measured,
+        because the download may have spent any amount of time in containerd's queue.
+        """
+        seconds, self._written_at = now - self._written_at, now
+        if was_idle:
+            return
         self._sample_bytes += count
-        seconds = now - self._sample_since
-        if self._sample_bytes >= MIN_SAMPLE_BYTES and seconds > 0:
-            self.measured(self._sample_bytes / seconds, now)
-            if seconds >= RATE_WINDOW:
-                self.start_sample(now)
+        self._sample_seconds += seconds
+        if self._sample_bytes >= MIN_SAMPLE_BYTES and self._sample_seconds > 0:
+            self.measured(self._sample_bytes / self._sample_seconds, now)
+            if self._sample_seconds >= RATE_WINDOW:
+                self._sample_seconds, self._sample_bytes = 0.0, 0
 
     def measured(self, rate: float, now: float) -> None:
         """Record the upstream registry's download rate in bytes/s, as measured by this node or a peer."""
@@ -59,24 +68,22 @@ class Upstream:
 
         The result is 0 after a recent failure. Otherwise it is the recently measured rate, if there is one.
 
-        Measuring the rate takes one trial download. The trial blob gets an estimate, and all other blobs get
-        0. The estimate is based on `link_rate`, this node's network speed in bytes/s. It is capped, so that a
-        reasonably fast peer is still preferred to the registry.
+        An unmeasured registry gets a trial, which blobs may join until it is large enough for a measurement.
+        Those blobs get an estimate based on `link_rate`, this node's network speed in bytes/s. The estimate
+        is capped, so that a reasonably fast peer is still preferred to the registry.
         """
         if now < self._failed_at + MEMORY:
             return 0.0
-        may_try = self._trial == digest or now >= self._trial_at + MEMORY
+        if now >= self._trial_at + MEMORY:
+            self._trial.clear()
+        may_try = digest in self._trial or sum(self._trial.values()) < MIN_SAMPLE_BYTES
         assumed = min(max(ASSUMED_RATE, link_rate), SLOW_RATIO * ASSUMED_RATE)
         return self.known_rate(now) or (assumed if may_try else 0.0)
 
-    def reserve_trial(self, digest: Digest, now: float) -> None:
-        """Choose this blob to be downloaded from the registry in order to measure the registry's speed."""
-        self._trial, self._trial_at = digest, now
+    def reserve_trial(self, digest: Digest, remaining_bytes: int, now: float) -> None:
+        """Add a blob to the trial that measures the registry's rate."""
+        self._trial[digest], self._trial_at = max(0, remaining_bytes - STEP_BYTES), now
 
     def release_trial(self, digest: Digest) -> None:
-        """Undo `reserve_trial`, so that another blob can be used to measure the registry's speed.
-
-        Call this if the reserved blob is downloaded from a peer after all.
-        """
-        if self._trial == digest:
-            self._trial, self._trial_at = None, -math.inf
+        """Remove a blob from the trial, because it is complete or comes from a peer after all."""
+        self._trial.pop(digest, None)
