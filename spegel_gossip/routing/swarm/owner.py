@@ -168,6 +168,7 @@ class Owner:
             )
         )
         receiver.is_slow, receiver.role, receiver.asked_at = need.is_slow, need.role, now
+        receiver.stalled = stalled
         receiver.is_untested = need.is_untested and not token
         receiver.slow, receiver.slower_than_registry = (
             self._names(need.slow),
@@ -253,7 +254,10 @@ class Owner:
         self, placements: Placements, sources: Placement, receiver: ReceivingNode, id_: int, source: Offer
     ) -> FetchResponse:
         rollout, record = placements.rollout, placements.record
-        receiver.stamp = rollout.last_stamp = rollout.last_stamp + 1  # a child sorts after its parent
+        parent = rollout.receivers.get(source.name)
+        # A child sorts after its parent. If it returns to a stalled parent, it keeps its own children.
+        if not (source.name in receiver.stalled and parent is not None and parent.stamp < receiver.stamp):
+            receiver.stamp = rollout.last_stamp = rollout.last_stamp + 1
         sources.attach(receiver, source)
         placements.changed(by=sources)
         self.counts["attached"] += 1

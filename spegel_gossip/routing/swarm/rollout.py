@@ -75,6 +75,8 @@ class ReceivingNode:
     """The number of hops to this node from the upstream registry or from a peer with the whole blob."""
     failed: dict[str, None] = field(default_factory=dict)
     """The names of the peers that failed to send the blob to this node. They are not assigned again."""
+    stalled: Collection[str] = ()
+    """The peers that stalled before this node's latest request."""
     slow: frozenset[str] = frozenset()
     """Peers that are known to be slow. This node is told to download from them only as a last resort."""
     slower_than_registry: frozenset[str] = frozenset()
