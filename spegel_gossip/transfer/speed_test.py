@@ -66,7 +66,8 @@ class PeerSpeedTester:
             results.append(await self._get(path, test))
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(request, RECEIVE_PATH)
+            if not test.is_download_only:
+                nursery.start_soon(request, RECEIVE_PATH)
             nursery.start_soon(request, SEND_PATH)
         return all(results)
 

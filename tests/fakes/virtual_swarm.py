@@ -245,7 +245,7 @@ class VirtualSwarm:
             self._at(node.wakes_at, partial(self._wake, node, node.wakes_at))
 
     def _run_speed_test(self, node: VirtualNode, test: SpeedTest, remaining: int, deadline: float) -> None:
-        """Move a test's bytes in both directions, taking turns with the other transfers on the links."""
+        """Move a test's bytes, taking turns with the other transfers on the links."""
         if self.is_cut(node.name, test.peer) or not self.speed_tests_fail_until <= self.now <= deadline:
             return
         if not remaining:
@@ -253,7 +253,7 @@ class VirtualSwarm:
             self.flush(node)
             return
         peer = self.nodes[test.peer]
-        links = (node.uplink, node.downlink, peer.uplink, peer.downlink)
+        links = [peer.uplink, node.downlink] + [node.uplink, peer.downlink] * (not test.is_download_only)
         piece = min(remaining, int(min(link.rate for link in links) * TURN_SECONDS))
         done_at = max(link.send(piece, self.now) for link in links)
         self._at(done_at, partial(self._run_speed_test, node, test, remaining - piece, deadline))

@@ -210,7 +210,7 @@ megabits = st.sampled_from([400, 400, 400, 100, 20])
     st.booleans(),
     st.integers(0, 1_000),
 )
-def test_uneven_links_cost_at_most_one_more_copy_and_none_without_confirmation(
+def test_each_slow_node_costs_at_most_one_more_copy_and_none_without_confirmation(
     sizes, links, is_confirmed, seed
 ):
     swarm = herd(NODES, sizes, seed=seed, registry_rate=GBIT)
@@ -221,4 +221,5 @@ def test_uneven_links_cost_at_most_one_more_copy_and_none_without_confirmation(
     swarm.pull(spread=0.5)
     run_watched(swarm, LONG)
     assert_all_done(swarm)
-    assert swarm.egress <= (2 if is_confirmed else 1)
+    slow_nodes = sum(min(upload, download) < 400 for upload, download, _ in links)
+    assert swarm.egress <= 1 + (slow_nodes if is_confirmed else 0)

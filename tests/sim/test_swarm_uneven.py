@@ -51,6 +51,63 @@ def test_a_slow_node_that_already_holds_the_leases_is_replaced(upload, download,
     assert swarm.egress <= 2
 
 
+def finish_behind(swarm, early, *, head_start):
+    """Start the `early` nodes in order, and return how long the others take after the head start."""
+    for name in early:
+        swarm.pull([name], spread=0.0)
+        swarm.run(swarm.now + 0.05)
+    swarm.run(head_start)
+    others = [name for name in swarm.nodes if name not in early and name not in swarm.holders[0]]
+    finish(swarm, others)
+    return max(swarm.nodes[name].finished_at for name in others) - head_start
+
+
+@pytest.mark.parametrize("head_start", [0.4, 3.0])
+@pytest.mark.parametrize("is_warm", [False, True])
+@pytest.mark.parametrize(("upload", "download"), [(40, 40), (20, 400), (400, 40)])
+def test_two_slow_nodes_at_the_head_of_the_chain_are_both_replaced(upload, download, is_warm, head_start):
+    swarm = cluster(upload=upload, download=download, sizes=[2 * SIZE])
+    swarm.nodes["n1"].uplink.rate, swarm.nodes["n1"].downlink.rate = upload * MBIT, download * MBIT
+    if is_warm:
+        swarm.give("n5")
+    assert finish_behind(swarm, ["n0", "n1"], head_start=head_start) < 3 * 2 * SIZE / (400 * MBIT)
+    assert swarm.egress <= (0 if is_warm else 3)
+
+
+def test_a_lease_holder_with_a_slow_downlink_is_replaced_without_a_third_node():
+    swarm = cluster(2, download=20)
+    assert finish_behind(swarm, ["n0"], head_start=3.0) < SIZE / (400 * MBIT) + 4.0
+
+
+def test_a_lease_holder_on_100_megabits_is_replaced_in_a_gigabit_cluster():
+    swarm = VirtualSwarm(4, [SIZE], node_rate=GBIT, registry_rate=GBIT)
+    swarm.nodes["n0"].uplink.rate = swarm.nodes["n0"].downlink.rate = 100 * MBIT
+    assert finish_behind(swarm, ["n0"], head_start=0.5) < 4 * SIZE / GBIT
+
+
+def test_a_relay_with_a_slow_uplink_stops_competing_for_the_holder():
+    swarm = cluster(3, upload=40, sizes=[4 * SIZE])
+    swarm.give("n2")
+    assert finish_behind(swarm, ["n0"], head_start=0.1) < 4 * SIZE / (400 * MBIT) + 2.0
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_two_nodes_on_slow_links_get_one_copy_from_a_slower_registry(seed):
+    swarm = VirtualSwarm(2, [SIZE // 8] * 4, node_rate=40 * MBIT, registry_rate=10 * MBIT, seed=seed)
+    swarm.registry_piece = MIB // 32
+    swarm.pull(spread=1.0)
+    swarm.run(600.0)
+    assert_all_done(swarm)
+    assert swarm.egress == 1
+
+
+def test_a_long_chain_of_slow_links_survives_the_wait_for_its_first_bytes():
+    swarm = VirtualSwarm(12, LAYERS, node_rate=20 * MBIT, registry_rate=GBIT)
+    swarm.give("n0")
+    assert finish(swarm) < 1.5 * SIZE / (20 * MBIT)
+    assert swarm.nodes["n0"].uplink.sent < 1.1 * SIZE
+
+
 @pytest.mark.parametrize("head_start", [0.6, 1.0, 2.0])
 def test_a_slow_node_that_starts_early_costs_only_one_layer(head_start):
     swarm = cluster(upload=40, download=40)

@@ -213,7 +213,7 @@ class Bottlenecks:
         # Without evidence, a relaying node blames itself once and becomes a leaf. Its reader then reads from
         # the same source, which shows whether that source is slow.
         is_known = link.saturated_readers > 1 or source in self.slow_sources(now)
-        is_untested = not is_known or link.peak_upload_rate >= enough
+        is_untested = not (is_known and can_do_better) or link.peak_upload_rate >= enough
         if reader.is_relaying and total < enough and is_untested and not self.is_slow(now):
             return Bottleneck.READER
         return Bottleneck.UNKNOWN if can_do_better else None

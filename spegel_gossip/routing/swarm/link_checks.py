@@ -25,6 +25,8 @@ from spegel_gossip.routing.swarm.request import SwarmRequest
 from spegel_gossip.routing.swarm.speed_tests import (
     PEERS_PER_CHECK,
     REQUIRED_SPEEDUP,
+    Check,
+    SpeedTest,
     SpeedTests,
     is_own_link_fast,
     is_source_slow,
@@ -80,6 +82,7 @@ class LinkChecks:
 
     def __init__(self, name: str, zones: Mapping[str, str], can_test_with: Callable[[str], bool]) -> None:
         self.tests = SpeedTests()
+        self._suspect_rate, self._suspect_again_at = 0.0, -math.inf
         self._name = self._last_peer = name
         self._zones = zones
         self._can_test_with = can_test_with
@@ -148,7 +151,7 @@ class LinkChecks:
         If the peer turns out to be slow, `if_slow` is called with the current time.
         """
         if self._is_neighbour(transfer.source) and self._claim(transfer, transfer.source, now):
-            check = is_source_slow(transfer.source, transfer.rate, self._peers(but=transfer.source))
+            check = is_source_slow(transfer.source, transfer.rate, own_link=self._check_own_link(transfer))
             self.tests.start(check, now, if_true=if_slow)
 
     def check_reader(
@@ -159,10 +162,34 @@ class LinkChecks:
         The target rate is `REQUIRED_SPEEDUP` times the rate of `transfer`. If a test download from other
         peers reaches that rate, `if_fast(target_rate, now)` is called.
         """
-        if self._claim(transfer, self._name, now):
+        if self.has_neighbour(but=transfer.source) and self._claim(transfer, self._name, now):
             rate = REQUIRED_SPEEDUP * transfer.rate
-            check = is_own_link_fast(self._peers(but=transfer.source), rate)
-            self.tests.start(check, now, if_true=partial(if_fast, rate))
+            self.tests.start(self._check_own_link(transfer), now, if_true=partial(if_fast, rate))
+
+    def _check_own_link(self, transfer: Transfer) -> Check:
+        """Test whether this node's link is much faster than `transfer`.
+
+        Without a third node, the source takes part. It can pass only if its downlink alone is slow.
+        """
+        rate, peers = REQUIRED_SPEEDUP * transfer.rate, self._peers(but=transfer.source)
+        if not peers:
+            return (yield SpeedTest(transfer.source, rate, is_download_only=True))
+        is_fast = yield from is_own_link_fast(peers, rate)
+        if not is_fast and transfer.rate < ASSUMED_RATE / SLOW_RATIO:
+            self._suspect_rate = transfer.rate
+        return is_fast
+
+    def take_suspect_rate(self, now: float) -> float:
+        """Return the rate of a slow download during which this node's own link failed a test, or else 0.
+
+        Such a node cannot tell whether it is slower than its peers, so its readers test it. Those tests only
+        cost bandwidth if all links are slow, so a rate is returned at most once per `RECHECK_INTERVAL`.
+        """
+        rate, self._suspect_rate = self._suspect_rate, 0.0
+        if not rate or now < self._suspect_again_at:
+            return 0.0
+        self._suspect_again_at = now + RECHECK_INTERVAL
+        return rate
 
     def forget_sources(self) -> None:
         """Forget the recent speed tests, so that any peer can be tested again immediately."""
@@ -181,10 +208,9 @@ class LinkChecks:
         last = self._checked.get((transfer.source, tested), _LastCheck())
         is_due = now >= last.repeat_at or SIMILAR_RATIO * transfer.rate < last.rate
         gain = transfer.remaining_bytes / transfer.rate * (1 - 1 / REQUIRED_SPEEDUP)
-        can_run = not self.tests.is_running and self.has_neighbour(but=transfer.source)
         # A test slows concurrent transfers, so it must save more time if the rate is already acceptable.
-        min_gain = MIN_GAIN if transfer.rate < ASSUMED_RATE / SLOW_RATIO else 2 * MIN_GAIN
-        if not (is_due and can_run and gain >= min_gain):
+        min_gain = MIN_GAIN if transfer.rate < ASSUMED_RATE / SIMILAR_RATIO else 2 * MIN_GAIN
+        if self.tests.is_running or not is_due or gain < min_gain:
             return False
         interval = backoff(last.attempts, first=FIRST_REPEAT, longest=RECHECK_INTERVAL)
         self._checked[transfer.source, tested] = _LastCheck(now + interval, transfer.rate, last.attempts + 1)

@@ -281,7 +281,7 @@ class SlowNotice:
 class DownloadReport:
     """A message in which a node reports its own download rate to the peers that download from it.
 
-    A node sends it only while downloading from the registry or from a peer that has the whole blob.
+    A node sends it while downloading from the registry or a complete copy, and after a failed speed test.
     """
 
     id: int

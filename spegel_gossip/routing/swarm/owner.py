@@ -209,8 +209,8 @@ class Owner:
         sources = placements.fast(receiver)
         if sources is None:
             sources = placements.all(receiver)
-            if sources.connected and may_grant and rollout.bypasser in {NOBODY, receiver.name}:
-                self.counts["bypassed"] += not rollout.bypasser
+            if sources.connected and may_grant and _may_bypass(rollout, receiver):
+                self.counts["bypassed"] += rollout.bypasser != receiver.name
                 rollout.bypasser = receiver.name
                 return self._grant(
                     placements, receiver, id_, token, why="all peers are slower than the registry"
@@ -501,6 +501,15 @@ def _defer_for_speed_test(
         return FetchResponse(id_, Verdict.WAIT)
     rollout.others_fail_at = min(rollout.others_fail_at, now + TEST_TIMEOUT)
     return FetchResponse(id_, Verdict.TEST, stamp=receiver.stamp)
+
+
+def _may_bypass(rollout: Rollout, receiver: ReceivingNode) -> bool:
+    """Return whether `receiver` may fetch a blob from the registry instead of from slow peers.
+
+    One node per blob may do so. If that node turns out to be slow too, a fast node may replace it.
+    """
+    is_replacement = rollout.bypasser in receiver.slower_than_registry and not receiver.is_slow
+    return is_replacement or rollout.bypasser in {NOBODY, receiver.name}
 
 
 def _will_have_source(

@@ -49,6 +49,8 @@ class SpeedTest:
 
     peer: str
     rate: float
+    is_download_only: bool = False
+    """Whether to test only the direction from the peer to this node."""
 
     @property
     def size(self) -> int:
@@ -74,19 +76,19 @@ def is_own_link_fast(peers: Sequence[str], rate: float = ASSUMED_RATE / SLOW_RAT
     return False
 
 
-def is_source_slow(source: str, rate: float, peers: Sequence[str]) -> Check:
+def is_source_slow(source: str, rate: float, *, own_link: Check) -> Check:
     """Test whether the peer `source` is the bottleneck of a download that runs at `rate` bytes per second.
 
     A false positive can cause a duplicate download from the registry, so all four steps must hold:
 
     1. `source` fails a speed test.
-    2. A test with one of the other `peers` is much faster, which shows that this node's link is fine.
+    2. The check `own_link` passes, which shows that this node's link is fine.
     3. `source` passes a test at a very low rate, which shows that its process is not merely paused.
     4. `source` fails the first test again.
     """
     return (
         not (yield SpeedTest(source, SIMILAR_RATIO * rate))
-        and (yield from is_own_link_fast(peers, REQUIRED_SPEEDUP * rate))
+        and (yield from own_link)
         and (yield SpeedTest(source, LIVENESS_FRACTION * rate))
         and not (yield SpeedTest(source, SIMILAR_RATIO * rate))
     )

@@ -11,6 +11,7 @@ from typing import Final
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.bottleneck import (
     ASSUMED_RATE,
+    SIMILAR_RATIO,
     SLOW_RATIO,
     Bottleneck,
     Bottlenecks,
@@ -74,6 +75,8 @@ class Steering:
         self._ids = ids
         self._send = send
         self._reading: dict[SwarmRequest, Source] = {}
+        self._former_source = ""
+        """The last source that this node left without knowing which of the two was slow."""
         self._became_leaf_at = -math.inf
         self._notify_at = -math.inf
         self._download = StepMeter()
@@ -165,7 +168,10 @@ class Steering:
         slow = self.bottlenecks.slow_sources(now)
         max_age = BYPASS_MEMORY if pull.upstream.known_rate(now) else RECENT
         rates = {
-            name: pull.slow_relays.get(name) or self.bottlenecks.measured_rate(name, now, max_age=max_age)
+            name: min(
+                pull.slow_relays.get(name, math.inf),
+                self.bottlenecks.measured_rate(name, now, max_age=max_age),
+            )
             for name in slow
         }
         return [name for name in slow if SLOW_RATIO * rates[name] < rate]
@@ -193,7 +199,7 @@ class Steering:
                 registry_rate=round(min(rates, default=0.0)),
             )
             self._send(reader, report)
-        if now >= self._report_download_at and self._download.rate:
+        if self.uplink.readers():
             self._report_download(now)
 
     def is_fetching_slowly(self) -> bool:
@@ -214,18 +220,24 @@ class Steering:
         return rate if rate and unread_bytes >= STEP_BYTES and self.is_fetching_slowly() else math.inf
 
     def _report_download(self, now: float) -> None:
-        """Send this node's download rate to the peers that download from it.
+        """Send this node's download rate to the peers that download from it, so that they can test this node.
 
-        The peers use the rate to test whether this node is a bottleneck. It is sent only while this node
-        downloads from the registry, or from a peer that has the whole blob.
+        The rate is sent periodically while this node downloads from the registry or from a complete copy, and
+        after a failed test of its own link. Tests thus move down a chain until they reach a fast node.
         """
-        self._report_download_at = now + REPORT_INTERVAL
-        reads_complete_copy = any(source.stall_timeout is None for source in self._reading.values())
-        rate = max(self._download.rate, self.bottlenecks.recent_download.rate(now))
+        rate = self._checks.take_suspect_rate(now)
+        if now >= self._report_download_at and self._download.rate:
+            self._report_download_at = now + REPORT_INTERVAL
+            reads_complete_copy = any(source.stall_timeout is None for source in self._reading.values())
+            if reads_complete_copy or self._downloads.leases():
+                rate = self._download.rate
+        if not rate:
+            return
+        rate = max(rate, self.bottlenecks.recent_download.rate(now))
         is_widely_shared = (
             self.uplink.saturated_readers(now) and self.uplink.total.rate(now) > SLOW_RATIO * rate
         )
-        if (reads_complete_copy or self._downloads.leases()) and not is_widely_shared:
+        if not is_widely_shared:
             for reader in self.uplink.readers():
                 self._send(reader, DownloadReport(next(self._ids), round(rate)))
 
@@ -269,6 +281,12 @@ class Steering:
             can_test_speed=self._checks.has_neighbour(but=source),
         )
         found = self.bottlenecks.judge(source, link, reader, now)
+        former_rate = self.bottlenecks.measured_rate(self._former_source, now)
+        if link.rate > SLOW_RATIO * former_rate:  # the new source is faster, so the former one was at fault
+            self._blame(self._former_source, former_rate)
+            self._former_source = ""
+        if found is Bottleneck.UNKNOWN and not is_remote:
+            self._former_source = source
         if found is None and reader.is_from_holder and not reader.is_blocked:
             transfer = Transfer(source, max(link.upload_rate, link.rate, 1), reader.remaining_bytes)
             self._checks.check_reader(transfer, now, if_fast=self._passed_speed_test)
@@ -276,16 +294,10 @@ class Steering:
             self._become_leaf(now)
         elif found is not None:
             if found is Bottleneck.SOURCE:
-                self._send(
-                    source, SlowNotice(next(self._ids), name_hash(source), max(link.upload_rate, link.rate))
-                )
+                self._blame(source, max(link.upload_rate, link.rate))
             for request in requests:
                 upstream = self.pulls.of(request.digest).upstream
-                # A source whose whole link is slow says nothing about the registry.
-                is_evidence = (
-                    self._reading[request].stall_timeout
-                    and link.registry_rate > SLOW_RATIO * link.upload_rate
-                )
+                is_evidence = self._reading[request].stall_timeout and _measures_registry(link)
                 if is_evidence and not is_remote and not upstream.known_rate(now):
                     upstream.measured(link.registry_rate, now)
                 self._leave(request, source, now)
@@ -294,8 +306,12 @@ class Steering:
         """Handle a report that the peer `source`, which relays a blob to this node, downloads at `rate`.
 
         This may start a speed test of the peer. If the test shows that the peer's network link is slow, this
-        node tries to download from elsewhere.
+        node tries to download from elsewhere. It also leaves a peer that was found slow earlier, once the
+        registry is known to be faster.
         """
+        for request in self._requests_from(source):
+            if source in self._slower_than_registry(request, now):
+                self._leave(request, source, now)
         requests = [
             request for request in self._requests_from(source) if self._reading[request].stall_timeout
         ]
@@ -328,11 +344,15 @@ class Steering:
         That peer then tells the other nodes that download from it to switch too.
         """
         self._passed_speed_test(REQUIRED_SPEEDUP * rate, now)
-        self._send(name, SlowNotice(next(self._ids), name_hash(name), round(rate)))
+        self._blame(name, rate)
         self.bottlenecks.mark_source_slow(name, rate, now)
         for request in self._requests_from(name):
             self.pulls.of(request.digest).slow_relays[name] = rate
             self._leave(request, name, now)
+
+    def _blame(self, name: str, rate: float) -> None:
+        """Tell the peer `name` that it is slow, so that it becomes a leaf."""
+        self._send(name, SlowNotice(next(self._ids), name_hash(name), round(rate)))
 
     def _requests_from(self, name: str) -> list[SwarmRequest]:
         return [request for request, source in self._reading.items() if source.name == name]
@@ -367,6 +387,12 @@ class Steering:
     def _move(self, request: SwarmRequest) -> None:
         self.detached(request)
         request.interrupt()
+
+
+def _measures_registry(link: LinkReport) -> bool:
+    """Return whether a source's registry rate differs from its link's, and so describes the registry."""
+    is_lower = 1 < link.registry_rate < link.rate / SIMILAR_RATIO
+    return is_lower or link.registry_rate > SLOW_RATIO * link.upload_rate
 
 
 def _last_need(request: SwarmRequest) -> FetchNeed:

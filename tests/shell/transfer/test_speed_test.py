@@ -40,6 +40,12 @@ async def test_both_directions_must_allow_the_rate(pair, own_limit, peer_limit, 
     assert await make_tester(a, b, own_limit).passes(SpeedTest("b", RATE)) == passes
 
 
+async def test_a_download_only_test_ignores_the_own_upload_limit(pair):
+    a, b = pair
+    make_tester(b, a)
+    assert await make_tester(a, b, RATE - 1).passes(SpeedTest("b", RATE, is_download_only=True))
+
+
 async def test_a_peer_that_never_responds_fails(pair):
     a, b = pair
     b.server.route("/", lambda *_: trio.Event().wait())

@@ -22,7 +22,8 @@ from spegel_gossip.routing.swarm.speed_tests import (
 )
 def test_a_source_is_slow_only_if_it_responds_and_fails_twice(results, is_slow):
     tests, conclusions = SpeedTests(), []
-    tests.start(is_source_slow("source", 5e6, ["a", "b"]), 0.0, if_true=conclusions.append)
+    check = is_source_slow("source", 5e6, own_link=is_own_link_fast(["a", "b"]))
+    tests.start(check, 0.0, if_true=conclusions.append)
     for peer, passes in results:
         [test] = tests.drain()
         assert test.peer == peer
