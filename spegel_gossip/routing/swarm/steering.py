@@ -11,7 +11,6 @@ from typing import Final
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.bottleneck import (
     ASSUMED_RATE,
-    SIMILAR_RATIO,
     SLOW_RATIO,
     Bottleneck,
     Bottlenecks,
@@ -297,7 +296,11 @@ class Steering:
                 self._blame(source, max(link.upload_rate, link.rate))
             for request in requests:
                 upstream = self.pulls.of(request.digest).upstream
-                is_evidence = self._reading[request].stall_timeout and _measures_registry(link)
+                # A source whose whole link is slow says nothing about the registry.
+                is_evidence = (
+                    self._reading[request].stall_timeout
+                    and link.registry_rate > SLOW_RATIO * link.upload_rate
+                )
                 if is_evidence and not is_remote and not upstream.known_rate(now):
                     upstream.measured(link.registry_rate, now)
                 self._leave(request, source, now)
@@ -387,12 +390,6 @@ class Steering:
     def _move(self, request: SwarmRequest) -> None:
         self.detached(request)
         request.interrupt()
-
-
-def _measures_registry(link: LinkReport) -> bool:
-    """Return whether a source's registry rate differs from its link's, and so describes the registry."""
-    is_lower = 1 < link.registry_rate < link.rate / SIMILAR_RATIO
-    return is_lower or link.registry_rate > SLOW_RATIO * link.upload_rate
 
 
 def _last_need(request: SwarmRequest) -> FetchNeed:
