@@ -18,6 +18,13 @@ from spegel_gossip.util.bounded import BoundedTable
 MIN_SAMPLE_BYTES: Final = 4 * STEP_BYTES
 """Bytes that must arrive before a rate is computed, because containerd writes in chunks of 1 MiB."""
 
+TRIAL_BYTES: Final = 4 * MIN_SAMPLE_BYTES
+"""The size of the trial download from an unmeasured registry, not counting the first MiB of each blob.
+
+It exceeds one sample, because the first write of a small blob can cover most of the blob. A second trial
+would have to wait in containerd's queue behind the downloads from the slow peer.
+"""
+
 MAX_TRIAL_BLOBS: Final = 256
 
 
@@ -76,7 +83,7 @@ class Upstream:
             return 0.0
         if now >= self._trial_at + MEMORY:
             self._trial.clear()
-        may_try = digest in self._trial or sum(self._trial.values()) < MIN_SAMPLE_BYTES
+        may_try = digest in self._trial or sum(self._trial.values()) < TRIAL_BYTES
         assumed = min(max(ASSUMED_RATE, link_rate), SLOW_RATIO * ASSUMED_RATE)
         return self.known_rate(now) or (assumed if may_try else 0.0)
 
