@@ -24,7 +24,7 @@ from spegel_gossip.diagnostics.cluster.shapes import (
     HealthShape,
     ProblemShape,
 )
-from spegel_gossip.util.findings import some_of
+from spegel_gossip.util.findings import format_names
 
 MAX_DETAILED = 4
 """Maximum number of problems for which `doctor --cluster` prints a remedy as well as a title."""
@@ -45,7 +45,7 @@ _DEFAULT_GROUP = "nodes"
 
 def print_health(health: HealthShape) -> None:
     """Print the result of `doctor --cluster`: the checks by group, the problems, and a summary line."""
-    versions = some_of(
+    versions = format_names(
         [f"{version or 'unknown'} on {count:,}" for version, count in health["versions"].items()]
     )
     checked = f"{health['responded']:,} of {_count(health['members'], 'member')} checked"
@@ -136,7 +136,7 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, **flags: object) -
             err=True,
         )
     if catalog["missing"]:
-        missing = some_of([f"{name} ({reason})" for name, reason in catalog["missing"].items()])
+        missing = format_names([f"{name} ({reason})" for name, reason in catalog["missing"].items()])
         print_line(f"warning: images on these members are not counted: {missing}", err=True)
     if catalog["truncated"]:
         print_line(

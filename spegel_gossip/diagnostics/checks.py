@@ -19,7 +19,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.stores.content import ContentStore
-from spegel_gossip.util.findings import Check, Finding, Level, some_of
+from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.health import Health
 
 SEED_TIMEOUT = 1.0
@@ -105,14 +105,14 @@ class Readiness:
             reasons = [f"{failure.seed}: {failure.reason}" for failure in failures]
             remedies = list(dict.fromkeys(failure.remedy for failure in failures[:MAX_REMEDIES]))
             return Check.SEEDS.fail(
-                f"no seed reached ({some_of(reasons)})" if reasons else "no seed reached yet",
+                f"no seed reached ({format_names(reasons)})" if reasons else "no seed reached yet",
                 "; ".join(remedies) or "wait a moment, or check that the seeds are running",
                 cause="no seed reached",
             )
         if not self.former_peers:
             return None
         return Check.SEEDS.warn(
-            f"this node is alone: its former peers at {some_of(self.former_peers)} do not respond",
+            f"this node is alone: its former peers at {format_names(self.former_peers)} do not respond",
             "check that those nodes are running; if they were removed, no action is needed",
             cause="former peers do not respond",
         )

@@ -45,7 +45,7 @@ from spegel_gossip.registry.rules import ExcludedError, check_name
 from spegel_gossip.routing.interface import NoHolderError, RoutingError, parse_key
 from spegel_gossip.routing.lookup.views import HolderView, KeyView, digest_of, preview
 from spegel_gossip.stores.content import local_manifest
-from spegel_gossip.util.findings import Check, some_of
+from spegel_gossip.util.findings import Check, format_names
 
 MAX_PARTS: Final = 256
 """Maximum number of blobs listed per image, about twice as many as the largest images have."""
@@ -264,7 +264,7 @@ class Explainer:
                 "if there are other nodes, set --seed to the address of one of them",
             )
         if type(failure) is NoHolderError:
-            return from_registry(f"none of {some_of(names)} has a complete copy")
+            return from_registry(f"none of {format_names(names)} has a complete copy")
         return from_registry(str(failure))
 
     async def _parts_of(self, root: Digest) -> list[_ImagePart]:

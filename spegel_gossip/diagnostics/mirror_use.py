@@ -23,7 +23,7 @@ from spegel_gossip.hosts.checks import BYPASSED, check_mirror_is_first, check_sy
 from spegel_gossip.hosts.document import mirror_url
 from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.swim.address import Address
-from spegel_gossip.util.findings import Check, Finding, Level, some_of
+from spegel_gossip.util.findings import Check, Finding, Level, format_names
 
 CHECK_INTERVAL: Final = 30.0
 
@@ -85,7 +85,7 @@ class MirrorUse:
         ]
         if names := [str(attempt.name) for attempt in stalled]:
             yield Check.IMAGE.warn(
-                f"the pull of {some_of(names)} failed or stalled",
+                f"the pull of {format_names(names)} failed or stalled",
                 f"run `spegel-gossip doctor {names[0]}` to find out why the pull did not finish",
                 cause="an image pull failed or stalled",
             )
@@ -136,7 +136,7 @@ class MirrorUse:
             remedy += "; `ctr` uses the mirror only with --hosts-dir"
         return Check.HOSTS_READ.fail(
             f"{self._runtime} is bypassing the mirror: it pulled "
-            f"{some_of([str(bypass.name) for bypass in bypasses])} without any request to the mirror",
+            f"{format_names([str(bypass.name) for bypass in bypasses])} without any request to the mirror",
             f"{remedy}. This check passes again once an image is pulled through the mirror",
             age=trio.current_time() - bypasses[0].pulled_at,
             cause=BYPASSED,

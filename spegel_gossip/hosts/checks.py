@@ -16,7 +16,7 @@ from spegel_gossip.hosts.disk import HOSTS_FILE, read_folders
 from spegel_gossip.hosts.document import UneditableFileError, hosts_of, mirror_url
 from spegel_gossip.hosts.plan import Folder, effective_folder
 from spegel_gossip.swim.address import Address
-from spegel_gossip.util.findings import Check, Finding, some_of
+from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.textfiles import parse_toml
 
 BYPASSED: Final = "containerd is bypassing the mirror"
@@ -84,7 +84,9 @@ def check_mirror_is_first(directories: Sequence[Path], mirror: Address, registry
     if files is None:
         return None
     default_remedy = remedy = "give --write-hosts, or add the mirror to hosts.toml as the first host"
-    reason = f"there is no hosts.toml for {registry or 'any registry'} in {some_of([*map(str, directories)])}"
+    reason = (
+        f"there is no hosts.toml for {registry or 'any registry'} in {format_names([*map(str, directories)])}"
+    )
     for file, folder in files.items():
         try:
             first = next(iter(hosts_of(folder.content or b"")), "")

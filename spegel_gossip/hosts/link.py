@@ -15,7 +15,7 @@ from pathlib import Path
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.hosts.disk import read_folders
 from spegel_gossip.hosts.plan import DEFAULT_FOLDER, is_preexisting, is_registry_folder
-from spegel_gossip.util.findings import some_of
+from spegel_gossip.util.findings import format_names
 
 
 class LinkError(SpegelGossipError):
@@ -43,7 +43,7 @@ def create_link(config_path: str, root: Path) -> bool:
         if dormant := _foreign_folders(target):
             raise LinkError(
                 f"did not create the symlink {config_path}, because containerd would then start using the "
-                f"existing configuration for {some_of(dormant)}: remove that configuration, or enable it "
+                f"existing configuration for {format_names(dormant)}: remove that configuration, or enable it "
                 "by setting config_path to the directory that contains it"
             )
         link.parent.mkdir(parents=True, exist_ok=True)

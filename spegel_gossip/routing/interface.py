@@ -299,7 +299,7 @@ class SourceSession(Protocol):
     def transferred(self, peer: Peer, *, moved_bytes: int, seconds: float) -> None:
         """Record the size and duration of a finished download from `peer`."""
 
-    def put_back(self, peer: Peer) -> None:
+    def requeue(self, peer: Peer) -> None:
         """Put a peer that was already tried at the front of the queue, so that it is retried next."""
 
     def on_interrupt(self, interrupt: Callable[[], None]) -> None:

@@ -157,7 +157,7 @@ class Reports:
             log.info(line(arrived, layers), image=name, **_fields(arrived, layers))
 
 
-def line(arrived: Arrived, layers: int) -> str:
+def line(arrived: PullSummary, layers: int) -> str:
     """Return the log message for a pulled image."""
     upstream = arrived.by_origin[Origin.UPSTREAM]
     return (
@@ -167,7 +167,7 @@ def line(arrived: Arrived, layers: int) -> str:
     )
 
 
-def _fields(arrived: Arrived, layers: int) -> dict[str, object]:
+def _fields(arrived: PullSummary, layers: int) -> dict[str, object]:
     return {
         "layers": layers,
         "bytes": arrived.bytes,
@@ -312,7 +312,7 @@ class Arrivals:
             found.append(digest)
         return Pull(tuple(found), started_at, ends[found[0]])
 
-    def so_far(self, digests: Iterable[Digest]) -> dict[Origin, int]:
+    def bytes_by_origin(self, digests: Iterable[Digest]) -> dict[Origin, int]:
         """Return how many bytes of these blobs have been received so far, by origin.
 
         Bytes from the registry are counted only once a blob is complete.
@@ -331,10 +331,10 @@ class Arrivals:
 
         The counts cover the blobs in `digests`, or all downloads since startup if `digests` is None.
         """
-        sums = self.totals if digests is None else self.so_far(digests)
+        sums = self.totals if digests is None else self.bytes_by_origin(digests)
         return sums[Origin.UPSTREAM], sum(sums[origin] for origin in PEERS)
 
-    def take(self, digests: Iterable[Digest]) -> Arrived | None:
+    def take(self, digests: Iterable[Digest]) -> PullSummary | None:
         """Return the byte counts and times of these blobs' downloads, for an "image pulled" log line.
 
         Each download is counted only once, so later calls skip it. Return None if a download is still in
@@ -349,7 +349,7 @@ class Arrivals:
             for origin, count in arrival.by_origin().items():
                 sums[origin] += count
         started_at = min(arrival.started_at for arrival in unreported.values())
-        return Arrived(
+        return PullSummary(
             tuple(unreported), sums, started_at, max(arrival.ended_at for arrival in unreported.values())
         )
 
@@ -383,7 +383,7 @@ class Pull:
 
 
 @dataclass(frozen=True, slots=True)
-class Arrived:
+class PullSummary:
     """The byte counts and the start and end times of a finished image pull."""
 
     digests: tuple[Digest, ...]

@@ -73,7 +73,7 @@ class TransferConfig:
     """Whether downloads have low priority, so that peers may delay them while serving image pulls."""
 
     @property
-    def uploads_at_once(self) -> int:
+    def upload_concurrency(self) -> int:
         """The maximum number of concurrent uploads, reduced so that each can get `min_upload_rate`."""
         if self.upload_rate is None:
             return self.max_uploads

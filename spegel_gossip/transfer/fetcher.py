@@ -16,11 +16,11 @@ from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import BAN_TIMEOUT, TransferHistory
-from spegel_gossip.transfer.holder import BLOBS_PATH, Wanted, send_request
+from spegel_gossip.transfer.holder import BLOBS_PATH, BlobRange, send_request
 from spegel_gossip.transfer.manifests import SingleFlight, manifest_from
 from spegel_gossip.transfer.sources import Candidate, Sources
 from spegel_gossip.transfer.stream import PeerBlobStream
-from spegel_gossip.util.findings import Check, Finding, Level, some_of
+from spegel_gossip.util.findings import Check, Finding, Level, format_names
 
 log = structlog.get_logger(__name__)
 
@@ -59,7 +59,7 @@ class PeerBlobFetcher:
             )
         sources = await self._sources(digest, Purpose.FETCH)
         stream = PeerBlobStream(
-            Wanted(digest, start, stop, is_background=self._config.is_background),
+            BlobRange(digest, start, stop, is_background=self._config.is_background),
             sources,
             client=self._client,
             history=history,
@@ -119,7 +119,7 @@ class PeerBlobFetcher:
         yield Finding(
             check=Check.WRONG_BLOBS,
             level=Level.FAIL,
-            summary=f"corrupt data came from {some_of(sorted(banned))}, or from another node that sent "
+            summary=f"corrupt data came from {format_names(sorted(banned))}, or from another node that sent "
             "part of the same blob",
             remedy="check the disk of the node that sent the corrupt blob, "
             "and run `ctr -n k8s.io content rm DIGEST` there with the digest from this node's log",

@@ -120,7 +120,7 @@ class HolderFailedError(SpegelGossipError):
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class BlobRange:
     """The requested range of a blob."""
 
     digest: Digest
@@ -140,7 +140,7 @@ class Wanted:
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class BlobResponse:
     """A response with validated headers and an unread body."""
 
     response: PeerResponse
@@ -151,8 +151,8 @@ class Opened:
 
 
 async def open_blob(
-    client: PeerClient, peer: Peer, wanted: Wanted, *, time_limit: float, tail: TailRequest | None = None
-) -> Opened:
+    client: PeerClient, peer: Peer, wanted: BlobRange, *, time_limit: float, tail: TailRequest | None = None
+) -> BlobResponse:
     """Request a blob or a byte range from a peer.
 
     `time_limit` is the first-byte timeout in seconds. Pass `tail` to stream a blob that the peer itself is
@@ -228,14 +228,14 @@ async def _wait_for_first_byte(response: PeerResponse, give_up_at: float) -> Non
     raise HolderFailedError(Reason.STALLED, "the peer sent headers but no data before the timeout")
 
 
-def _check(response: PeerResponse, wanted: Wanted) -> Opened:
+def _check(response: PeerResponse, wanted: BlobRange) -> BlobResponse:
     """Validate a 200 or 206 response against the request."""
     if wanted.range_header is None:
         if response.status != 200:
             raise HolderFailedError(
                 Reason.WRONG_ANSWER, f"expected HTTP 200 for a whole blob, but got {response.status}"
             )
-        opened = Opened(response, 0, response.content_length, response.content_length)
+        opened = BlobResponse(response, 0, response.content_length, response.content_length)
     else:
         value = response.headers.get("content-range", "")
         match = _CONTENT_RANGE.fullmatch(value)
@@ -245,7 +245,7 @@ def _check(response: PeerResponse, wanted: Wanted) -> Opened:
                 f"invalid response to a range request: HTTP {response.status}, Content-Range {value[:80]!r}",
             )
         first, last, size = (int(text) for text in match.groups())
-        opened = Opened(response, first, last + 1, size)
+        opened = BlobResponse(response, first, last + 1, size)
         promised = min(size, size if wanted.stop is None else wanted.stop)
         if (opened.start, opened.stop) != (wanted.start, promised):
             raise HolderFailedError(

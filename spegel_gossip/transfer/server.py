@@ -94,7 +94,7 @@ class TransferServer:
         self._store = store
         self._position_of = position_of
         self._is_abandoned = is_abandoned
-        self._max_uploads = config.uploads_at_once
+        self._max_uploads = config.upload_concurrency
         self._pump = pump
         self._throttle = None if config.upload_rate is None else Throttle(config.upload_rate)
         self._uploads = 0
@@ -174,7 +174,7 @@ class TransferServer:
         growing = await self._store.open_partial(digest)
         try:
             status = growing.poll()
-            if status is None or status.total == 0 or self._has_no_more(digest, status, child):
+            if status is None or status.total == 0 or self._is_exhausted(digest, status, child):
                 raise ContentNotFoundError(digest)
             _, stamp = self._position_of(digest)
             if not is_ahead(status, stamp, child):
@@ -186,7 +186,7 @@ class TransferServer:
             raise
         return growing
 
-    def _has_no_more(self, digest: Digest, status: PartialStatus, child: TailRequest) -> bool:
+    def _is_exhausted(self, digest: Digest, status: PartialStatus, child: TailRequest) -> bool:
         """Return whether the local download has stopped and has no bytes that the requesting peer lacks.
 
         This includes a paused download. It takes seconds to resume, and the peer can find a better source in

@@ -94,11 +94,11 @@ class Sources:
         """
         while True:
             holder = await self._next(offset)
-            asked_at = trio.current_time()
+            requested_at = trio.current_time()
             try:
                 result = await self._try(request, holder)
             except HolderFailedError as exc:
-                self._lost += trio.current_time() - asked_at
+                self._lost += trio.current_time() - requested_at
                 self._give_up(holder, exc)
             else:
                 self._lost = 0.0
@@ -159,7 +159,7 @@ class Sources:
             if not self._to_retry:
                 raise AllHoldersFailedError(self.digest, self.attempts)
             await trio.sleep(BUSY_RETRY_INTERVAL)
-            self.session.put_back(self._to_retry.popitem()[1])
+            self.session.requeue(self._to_retry.popitem()[1])
         self._to_retry.pop(source.peer.name, None)
         first_byte, stall = self._timeouts(source)
         return Candidate(

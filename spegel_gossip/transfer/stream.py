@@ -22,7 +22,7 @@ from spegel_gossip.routing.swarm.request import Fault
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import TransferHistory
-from spegel_gossip.transfer.holder import HolderFailedError, Opened, Reason, Wanted, open_blob
+from spegel_gossip.transfer.holder import BlobRange, BlobResponse, HolderFailedError, Reason, open_blob
 from spegel_gossip.transfer.interface import SlotYieldedError
 from spegel_gossip.transfer.sources import Candidate, Sources
 from spegel_gossip.transfer.watchdog import Action, Watchdog
@@ -36,7 +36,7 @@ class PeerBlobStream:
 
     def __init__(
         self,
-        wanted: Wanted,
+        wanted: BlobRange,
         sources: Sources,
         *,
         client: PeerClient,
@@ -167,7 +167,7 @@ class PeerBlobStream:
         self._history.arrivals.reading_from(self.digest, self._segment.source)
         return self._segment
 
-    async def _request(self, wanted: Wanted, holder: Candidate) -> Opened:
+    async def _request(self, wanted: BlobRange, holder: Candidate) -> BlobResponse:
         tail = holder.tail_request(wanted.start)
         try:
             return await open_blob(
@@ -210,7 +210,7 @@ class PeerSegment:
     """The part of a blob that one peer sends in one response. Implements `Segment`."""
 
     holder: Candidate
-    opened: Opened
+    opened: BlobResponse
     watchdog: Watchdog
     started_at: float
     start: int

@@ -173,7 +173,7 @@ def in_order(findings: Iterable[Finding]) -> list[Finding]:
     return kept
 
 
-def some_of(names: Sequence[str], *, shown: int = 3) -> str:
+def format_names(names: Sequence[str], *, shown: int = 3) -> str:
     """Format names as "a, b and c", or as "a, b, c and 5 more" if the list is long."""
     if len(names) <= shown + 1:
         return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)

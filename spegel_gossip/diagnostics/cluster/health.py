@@ -11,7 +11,7 @@ from typing import Final
 from spegel_gossip.diagnostics.cluster.collector import MissingReports
 from spegel_gossip.diagnostics.cluster.reports import ReportedFinding
 from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape
-from spegel_gossip.util.findings import some_of
+from spegel_gossip.util.findings import format_names
 
 DOCS: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs"
 
@@ -109,7 +109,7 @@ def _count(check: str, levels: Iterable[str]) -> CheckShape:
 def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
     nodes = sorted(group, key=natural_order)
     first = group[nodes[0]]
-    where = f"{len(nodes):,} of {total:,} {'node' if total == 1 else 'nodes'}: {some_of(nodes)}"
+    where = f"{len(nodes):,} of {total:,} {'node' if total == 1 else 'nodes'}: {format_names(nodes)}"
     page = "cluster.md" if first.check in _CLUSTER_CHECKS else "operations.md"
     return {
         "check": first.check,

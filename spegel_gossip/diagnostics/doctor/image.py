@@ -17,7 +17,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.platforms import parse_platform, platform_of_machine, runs
-from spegel_gossip.util.findings import Check, Finding, some_of
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 MB: Final = 1_000_000
 
@@ -106,7 +106,7 @@ def _source(part: ExplainedPartShape) -> str:
 
 def _senders(parts: list[ExplainedPartShape], source: str) -> str:
     names = (name for part in parts if _source(part) == source for name in part["decision"]["members"][:1])
-    return some_of(list(dict.fromkeys(names)))
+    return format_names(list(dict.fromkeys(names)))
 
 
 def image_findings(
@@ -168,7 +168,7 @@ def _platform_mismatch(explained: ExplainShape, machine: str) -> Finding | None:
     except ConfigError:
         return None
     return Check.IMAGE.warn(
-        f"{explained['image']} is built for {some_of(offered)}, but this node's platform is {wanted}",
+        f"{explained['image']} is built for {format_names(offered)}, but this node's platform is {wanted}",
         f"push the image for {wanted} too, or schedule its pods by the node label kubernetes.io/arch",
     )
 
@@ -208,11 +208,11 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
 
 
 def _slow_peers(explained: ExplainShape, senders: list[str], summary: str) -> Finding:
-    names = some_of(senders)
+    names = format_names(senders)
     others = {download["name"] for part in explained["parts"] for download in part["partials"]} - {
         explained["node"]
     }
-    sharing = f", which {some_of(sorted(others))} may be sharing" if others else ""
+    sharing = f", which {format_names(sorted(others))} may be sharing" if others else ""
     return Check.IMAGE.warn(
         f"{names} {'is' if len(senders) == 1 else 'are'} slow: {summary}",
         f"check the network path to {names}{sharing}, and run `doctor {explained['image']}` there",
@@ -220,7 +220,7 @@ def _slow_peers(explained: ExplainShape, senders: list[str], summary: str) -> Fi
 
 
 def _describe(image: str, pull: PullShape) -> str:
-    sources = {"the registry": pull["upstream"], some_of(pull["senders"]) or "peers": pull["peers"]}
+    sources = {"the registry": pull["upstream"], format_names(pull["senders"]) or "peers": pull["peers"]}
     received = " and ".join(f"{_format_size(size)} from {name}" for name, size in sources.items() if size)
     seconds, unpacking = pull["seconds"], pull["unpacking"]
     if pull["state"] == "unpacking":
@@ -249,7 +249,7 @@ def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Findin
     elif report.status is not RegistryStatus.OK:
         return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy)
     if holders := [holder["name"] for holder in _complete_holders(explained)]:
-        summary += f"; nodes with a complete copy: {some_of(holders)}"
+        summary += f"; nodes with a complete copy: {format_names(holders)}"
     advice = "" if explained["parts"] else "if a node already runs this image, run `doctor` there"
     return replace(Check.IMAGE.ok(summary), remedy=advice)
 

@@ -11,7 +11,7 @@ from spegel_gossip.net.wire.credentials import Mismatch, RejectedPeers
 from spegel_gossip.swim.introspection import MemberDetail, NameConflict
 from spegel_gossip.swim.member import MemberState
 from spegel_gossip.swim.prober import UDP_BLOCKED_AFTER
-from spegel_gossip.util.findings import Check, Finding, some_of
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 CLOCK_TOLERANCE = 5.0
 """Seconds of clock skew below which there is no warning."""
@@ -55,7 +55,7 @@ def rejection_findings(rejected_peers: RejectedPeers) -> Iterator[Finding]:
             # Only a warning, because unauthenticated traffic can trigger it.
             differs = str(mismatch) if len(names) == 1 else mismatch.replace("has", "have", 1)
             yield Check.CLUSTER_KEY.warn(
-                f"rejected: {some_of(names)} {differs}",
+                f"rejected: {format_names(names)} {differs}",
                 f"{mismatch.remedy}, or block other hosts from the peer port",
                 cause=f"rejected a peer that {mismatch}",
             )
@@ -71,7 +71,7 @@ def _tcp_findings(live: Sequence[MemberDetail], failures: Sequence[TcpFailure]) 
     ):
         by_symptom.setdefault(failure.symptom, []).append(failure)
     for symptom, failing in islice(by_symptom.items(), MAX_TCP_FINDINGS):
-        first, names = failing[0], some_of([failure.member for failure in failing])
+        first, names = failing[0], format_names([failure.member for failure in failing])
         if len(failing) > 1:
             summary = f"{names} respond over UDP but not TCP"
         elif first.member in udp_silent:
@@ -85,7 +85,7 @@ def _udp_finding(live: Sequence[MemberDetail]) -> Finding:
     blocked = [detail for detail in live if detail.is_udp_blocked]
     if not blocked:
         return Check.PEER_UDP.ok(_ok_summary(live, "respond over UDP"))
-    names, address = some_of(_names(blocked)), blocked[0].address
+    names, address = format_names(_names(blocked)), blocked[0].address
     summary = (
         f"{names} responds over TCP but not UDP at {address}"
         if len(blocked) == 1
@@ -117,7 +117,7 @@ def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding
     if len(related) > 1 and not live:
         # It is more likely that this node is isolated than that all others died.
         return Check.MEMBERS.fail(
-            f"no other member responds: {some_of(_names(related))}",
+            f"no other member responds: {format_names(_names(related))}",
             f"allow UDP and TCP port {latest.address.port} in both directions between all nodes",
             cause="no other member responds",
             age=latest.state_age,
@@ -127,10 +127,10 @@ def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding
     if not recent:
         return Check.MEMBERS.ok(
             f"{_ok_summary(live, 'are alive')}; nodes that stopped responding hours ago: "
-            f"{some_of(_names(dead))}"
+            f"{format_names(_names(dead))}"
         )
     return Check.MEMBERS.warn(
-        f"{some_of(recent)} stopped responding",
+        f"{format_names(recent)} stopped responding",
         f"check that the node is running, and that UDP and TCP are open to {latest.address}; ignore this if "
         "the node was removed",
         age=latest.state_age,
@@ -142,7 +142,7 @@ def _name_conflicts(own_name: str, conflicts: Iterable[NameConflict]) -> Finding
     if not addresses:
         return Check.NODE_NAME.ok(f"no other node uses the name {own_name}")
     return Check.NODE_NAME.fail(
-        f"another node, at {some_of(addresses)}, also uses the name {own_name}",
+        f"another node, at {format_names(addresses)}, also uses the name {own_name}",
         "give each node its own --node-name",
         cause="another node uses the same name",
     )
@@ -166,7 +166,7 @@ def _clocks(live: Sequence[MemberDetail]) -> Finding:
     also = "" if len(skewed) == 1 else f" (other nodes with clock skew: {len(skewed) - 1})"
     return Check.CLOCK.warn(
         f"the clock of {name} is {_offset(offset)} this node's{also}",
-        f"synchronise the clocks of {some_of(list(skewed))} and this node with NTP",
+        f"synchronise the clocks of {format_names(list(skewed))} and this node with NTP",
         cause=f"clock skew with {name}",
     )
 
@@ -185,4 +185,4 @@ def _names(members: Iterable[MemberDetail]) -> list[str]:
 
 
 def _ok_summary(live: Sequence[MemberDetail], predicate: str) -> str:
-    return f"all peers {predicate}: {some_of(_names(live))}" if live else "there is no other member"
+    return f"all peers {predicate}: {format_names(_names(live))}" if live else "there is no other member"

@@ -18,7 +18,7 @@ from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
-from spegel_gossip.util.findings import Check, Finding, some_of
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 CONNECT_BACK_PATH: Final = "/gossip/connect-back"
 """The path at which a member asks a peer to connect back to it.
@@ -95,7 +95,7 @@ class InboundCheck:
         source = self._failures[0].source_host
         if source in {address.host for address in advertised}:
             source = ""
-        names = some_of(sorted({result.member for result in self._failures}))
+        names = format_names(sorted({result.member for result in self._failures}))
         failure = TcpFailure("this node", advertised[0], fault, "", source)
         # An unconfirmed failure may be the fault of that one peer.
         report = Check.PEER_TCP.fail if len(self._failures) > 1 else Check.PEER_TCP.warn

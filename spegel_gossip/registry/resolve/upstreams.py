@@ -24,7 +24,7 @@ from spegel_gossip.registry.resolve.pulls import repository_of
 from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
 from spegel_gossip.routing.interface import Facts
 from spegel_gossip.util.bounded import BoundedTable
-from spegel_gossip.util.findings import Check, Finding, some_of
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
@@ -230,7 +230,7 @@ class Upstreams:
             )
         yield Check.REGISTRY.ok(
             "these registries have never responded, as expected in an air-gapped cluster: "
-            f"{some_of(air_gapped)}"
+            f"{format_names(air_gapped)}"
             if air_gapped
             else "no upstream registry outage detected"
         )

@@ -19,7 +19,7 @@ from spegel_gossip.replication.spares.placement import Placement, Zones
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.stores.content import ContentEvent, ContentStoreError, PartialChanged
 from spegel_gossip.stores.interface import Image, LocalImage, SpareStore
-from spegel_gossip.util.findings import Check, Finding, some_of
+from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)
 
@@ -106,7 +106,7 @@ class Replicator:
     def findings(self) -> Iterator[Finding]:
         if names := self._under_replicated():
             yield Check.COPIES.warn(
-                f"some images have fewer copies than --min-copies: {some_of(sorted(set(names)))}",
+                f"some images have fewer copies than --min-copies: {format_names(sorted(set(names)))}",
                 "if the warning persists, check that enough nodes have disk space within --spare-budget "
                 "and --min-free-space",
             )

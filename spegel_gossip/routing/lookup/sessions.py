@@ -122,7 +122,7 @@ class HolderSession:
     def transferred(self, peer: Peer, *, moved_bytes: int, seconds: float) -> None:
         self._router.report_transfer(peer.name, moved_bytes=moved_bytes, seconds=seconds)
 
-    def put_back(self, peer: Peer) -> None:
+    def requeue(self, peer: Peer) -> None:
         self._tried.discard(peer.name)
         self._untried[peer.name] = peer
         self._untried.move_to_end(peer.name, last=False)

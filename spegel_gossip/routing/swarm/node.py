@@ -165,8 +165,8 @@ class SwarmNode:
             now=now,
         )
         request.next_action = None
-        lease_request.next_timer_at = max(request.may_ask_at, now)
-        request.may_ask_at = lease_request.next_timer_at + RESEND_INTERVAL
+        lease_request.next_timer_at = max(request.next_request_at, now)
+        request.next_request_at = lease_request.next_timer_at + RESEND_INTERVAL
         self._advance(request, lease_request)
 
     def cancel(self, request: SwarmRequest) -> None:
@@ -375,7 +375,7 @@ class SwarmNode:
         # A blob's first requester has precedence, because split leases compete for download slots.
         lease_at = self._checks.first_lease_at if is_first and not is_busy else self._checks.unrestricted_at
         request.may_lease, request.is_deferred = now >= lease_at, now < lease_at
-        request.may_ask_at = min(lease_at, now + REPORT_INTERVAL)
+        request.next_request_at = min(lease_at, now + REPORT_INTERVAL)
         blocks_lease = is_busy and request.is_deferred and request.is_lease_only
         return NextAction.YIELD_SLOT if blocks_lease and self.slots.must_yield(digest, now) else None
 
@@ -389,7 +389,7 @@ class SwarmNode:
         for request, lease_request in self._lease_requests.items():
             if request.is_deferred and lease_request.is_unsent:
                 lease_request.need = replace(lease_request.need, is_untested=is_untested)
-                lease_request.next_timer_at = request.may_ask_at = now
+                lease_request.next_timer_at = request.next_request_at = now
 
     def _count(self, response: FetchResponse | None) -> None:
         names = {int(verdict): verdict.name.lower() for verdict in Verdict}

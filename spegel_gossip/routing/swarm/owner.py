@@ -32,7 +32,7 @@ from spegel_gossip.routing.swarm.messages import (
     Verdict,
 )
 from spegel_gossip.routing.swarm.placement import Offer, Placement, Placements
-from spegel_gossip.routing.swarm.rollout import NOBODY, SILENCE_TIMEOUT, BlobRecord, ReceivingNode, Rollout
+from spegel_gossip.routing.swarm.rollout import NO_NODE, SILENCE_TIMEOUT, BlobRecord, ReceivingNode, Rollout
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
@@ -148,7 +148,7 @@ class Owner:
                 why="too many nodes are downloading this blob to coordinate another",
             )
         receiver = self._receiver(rollout, requester, now, unix_ms)
-        receiver.heard_at = now
+        receiver.reported_at = now
         if receiver.pending_id == request.id:
             return FetchResponse(request.id, Verdict.WAIT)  # a resend of the pending request
         receiver.offset, receiver.total = need.offset, need.total or receiver.total or record.size
@@ -167,7 +167,7 @@ class Owner:
                 name for name in stalled if _had_more_bytes(rollout, name, receiver, record.holders)
             )
         )
-        receiver.is_slow, receiver.role, receiver.asked_at = need.is_slow, need.role, now
+        receiver.is_slow, receiver.role, receiver.requested_at = need.is_slow, need.role, now
         receiver.stalled = stalled
         receiver.is_untested = need.is_untested and not token
         receiver.slow, receiver.slower_than_registry = (
@@ -291,7 +291,7 @@ class Owner:
             self._schedule_pending(rollout, now)
 
     def _record_progress(self, rollout: Rollout, node: ReceivingNode, item: ProgressItem, now: float) -> None:
-        node.heard_at = now
+        node.reported_at = now
         if item.offset > node.offset:
             node.grew_at = now
         node.offset, node.total = item.offset, item.total or node.total
@@ -305,7 +305,7 @@ class Owner:
             if node.offset > node.leased_with:
                 rollout.failures = 0
         elif item.parent and not (node.token or node.is_done or node.pending_id):
-            node.parent = self._name_of(item.parent) or NOBODY  # another owner may have assigned it
+            node.parent = self._name_of(item.parent) or NO_NODE  # another owner may have assigned it
 
     def holder_added(self, key: PackedKey, name: str, now: float) -> None:
         """Record that the member `name` has the whole blob `key`, and offer it to waiting nodes."""
@@ -313,7 +313,7 @@ class Owner:
         if rollout is None:
             return
         if (node := rollout.receivers.get(name)) is not None:
-            node.heard_at = now
+            node.reported_at = now
             self._mark_done(rollout, node)
         self._schedule_pending(rollout, now)
 
@@ -347,7 +347,7 @@ class Owner:
                 rollout.failures, rollout.paused_until = rollout.failures + 1, now + pause
         for child in rollout.receivers.values():
             if child.parent == name and (node is not None or not has_failed):
-                child.parent = NOBODY
+                child.parent = NO_NODE
 
     # -- time ---------------------------------------------------------------------------------
 
@@ -373,7 +373,7 @@ class Owner:
         self._check_at = now + REPORT_INTERVAL / 2
         for rollout in list(self.rollouts.values()):
             for node in list(rollout.receivers.values()):
-                if node.heard_at + SILENCE_TIMEOUT <= now:
+                if node.reported_at + SILENCE_TIMEOUT <= now:
                     self.counts["lost_silent"] += bool(node.token)
                     del rollout.receivers[node.name]
             self._decide_pending(rollout, now)
@@ -459,7 +459,7 @@ class Owner:
         if (resume_at := max(rollout.paused_until, rollout.others_test_at)) > now and rollout.waiting:
             rollout.turn_at = resume_at
 
-    def _record_of(self, rollout: Rollout, requester: str = NOBODY) -> BlobRecord:
+    def _record_of(self, rollout: Rollout, requester: str = NO_NODE) -> BlobRecord:
         """Look up which nodes have the whole blob.
 
         A node that is downloading the blob is left out, even if the directory still lists it as having a
@@ -509,7 +509,7 @@ def _may_bypass(rollout: Rollout, receiver: ReceivingNode) -> bool:
     One node per blob may do so. If that node turns out to be slow too, a fast node may replace it.
     """
     is_replacement = rollout.bypasser in receiver.slower_than_registry and not receiver.is_slow
-    return is_replacement or rollout.bypasser in {NOBODY, receiver.name}
+    return is_replacement or rollout.bypasser in {NO_NODE, receiver.name}
 
 
 def _will_have_source(

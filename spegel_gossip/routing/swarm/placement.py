@@ -89,7 +89,9 @@ class Placement:
 
     def best_for(self, reader: ReceivingNode) -> Offer | None:
         """Return the best peer for `reader` to download from, or None if it must wait or there is none."""
-        is_early = not reader.offset and len(self._holders) < 2 and self._now < reader.asked_at + LEAF_DELAY
+        is_early = (
+            not reader.offset and len(self._holders) < 2 and self._now < reader.requested_at + LEAF_DELAY
+        )
         if is_early and self._is_striped and reader.role is Role.LEAF:
             return None
         if self.has_source_in_zone_of(reader):

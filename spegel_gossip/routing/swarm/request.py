@@ -109,7 +109,7 @@ class SwarmRequest:
         The response may name a peer, or grant a lease (the right to fetch the blob from the registry).
         """
 
-        self.may_ask_at = -math.inf
+        self.next_request_at = -math.inf
         """The earliest time to ask the cluster again which peer to download from.
 
         The delay prevents a busy loop when one peer after another fails.

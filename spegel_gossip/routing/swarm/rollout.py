@@ -15,7 +15,7 @@ from spegel_gossip.routing.swarm.messages import Role
 SILENCE_TIMEOUT: Final = 3.0
 """Seconds without a progress report after which a downloading node is assumed to be gone."""
 
-NOBODY: Final = ""
+NO_NODE: Final = ""
 """A placeholder for a node name that means "no node"."""
 
 
@@ -50,8 +50,8 @@ class ReceivingNode:
     """
     rank: int
     """A tie-breaker for choosing among equally good nodes to download from. It differs from blob to blob."""
-    heard_at: float
-    asked_at: float = -math.inf
+    reported_at: float
+    requested_at: float = -math.inf
     offset: int = 0
     total: int = 0
     grew_at: float = -math.inf
@@ -98,9 +98,9 @@ class Rollout:
     A pull's size counts only the content that the pulling node did not already have.
     """
     last_stamp: int = 0
-    bypasser: str = NOBODY
+    bypasser: str = NO_NODE
     """The one node that is allowed to download the blob from the registry because its peers are too slow."""
-    first_tester: str = NOBODY
+    first_tester: str = NO_NODE
     """The name of the first node that was asked to run a network speed test for this blob.
 
     The test keeps a slow node from downloading the blob from the registry on behalf of the whole cluster.
@@ -153,6 +153,6 @@ class Rollout:
 
     def has_untracked_source(self, node: ReceivingNode, now: float) -> bool:
         """Return whether `node` is downloading from a peer that has not reported its progress recently."""
-        parent = self.receivers.get(node.parent or NOBODY)
-        is_unheard = parent is None or parent.heard_at + 2 * REPORT_INTERVAL < now
+        parent = self.receivers.get(node.parent or NO_NODE)
+        is_unheard = parent is None or parent.reported_at + 2 * REPORT_INTERVAL < now
         return bool(node.parent) and is_unheard and node.grew_at + SILENCE_TIMEOUT > now

@@ -124,8 +124,8 @@ class Slots:
         containerd runs only three downloads at once. If one is cut short, the queued download starts, and
         containerd requests the rest of this blob later. Returning True uses up one of the blob's retries.
         """
-        waits_since = min((download.leased_at for download in self._queued_leases(digest)), default=math.inf)
-        if now < max(waits_since, self._ended_at) + QUEUED_LEASE_TIMEOUT or not self.may_yield(digest, now):
+        queued_at = min((download.leased_at for download in self._queued_leases(digest)), default=math.inf)
+        if now < max(queued_at, self._ended_at) + QUEUED_LEASE_TIMEOUT or not self.may_yield(digest, now):
             return False
         self._ended_at = now
         return True

@@ -103,7 +103,7 @@ class Steering:
             pull.upstream = self.pulls.upstream(request.registry)
         is_slow = self.bottlenecks.is_slow(now)
         if is_slow and pull.missing_bytes:
-            request.may_ask_at = max(request.may_ask_at, pull.started_at + HEAD_START)
+            request.next_request_at = max(request.next_request_at, pull.started_at + HEAD_START)
         slower_than_registry = self._slower_than_registry(request, now)
         if slower_than_registry:
             pull.upstream.reserve_trial(digest, request.total - request.offset, now)
@@ -251,7 +251,7 @@ class Steering:
             self._notify_readers(now)
         for request in list(self._reading):
             if not _last_need(request).is_slow:
-                request.may_ask_at = now + HEAD_START
+                request.next_request_at = now + HEAD_START
                 self._move(request)
 
     def _notify_readers(self, now: float) -> None:

@@ -20,7 +20,7 @@ from spegel_gossip.stores.containerd.service import ContainerdService, Link
 from spegel_gossip.stores.content import (
     ContentStoreUnavailableError,
 )
-from spegel_gossip.util.findings import Check, Finding, Level, some_of
+from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.textfiles import TextFileError
 
 log = structlog.get_logger(__name__)
@@ -139,7 +139,7 @@ def check_configuration(
         if written.config_path and written.conflicts:
             yield Check.HOSTS_READ.fail(
                 f"containerd {configuration.version} runs without its CRI plugin, since it rejects "
-                f"config_path combined with {some_of(written.conflicts)}",
+                f"config_path combined with {format_names(written.conflicts)}",
                 f"{_migration_advice(configuration, written.conflicts)}, and restart containerd",
             )
         return
@@ -228,7 +228,7 @@ def _describe_edits(edits: Sequence[Edit], target: PluginTable) -> str:
 
 
 def _migration_advice(configuration: Configuration, conflicts: Sequence[str]) -> str:
-    return f"move {some_of(conflicts)} from {configuration.target.file} to hosts.toml"
+    return f"move {format_names(conflicts)} from {configuration.target.file} to hosts.toml"
 
 
 def _check_layers(configuration: Configuration, known: RegistrySettings, *, keeps_layers: bool) -> Finding:

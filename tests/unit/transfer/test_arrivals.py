@@ -104,7 +104,7 @@ def test_progress_is_available_during_a_download() -> None:
     arrivals.received(LAYER, 40, Origin.PARTIAL)
     arrivals.added(CONFIG, 7, 2.0)
 
-    assert arrivals.so_far([LAYER, CONFIG, OTHER]) == origins(upstream=7, partial=40)
+    assert arrivals.bytes_by_origin([LAYER, CONFIG, OTHER]) == origins(upstream=7, partial=40)
     assert arrivals.upstream_and_peers([LAYER, CONFIG, OTHER]) == (7, 40)
     assert arrivals.upstream_and_peers() == (7, 0)
 

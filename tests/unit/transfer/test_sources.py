@@ -259,7 +259,7 @@ async def test_a_holder_that_gave_one_piece_is_asked_first_for_the_next() -> Non
     sources = make(router, limit=2)
     assert await first(sources) == "a"
 
-    sources.session.put_back(A)
+    sources.session.requeue(A)
 
     assert await drain(sources, Reason.MISS) == ["a", "b"]
 

@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.util.findings import Check, Diagnosis, Finding, Level, some_of
+from spegel_gossip.util.findings import Check, Diagnosis, Finding, Level, format_names
 
 
 def finding(check: Check, level: Level) -> Finding:
@@ -27,4 +27,4 @@ def test_a_problem_without_a_remedy_is_rejected() -> None:
     [(1, "n1"), (2, "n1 and n2"), (4, "n1, n2, n3 and n4"), (1000, "n1, n2, n3 and 997 more")],
 )
 def test_a_long_list_of_names_is_abbreviated(count: int, text: str) -> None:
-    assert some_of([f"n{number}" for number in range(1, count + 1)]) == text
+    assert format_names([f"n{number}" for number in range(1, count + 1)]) == text
