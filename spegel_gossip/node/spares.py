@@ -18,7 +18,6 @@ from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_off
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.replicator import Replicator
 from spegel_gossip.ring.ring import MAX_MEMBERS
-from spegel_gossip.routing.directory.facts import FactKey, FactKind
 from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.space import SpaceLimits
@@ -63,7 +62,7 @@ def start_spares(
         fetcher=fetcher,
         copies_wanted=config.copies_wanted,
         retry_interval=config.spare_delay,
-        prepare=cluster.expect_spare,
+        prepare=lambda image: parts.resolver.catalog.expect_spare(image.name, image.root.digest),
         on_wrong_blob=fetcher.reject,
     )
     replicator = Replicator(
@@ -117,27 +116,12 @@ class _Cluster:
             found.state not in {RegistryState.DOWN, RegistryState.RATE_LIMITED} and not found.blocked_since_ms
         )
 
-    async def expect_spare(self, image: Image) -> None:
-        await self._parts.resolver.catalog.expect_spare(image.name, image.root.digest)
-        await self._copy_presumed_pull(image)
-
     async def adopt_name(self, image: Image) -> None:
         resolver = self._parts.resolver
         # The store reports one image per tag, and this node may hold another version of the tag.
         for manifest in image.manifests:
             resolver.scope.add(image.name, manifest.digest)
-        await resolver.catalog.copy_confirmation(image.name)
-        await self._copy_presumed_pull(image)
-
-    async def _copy_presumed_pull(self, image: Image) -> None:
-        """Publish the estimated time of a pull that the mirror did not see, as a pull from a peer does.
-
-        Otherwise the tag would revert to an older image when the node that pulled this one leaves.
-        """
-        catalog = self._parts.resolver.catalog
-        presumed = await catalog.facts.lookup(FactKey(FactKind.PRESUMED, str(image.name)))
-        if presumed is not None and presumed.digest == image.root.digest:
-            catalog.publish_estimate(image.name, presumed.digest, presumed.version)
+        await resolver.catalog.copy_confirmation(image.name, image.root.digest)
 
 
 async def _remove_leftovers(store: ContainerdStore) -> None:

@@ -136,17 +136,21 @@ class Catalog:
         """
         if (local := await self.facts.lookup(_local_key(name, digest))) is not None:
             self.facts.publish(_local_key(name, digest), local)
-        confirmed = await self.copy_confirmation(name)
+        confirmed = await self.copy_confirmation(name, digest)
         if name.tag_name is not None:
             at_ms = confirmed.version if confirmed is not None and confirmed.digest == digest else 0
             self.router.tag_answered(name.tag_name, at_ms / 1000)
 
-    async def copy_confirmation(self, name: Reference) -> Fact | None:
+    async def copy_confirmation(self, name: Reference, digest: Digest) -> Fact | None:
         """Copy the cluster's record of the digest that the upstream registry last returned for `name`.
 
         This node publishes the copy, so the record survives if the node that pulled the image leaves. Return
-        the record, or None if there is none.
+        the record, or None if there is none. If the pull of `digest` has only an estimated time, that is
+        copied too, so that the tag does not revert to an older image.
         """
+        presumed = await self.facts.lookup(FactKey(FactKind.PRESUMED, str(name)))
+        if presumed is not None and presumed.digest == digest:
+            self.publish_estimate(name, digest, presumed.version)
         confirmed = await self.facts.lookup(FactKey(FactKind.CONFIRMED, str(name)))
         if confirmed is not None:
             self.confirm(name, confirmed.digest, confirmed.version)
