@@ -43,8 +43,8 @@ def create_link(config_path: str, root: Path) -> bool:
         if dormant := _foreign_folders(target):
             raise LinkError(
                 f"did not create the symlink {config_path}, because containerd would then start using the "
-                f"existing configuration for {format_names(dormant)}: remove that configuration, or enable it "
-                "by setting config_path to the directory that contains it"
+                f"existing configuration for {format_names(dormant)}: remove that configuration, or "
+                "enable it by setting config_path to the directory that contains it"
             )
         link.parent.mkdir(parents=True, exist_ok=True)
         link.symlink_to(os.path.relpath(target, link.parent))
