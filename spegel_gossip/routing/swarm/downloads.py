@@ -239,7 +239,7 @@ class Downloads:
         if download is None:
             return
         if offset > download.offset:
-            if download.token and download.has_no_bytes and not self.growing():
+            if download.token and download.has_no_bytes and not self._growing():
                 self._link.latest.clear()  # the link was idle, not stalled
             # A released lease becomes valid again only when the link's rate has recovered.
             if not (download.has_released_lease and self._link.has_stalled(now)):
@@ -325,8 +325,7 @@ class Downloads:
             for download in self._downloads.values()
         )
 
-    def growing(self) -> list[Download]:
-        """Return the downloads from the registry that have received some of their bytes, but not all."""
+    def _growing(self) -> list[Download]:
         return [download for download in self.leases() if not (download.has_no_bytes or download.is_whole)]
 
     def arriving(self) -> list[Download]:
@@ -376,7 +375,7 @@ class Downloads:
         `sharing` is the number of concurrent downloads. It scales the timeout while the link's speed is
         unknown, and for downloads without data, which may still be queued in containerd.
         """
-        growing = self.growing()
+        growing = self._growing()
         has_stalled = bool(growing) and self._link.has_stalled(now)
         for download in self.leases():
             if download.has_no_bytes or self._link.fastest == math.inf:

@@ -117,7 +117,7 @@ class SwarmNode:
         """Record how much of a blob containerd has written."""
         download = self.downloads.get(digest)
         if download is not None and offset > download.offset:
-            self.steering.received(digest, offset - download.offset, now, is_leased=bool(download.token))
+            self.steering.received(download, offset - download.offset, now)
         self.downloads.changed(digest, offset=offset, total=total, now=now)
         if download is not None and download.is_whole:
             self.steering.completed(digest)

@@ -16,7 +16,7 @@ from spegel_gossip.routing.swarm.bottleneck import (
     Bottlenecks,
     ReaderState,
 )
-from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, STEP_BYTES, Downloads
+from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, STEP_BYTES, Download, Downloads
 from spegel_gossip.routing.swarm.link_checks import LinkChecks, Transfer
 from spegel_gossip.routing.swarm.messages import (
     DownloadReport,
@@ -136,18 +136,14 @@ class Steering:
         if not request.has_bytes:
             pull.fetched.add(request.digest)
 
-    def received(self, digest: Digest, count: int, now: float, *, is_leased: bool) -> None:
-        """Update the measured download rates after containerd wrote `count` more bytes of a blob.
-
-        `is_leased` is True if this node is downloading the blob from the registry rather than from a peer.
-        """
-        pull = self.pulls.of(digest)
+    def received(self, download: Download, count: int, now: float) -> None:
+        """Update the measured download rates, before `count` newly written bytes are added to `download`."""
+        pull = self.pulls.of(download.digest)
         pull.received_bytes += count
-        growing = sum(not download.has_no_bytes for download in self._downloads.leases()) + len(self._reading)
+        growing = sum(not lease.has_no_bytes for lease in self._downloads.leases()) + len(self._reading)
         self.bottlenecks.received(count, now, buffered_bytes=(growing + 1) * STEP_BYTES)
-        if is_leased and digest in pull.fetched:
-            was_idle = not any(download.digest in pull.fetched for download in self._downloads.growing())
-            pull.upstream.received(count, now, was_idle=was_idle)
+        if download.token and download.digest in pull.fetched:
+            pull.upstream.received(count, now, is_first=download.has_no_bytes)
         self._download.add(count, now)
 
     def completed(self, digest: Digest) -> None:

@@ -12,11 +12,14 @@ from typing import Final
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.swarm.bottleneck import ASSUMED_RATE, SLOW_RATIO
 from spegel_gossip.routing.swarm.downloads import STEP_BYTES
-from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW
+from spegel_gossip.routing.swarm.rates import MEMORY, RATE_WINDOW, RECENT
 from spegel_gossip.util.bounded import BoundedTable
 
 MIN_SAMPLE_BYTES: Final = 4 * STEP_BYTES
 """Bytes that must arrive before a rate is computed, because containerd writes in chunks of 1 MiB."""
+
+MIN_SAMPLE_SECONDS: Final = 0.02
+"""The minimum duration of a measurement, because the writes of several blobs can be reported at once."""
 
 TRIAL_BYTES: Final = 4 * MIN_SAMPLE_BYTES
 """The size of the trial download from an unmeasured registry, not counting the first MiB of each blob.
@@ -42,18 +45,19 @@ class Upstream:
     _trial_at: float = -math.inf
     _failed_at: float = -math.inf
 
-    def received(self, count: int, now: float, *, was_idle: bool) -> None:
+    def received(self, count: int, now: float, *, is_first: bool) -> None:
         """Count bytes that containerd wrote, and update the registry's rate once enough have arrived.
 
-        `was_idle` means that no download from the registry was in progress. Such a write is not measured,
-        because the download may have spent any amount of time in containerd's queue.
+        A blob's first write is not measured, because the blob may have waited in containerd's queue.
         """
         seconds, self._written_at = now - self._written_at, now
-        if was_idle:
+        if is_first:
+            if seconds > RECENT:
+                self._sample_seconds, self._sample_bytes = 0.0, 0
             return
         self._sample_bytes += count
         self._sample_seconds += seconds
-        if self._sample_bytes >= MIN_SAMPLE_BYTES and self._sample_seconds > 0:
+        if self._sample_bytes >= MIN_SAMPLE_BYTES and self._sample_seconds >= MIN_SAMPLE_SECONDS:
             self.measured(self._sample_bytes / self._sample_seconds, now)
             if self._sample_seconds >= RATE_WINDOW:
                 self._sample_seconds, self._sample_bytes = 0.0, 0
