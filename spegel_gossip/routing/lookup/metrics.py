@@ -80,7 +80,7 @@ LEASES = Counter(
 
 LEASES_HELD = Gauge(
     "spegel_gossip_lookup_leases_held",
-    "Blob downloads from upstream registries (fetch leases) that this node is currently coordinating.",
+    "Active fetch leases (downloads from upstream registries) that this node tracks as a ring owner.",
 )
 
 REQUESTS_WAITING = Gauge(

@@ -21,7 +21,7 @@ ROOT_SAMPLE = 3
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """A full listing of a containerd namespace: its images, and the blobs newly added or removed."""
+    """All images of a containerd namespace, and the blobs added or removed since the last listing."""
 
     root: ContentRoot | None
     added: dict[Digest, int]

@@ -291,8 +291,7 @@ class LayerRetention:
     def _has_room_for(self, manifest: Manifest) -> bool:
         """Return whether an image's layers can be retained without exceeding the disk limits.
 
-        Layers retained earlier can be deleted to make room, so their space counts as free. The result is
-        always False while a limit is exceeded.
+        The node must be within its limits now. The new layers may then displace those retained earlier.
         """
         kept = sum(layer.size for layer in self._kept)
         added = sum(layer.size for layer in manifest.layers if layer.digest not in self.store.blobs())
