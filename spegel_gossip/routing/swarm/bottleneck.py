@@ -152,6 +152,10 @@ class Bottlenecks:
         self._slow_spells[source] = (slow_since, now)
         if (expected - rate) * (now - slow_since + RATE_WINDOW) < MIN_SHORTFALL:
             return None
+        # Replacing a lease holder costs a registry copy, and a moderate rate may only be TCP's slow start.
+        is_moderate = link.registry_rate and link.upload_rate >= ASSUMED_RATE / SLOW_RATIO
+        if is_moderate and now < slow_since + RATE_WINDOW:
+            return None
         found = self._blame(source, link, reader, enough=enough, total=total, now=now)
         if found is Bottleneck.READER:
             self._slow_download = (now, total)

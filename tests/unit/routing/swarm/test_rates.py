@@ -111,3 +111,12 @@ def test_a_dip_on_a_narrow_link_counts_only_if_it_lasts():
     dip = LinkReport(1, MB, upload_rate=MB, peak_upload_rate=5 * MB)
     verdicts = [bottlenecks.judge("s", dip, reader, now) for now in (0, 0.5, 1, 3, 3.5, 4, 4.5, 5)]
     assert verdicts == [None] * 7 + [Bottleneck.UNKNOWN]
+
+
+def test_a_lease_holder_with_a_moderate_rate_is_blamed_only_if_it_stays_slow():
+    rates = dict.fromkeys(("rate", "upload_rate", "peak_upload_rate", "fair_rate"), 11 * MB)
+    link = replace(LINK, **rates, download_rate=45 * MB, registry_rate=50 * MB, saturated_readers=2)
+    reader = replace(READER, is_from_holder=False)
+    bottlenecks = Bottlenecks()
+    verdicts = [bottlenecks.judge("s", link, reader, now) for now in (0.0, 0.3, 0.7)]
+    assert verdicts == [None, None, Bottleneck.SOURCE]
