@@ -99,7 +99,7 @@ class Rollout:
     """
     last_stamp: int = 0
     bypasser: str = NO_NODE
-    """The one node that is allowed to download the blob from the registry because its peers are too slow."""
+    """The latest node that was allowed to download the blob from the registry instead of slow peers."""
     first_tester: str = NO_NODE
     """The name of the first node that was asked to run a network speed test for this blob.
 
