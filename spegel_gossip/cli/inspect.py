@@ -35,9 +35,9 @@ from spegel_gossip.diagnostics.admin.shapes import (
     StoreShape,
 )
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
+from spegel_gossip.interfaces.routing import parse_key
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import without_transport
-from spegel_gossip.routing.interface import parse_key
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 

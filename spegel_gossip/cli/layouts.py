@@ -14,9 +14,9 @@ import click
 
 from spegel_gossip.cli.output import Duration, human_bytes, print_json, print_line
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.layout.collection import DEFAULT_GRACE
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.index import NamedEntry, images_of

@@ -11,6 +11,7 @@ from spegel_gossip.client.errors import NoSuchPlatformError, RegistryProtocolErr
 from spegel_gossip.client.progress import Role
 from spegel_gossip.client.session import Ask, Session
 from spegel_gossip.client.sources import Endpoints
+from spegel_gossip.interfaces.content import BlobReader, ContentNotFoundError, read_whole
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci import wholeness
 from spegel_gossip.oci.descriptor import Descriptor
@@ -28,7 +29,6 @@ from spegel_gossip.oci.manifest import (
     parse_manifest_untrusted,
 )
 from spegel_gossip.oci.platforms import choose, runs
-from spegel_gossip.stores.content import BlobReader, ContentNotFoundError, read_whole
 
 ACCEPT = ", ".join(types.ACCEPTED)
 MANIFESTS = types.MANIFESTS

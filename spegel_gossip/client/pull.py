@@ -37,11 +37,11 @@ from spegel_gossip.client.progress import Outcome, ProgressListener, Role
 from spegel_gossip.client.session import Ask, Session
 from spegel_gossip.client.sources import Endpoints, run_together
 from spegel_gossip.client.transport import Answer
+from spegel_gossip.interfaces.content import ContentMismatchError, ContentWriter, Ingest
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Platform
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.stores.content import ContentMismatchError, ContentWriter, Ingest
 
 __all__ = [
     "MANIFESTS",

@@ -47,6 +47,7 @@ from spegel_gossip.client.progress import Outcome, ProgressListener, Role
 from spegel_gossip.client.session import Ask, Session
 from spegel_gossip.client.sources import Endpoints, run_together
 from spegel_gossip.client.transport import Answer
+from spegel_gossip.interfaces.content import BlobReader, ContentNotFoundError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -59,7 +60,6 @@ from spegel_gossip.oci.manifest import (
     parse_manifest_untrusted,
 )
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.content import BlobReader, ContentNotFoundError
 
 __all__ = ["MANIFESTS", "MAX_DEPTH", "MAX_ERROR_BYTES", "MAX_MANIFESTS", "Pusher", "Upload"]
 

@@ -16,9 +16,9 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import machine
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.membership.gossip.joining import SeedFailure
 from spegel_gossip.net.wire.keyring import load_keyring
-from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.health import Health
 

@@ -32,6 +32,8 @@ from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.pull_log import STALL_TIMEOUT, Attempt, PullLog
 from spegel_gossip.diagnostics.snapshots import map_concurrently
 from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.interfaces.content import local_manifest
+from spegel_gossip.interfaces.routing import NoHolderError, RoutingError, parse_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse_manifest_untrusted
@@ -42,9 +44,7 @@ from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import ExcludedError, check_name
-from spegel_gossip.routing.interface import NoHolderError, RoutingError, parse_key
 from spegel_gossip.routing.lookup.views import HolderView, KeyView, digest_of, preview
-from spegel_gossip.stores.content import local_manifest
 from spegel_gossip.util.findings import Check, format_names
 
 MAX_PARTS: Final = 256

@@ -4,13 +4,13 @@ from dataclasses import dataclass
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
+from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.server import RegistryServer
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.server import TransferServer

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
-from spegel_gossip.stores.pulling import ImagePuller, PullFailedError, PullProblem
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,11 +13,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference
-from spegel_gossip.oci.request import BlobRequest, DistributionRequest, ManifestRequest
-from spegel_gossip.registry.resolve.pulls import repository_of
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     AvailabilityChanged,
     BlobAdded,
     BlobRemoved,
@@ -26,6 +22,10 @@ from spegel_gossip.stores.content import (
     ImageRemoved,
     PartialChanged,
 )
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.request import BlobRequest, DistributionRequest, ManifestRequest
+from spegel_gossip.registry.resolve.pulls import repository_of
 from spegel_gossip.util.bounded import BoundedTable
 
 RESPONSE_TIMEOUT: Final = 10.0

@@ -32,16 +32,16 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.content import TagChanged, local_manifest
+from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
+from spegel_gossip.interfaces.routing import parse_key
 from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import ManifestKind
 from spegel_gossip.registry.metrics import requests_by_outcome
 from spegel_gossip.ring.points import virtual_nodes
-from spegel_gossip.routing.directory.keys import PackedKey, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED
-from spegel_gossip.routing.interface import parse_key
-from spegel_gossip.stores.content import TagChanged, local_manifest
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import MemberState
 from spegel_gossip.transfer.arrivals import Origin

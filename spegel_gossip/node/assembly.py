@@ -18,6 +18,13 @@ from spegel_gossip.diagnostics.checks import Readiness, plaintext_remedy
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.interfaces.content import (
+    ContentNotFoundError,
+    ContentStore,
+    ContentStoreUnavailableError,
+    local_manifest,
+)
+from spegel_gossip.interfaces.pulling import ImagePuller
 from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSource
 from spegel_gossip.membership.discovery.srv import SrvSeeds
 from spegel_gossip.membership.gossip.driver import Gossip
@@ -41,17 +48,10 @@ from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup, LookupConfig
 from spegel_gossip.routing.lookup.sessions import HolderSessions, SwarmSessions
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import (
-    ContentNotFoundError,
-    ContentStore,
-    ContentStoreUnavailableError,
-    local_manifest,
-)
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.puller import LayoutPuller
 from spegel_gossip.stores.layout.store import LayoutStore
 from spegel_gossip.stores.layout.writer import LayoutWriter
-from spegel_gossip.stores.pulling import ImagePuller
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.member import MemberRecord

@@ -9,9 +9,9 @@ from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.diagnostics.cluster.progress import PullTracker
 from spegel_gossip.diagnostics.cluster.reports import REGISTRY, ReportedFinding, StatusReport, encode
 from spegel_gossip.diagnostics.cluster.view import ClusterView
+from spegel_gossip.interfaces.content import ContentEvent
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.content import ContentEvent
 from spegel_gossip.util.findings import Finding, Level
 
 REFRESH_TIMEOUT = 2.2

@@ -15,6 +15,8 @@ import trio
 
 from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
 from spegel_gossip.diagnostics.admin.shapes import KeyringShape, PrefetchNodeShape, PrefetchShape, PurgeShape
+from spegel_gossip.interfaces.content import local_manifest
+from spegel_gossip.interfaces.routing import Peer, parse_key
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring, KeyringChangeError, KeyringFile, fingerprint
 from spegel_gossip.node.assembly import Parts
@@ -23,9 +25,7 @@ from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.replication.prefetch.campaign import MAX_AT_ONCE, Campaign, Campaigns, choose
 from spegel_gossip.replication.prefetch.jobs import Jobs
 from spegel_gossip.replication.prefetch.messages import PULL_PATH, PullStatus
-from spegel_gossip.routing.interface import Peer, parse_key
 from spegel_gossip.routing.lookup.router import Lookup
-from spegel_gossip.stores.content import local_manifest
 from spegel_gossip.swim.member import MemberState
 
 log = structlog.get_logger(__name__)

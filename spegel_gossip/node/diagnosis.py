@@ -7,11 +7,11 @@ import time
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_log import PullLog
+from spegel_gossip.interfaces.content import ContentStore, ImageChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.registry.resolve.decision import Origin
 from spegel_gossip.stores.containerd.hosts_check import CRI_NAMESPACE, ConfigurationFollower
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentStore, ImageChanged
 
 
 def make_pull_log(parts: InspectedParts) -> PullLog:

@@ -24,6 +24,7 @@ from spegel_gossip.diagnostics.status.app import create_status_app, export_findi
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.files import HostsConfig, remove_hosts
 from spegel_gossip.hosts.keeper import HostsKeeper
+from spegel_gossip.interfaces.content import ContentEvent, Emit
 from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.net.splice.loop_lag import monitor_loop_lag
@@ -37,7 +38,6 @@ from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.spares import start_spares
 from spegel_gossip.node.storage import make_retention
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentEvent, Emit
 from spegel_gossip.version import __version__
 
 log = structlog.get_logger(__name__)

@@ -10,6 +10,7 @@ from typing import Final
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.hosts.endpoints import registry_endpoints
+from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.net.proxies import Proxies
 from spegel_gossip.oci.manifest import Platform
@@ -20,7 +21,6 @@ from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.stores.containerd.config_toml import environment_of
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentStore
 
 _LEGACY_RELEASES: Final = ("0.1.", "0.2.")
 

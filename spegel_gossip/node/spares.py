@@ -9,6 +9,8 @@ import structlog
 import trio
 
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError, Emit
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.reference import Reference
@@ -23,8 +25,6 @@ from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.spares import ContainerdSpares, remove_all
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentStoreUnavailableError, Emit
-from spegel_gossip.stores.interface import Image
 from spegel_gossip.transfer.config import BACKGROUND_CONFIG
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.util.bounded import BoundedTable

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.interfaces.routing import Purpose, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import Purpose, Router, RoutingError
 from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.store import ContainerdStore

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from spegel_gossip.interfaces.content import BlobReader, ContentStore, ContentStoreError
+from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream, SlotYieldedError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.oci.media_type import OCTET_STREAM
@@ -16,8 +18,6 @@ from spegel_gossip.registry.responses import (
     ResponseOutcome,
     content_headers,
 )
-from spegel_gossip.stores.content import BlobReader, ContentStore, ContentStoreError
-from spegel_gossip.transfer.interface import BlobFetcher, BlobStream, SlotYieldedError
 
 
 class Blobs:

@@ -14,6 +14,9 @@ from dataclasses import dataclass, replace
 
 import structlog
 
+from spegel_gossip.interfaces.content import ContentStore, ContentStoreError, read_whole
+from spegel_gossip.interfaces.routing import Router, RoutingError
+from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrusted
@@ -27,9 +30,6 @@ from spegel_gossip.registry.responses import (
     ResponseOutcome,
     TagPolicyError,
 )
-from spegel_gossip.routing.interface import Router, RoutingError
-from spegel_gossip.stores.content import ContentStore, ContentStoreError, read_whole
-from spegel_gossip.transfer.interface import BlobFetcher
 
 log = structlog.get_logger(__name__)
 

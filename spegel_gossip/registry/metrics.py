@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from prometheus_client import Counter, Histogram
 
-from spegel_gossip.stores.content import ContentNotFoundError, ContentStoreError
+from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreError
 
 REQUESTS = Counter(
     "spegel_gossip_registry_requests",

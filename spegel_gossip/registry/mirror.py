@@ -10,6 +10,9 @@ from contextlib import suppress
 from itertools import islice
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.routing import Router, RoutingError
+from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import parse_range_header
@@ -33,9 +36,6 @@ from spegel_gossip.registry.responses import (
 )
 from spegel_gossip.registry.rules import RegistryConfig, check_name
 from spegel_gossip.registry.sticky import StickyPulls
-from spegel_gossip.routing.interface import Router, RoutingError
-from spegel_gossip.stores.content import ContentStore
-from spegel_gossip.transfer.interface import BlobFetcher
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_MISSING = 256

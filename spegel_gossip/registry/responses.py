@@ -15,6 +15,9 @@ from typing import Self
 from urllib.parse import quote
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import BlobReader
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, NoHolderError, OwnersUnreachableError
+from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import (
     InvalidDigestError,
@@ -26,9 +29,6 @@ from spegel_gossip.oci.errors import (
 from spegel_gossip.oci.range import ByteRange, unsatisfied_content_range
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.registry.rules import FilteredError, OutOfScopeError
-from spegel_gossip.routing.interface import AllHoldersFailedError, NoHolderError, OwnersUnreachableError
-from spegel_gossip.stores.content import BlobReader
-from spegel_gossip.transfer.interface import BlobStream
 
 SOURCE_HEADER = "Spegel-Gossip-Source"
 """The header that names the content's source: `local`, a peer's name, or `peer` if the name is unknown."""

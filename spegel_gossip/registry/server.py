@@ -13,6 +13,9 @@ import structlog
 import trio
 from quart_trio import QuartTrio
 
+from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.routing import Router
+from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.http.quart import QuartHandler, add_probes
@@ -45,9 +48,6 @@ from spegel_gossip.registry.responses import (
 )
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.tag_lists import TagsOf, tag_list_response
-from spegel_gossip.routing.interface import Router
-from spegel_gossip.stores.content import ContentStore
-from spegel_gossip.transfer.interface import BlobFetcher
 from spegel_gossip.util.health import HealthCheck
 
 log = structlog.get_logger(__name__)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from spegel_gossip.interfaces.routing import Holders, Purpose, TagHolders
+from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.registry.responses import NotInRegistryError
-from spegel_gossip.routing.interface import Holders, Purpose, TagHolders
-from spegel_gossip.transfer.interface import BlobStream
 
 
 class NoPeers:

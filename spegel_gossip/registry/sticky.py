@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Platform, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import normalize
@@ -21,7 +22,6 @@ from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.responses import DeferredToRegistryError
-from spegel_gossip.routing.interface import RoutingError
 from spegel_gossip.util.bounded import BoundedTable
 
 CHECK_TIMEOUT: Final = 3.0

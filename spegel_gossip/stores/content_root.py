@@ -14,9 +14,9 @@ from pathlib import Path
 
 import trio
 
+from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, MAX_SIZE
-from spegel_gossip.stores.content import ContentNotFoundError, ContentStoreUnavailableError
 
 ALGORITHMS = ("sha256", "sha512")
 

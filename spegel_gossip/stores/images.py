@@ -13,13 +13,13 @@ from threading import Lock
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import ContentNotFoundError, ImageChanged, TagChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.wholeness import Wholeness, wholeness
 from spegel_gossip.stores import metrics
-from spegel_gossip.stores.content import ContentNotFoundError, ImageChanged, TagChanged
 from spegel_gossip.stores.inventory import ImageRecord, Inventory
 from spegel_gossip.util.bounded import BoundedTable
 

@@ -10,8 +10,8 @@ from typing import Protocol
 
 import structlog
 
+from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreUnavailableError, PartialStatus
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.content import ContentNotFoundError, ContentStoreUnavailableError, PartialStatus
 from spegel_gossip.stores.content_root import ContentRoot, OpenFile
 from spegel_gossip.stores.inventory import IngestRecord, Inventory, digest_of_ref
 

@@ -10,12 +10,7 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
-from spegel_gossip.oci.descriptor import Descriptor
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidReferenceError
-from spegel_gossip.oci.reference import DOCKER_HUB, Reference, TagName
-from spegel_gossip.stores import metrics
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     Availability,
     AvailabilityChanged,
     BlobAdded,
@@ -31,6 +26,11 @@ from spegel_gossip.stores.content import (
     TagChanged,
     TagRemoved,
 )
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.reference import DOCKER_HUB, Reference, TagName
+from spegel_gossip.stores import metrics
 
 _DIGEST_AT_END = re.compile(r"(?:sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})$")
 

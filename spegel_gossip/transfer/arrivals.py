@@ -17,9 +17,9 @@ from typing import Final
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ContentEvent, ImageChanged, TagChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, ManifestKind
-from spegel_gossip.stores.content import BlobAdded, BlobRemoved, ContentEvent, ImageChanged, TagChanged
 from spegel_gossip.transfer import metrics
 from spegel_gossip.util.bounded import BoundedTable
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.transfer.interface import MAX_BACKGROUND_PAUSE
+from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

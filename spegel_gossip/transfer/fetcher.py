@@ -9,9 +9,10 @@ from functools import partial
 import structlog
 import trio
 
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, Purpose
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import AllHoldersFailedError, BlobQuery, Purpose, SourceRouter
+from spegel_gossip.routing.interface import BlobQuery, SourceRouter
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig

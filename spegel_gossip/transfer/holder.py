@@ -11,13 +11,13 @@ from enum import Enum
 import trio
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import PartialStatus
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerRefusedError, PeerResponse, PeerUnreachableError, WireError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.routing.swarm.request import Fault
-from spegel_gossip.stores.content import PartialStatus
 
 TAIL_HEADER = "Spegel-Gossip-Tail"
 """The request header that asks a peer to stream a blob that it is still downloading. See `TailRequest`."""

@@ -6,11 +6,11 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerResponse
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
-from spegel_gossip.routing.interface import RoutingError
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.holder import MANIFESTS_PATH, TAIL_HEADER, HolderFailedError, Reason, send_request
 from spegel_gossip.transfer.sources import Candidate

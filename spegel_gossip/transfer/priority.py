@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import trio
 
-from spegel_gossip.transfer.interface import MAX_BACKGROUND_PAUSE
+from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE
 
 
 class UploadPriority:

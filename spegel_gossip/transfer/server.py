@@ -13,6 +13,15 @@ from functools import partial
 import structlog
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import (
+    BlobReader,
+    ContentNotFoundError,
+    ContentStore,
+    ContentStoreUnavailableError,
+    PartialBlob,
+    PartialStatus,
+    is_committed,
+)
 from spegel_gossip.net.http.head import NO_HEADERS
 from spegel_gossip.net.splice.delivery import BodyWriter, EndReason, Throttle
 from spegel_gossip.net.splice.pump import Pump
@@ -22,15 +31,6 @@ from spegel_gossip.oci.errors import InvalidDigestError, InvalidRangeError
 from spegel_gossip.oci.media_type import OCTET_STREAM
 from spegel_gossip.oci.range import ByteRange, parse_range, unsatisfied_content_range
 from spegel_gossip.routing.swarm.uplink import Upload
-from spegel_gossip.stores.content import (
-    BlobReader,
-    ContentNotFoundError,
-    ContentStore,
-    ContentStoreUnavailableError,
-    PartialBlob,
-    PartialStatus,
-    is_committed,
-)
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import (

@@ -10,7 +10,8 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from spegel_gossip.routing.interface import AllHoldersFailedError, Assignment, BlobQuery, Peer, SourceSession
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, Peer
+from spegel_gossip.routing.interface import Assignment, BlobQuery, SourceSession
 from spegel_gossip.routing.swarm.rollout import SILENCE_TIMEOUT
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig

@@ -15,10 +15,10 @@ from typing import Final
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerResponse, WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.routing.swarm.speed_tests import SpeedTest
 
 SEND_PATH: Final = "/speed-test/send"

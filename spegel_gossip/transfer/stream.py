@@ -14,16 +14,16 @@ from functools import partial
 
 import trio
 
+from spegel_gossip.interfaces.routing import AllHoldersFailedError
+from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.routing.interface import AllHoldersFailedError
 from spegel_gossip.routing.swarm.request import Fault
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.history import TransferHistory
 from spegel_gossip.transfer.holder import BlobRange, BlobResponse, HolderFailedError, Reason, open_blob
-from spegel_gossip.transfer.interface import SlotYieldedError
 from spegel_gossip.transfer.sources import Candidate, Sources
 from spegel_gossip.transfer.watchdog import Action, Watchdog
 

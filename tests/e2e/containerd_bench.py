@@ -17,12 +17,12 @@ import trio
 from lab import images
 from lab.containerd import Containerd
 from shell.stores.conformance import Witness, content_of
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentStoreUnavailableError
 
 NAMESPACE = "k8s.io"
 ABORT_ATTEMPTS = 5

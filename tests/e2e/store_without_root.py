@@ -8,11 +8,11 @@ from pathlib import Path
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import ContentEvent
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentEvent
 
 
 async def main(socket: str, root: str, tag: str, blob: str) -> None:

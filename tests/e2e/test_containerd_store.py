@@ -15,9 +15,9 @@ from lab.absent import not_run
 from lab.cluster import Lab, missing_for_lab
 from lab.containerd import BOTH, ContainerdMissingError
 from shell.stores.conformance import MIB, WAIT_TIMEOUT, StoreConformance, content_of, read_all, root_of
+from spegel_gossip.interfaces.content import BlobRemoved, ContentNotFoundError, PartialChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import BlobRemoved, ContentNotFoundError, PartialChanged
 
 STORE_WITHOUT_ROOT = Path(__file__).with_name("store_without_root.py")
 CONTAINERD_VERSIONS = BOTH

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import trio
 
+from spegel_gossip.interfaces.routing import AllHoldersFailedError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import AllHoldersFailedError
 
 PIECE = 64 << 10
 """Bytes a scripted source sends at once."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.codec import decode_untrusted, encode
 from spegel_gossip.routing.directory.engine import Directory
@@ -22,7 +23,6 @@ from spegel_gossip.routing.directory.hedged_lookup import (
     query_order,
     view_of,
 )
-from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.directory.messages import (
     Advertise,
     KeyResult,

@@ -11,8 +11,8 @@ import trio
 
 from fakes.blob_sources import Ending
 from fakes.memory_peers import MemoryRouter
+from spegel_gossip.interfaces.routing import Holders, NoHolderError, Peer, Purpose
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import Holders, NoHolderError, Peer, Purpose
 from spegel_gossip.swim.address import Address
 
 

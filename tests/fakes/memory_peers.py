@@ -7,17 +7,17 @@ from collections.abc import Callable, Mapping, Sequence
 import trio
 
 from fakes.blob_sources import ScriptedSource, ScriptedStream
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.directory.keys import Key
-from spegel_gossip.routing.interface import (
+from spegel_gossip.interfaces.keys import Key
+from spegel_gossip.interfaces.routing import (
     Holders,
     NoHolderError,
     OwnersUnreachableError,
     Purpose,
     TagHolders,
 )
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidRangeError
+from spegel_gossip.oci.reference import TagName
 
 WHOLE = (ScriptedSource(),)
 """One source that sends everything."""

@@ -10,13 +10,7 @@ from collections.abc import Mapping
 
 import trio
 
-from spegel_gossip.oci.descriptor import Descriptor
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidManifestError
-from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.oci.wholeness import wholeness
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     Availability,
     AvailabilityChanged,
     BlobAdded,
@@ -32,6 +26,12 @@ from spegel_gossip.stores.content import (
     TagChanged,
     TagRemoved,
 )
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidManifestError
+from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.wholeness import wholeness
 
 
 class MemoryStore:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED, KeyResult
 from spegel_gossip.swim.names import name_hash
 

@@ -6,9 +6,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from fakes.virtual_node import REGISTRY, Fetch, VirtualNode
+from spegel_gossip.interfaces.content import PartialStatus
 from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
 from spegel_gossip.routing.swarm.uplink import Upload
-from spegel_gossip.stores.content import PartialStatus
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.holder import Reason, TailRequest, fault_of, is_ahead
 

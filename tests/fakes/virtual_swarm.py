@@ -19,8 +19,8 @@ from fakes.virtual_directory import OWNERS, VirtualDirectory
 from fakes.virtual_mirror import CONFIG, LATENCY, VirtualMirror
 from fakes.virtual_node import REGISTRY, Fetch, Link, VirtualNode
 from fakes.virtual_sources import has_source
+from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.swarm.messages import FetchMessage, Progress
 from spegel_gossip.routing.swarm.node import SwarmNode
 from spegel_gossip.routing.swarm.request import SwarmRequest

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of, unpack_key_untrusted
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.codec import (
@@ -19,7 +20,6 @@ from spegel_gossip.routing.directory.codec import (
     encode_response_within,
     record_bytes,
 )
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import (
     MAX_DOWNLOADS_LISTED,
     MAX_HOLDERS_ANSWERED,

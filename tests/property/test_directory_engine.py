@@ -8,11 +8,11 @@ from collections.abc import Callable
 import pytest
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.codec import MAX_MESSAGE_BYTES, encode
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.directory.messages import (
     Advertise,
     EndOfSync,

@@ -8,9 +8,9 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
+from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import Advertise, Record, RecordKind, Summary, record_hash
 from spegel_gossip.routing.directory.shard import Shard

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.routing.swarm.codec import decode_fetch_untrusted, encode_fetch, is_fetch_message
 from spegel_gossip.routing.swarm.messages import (
     MAX_FAILED_SOURCES,

@@ -5,8 +5,8 @@ from tempfile import TemporaryDirectory
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from spegel_gossip.interfaces.content import ContentMismatchError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.content import ContentMismatchError
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.writer import IngestFile, open_ingest_file
 

@@ -10,11 +10,11 @@ import pytest
 
 from fakes.swim_values import address_of, make_record
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch import messages as prefetch
 from spegel_gossip.routing.directory import codec as directory
 from spegel_gossip.routing.directory import messages
-from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.directory.messages import Record, Summary
 from spegel_gossip.routing.swarm import codec as swarm_codec
 from spegel_gossip.routing.swarm import messages as swarm_messages

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.swarm.downloads import FINAL_REPORTS, IDLE_TIMEOUT, Downloads
 from spegel_gossip.routing.swarm.messages import (
     FetchNeed,

@@ -5,10 +5,10 @@ import random
 import pytest
 
 from fakes.directories import UNIX_MS, SimDirectories
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.codec import encode
 from spegel_gossip.routing.directory.hedged_lookup import LookupOutcome
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of
 from spegel_gossip.routing.directory.messages import Advertise, Record, RecordKind
 
 SETTLED = 120.0

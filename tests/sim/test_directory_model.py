@@ -15,9 +15,9 @@ from collections.abc import Callable
 import pytest
 
 from fakes.directories import SimDirectories
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import OWNERS, Ring
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of
 from spegel_gossip.routing.directory.messages import Advertise, RecordKind
 from spegel_gossip.routing.directory.shard import FORMER_OWNER_INTERVAL
 

@@ -7,11 +7,11 @@ import random
 import pytest
 
 from fakes.directories import UNIX_MS, SimDirectories
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, pack_private_tag
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.codec import encode
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key, pack_private_tag
 from spegel_gossip.routing.directory.messages import Purge, PurgeItem, Receipt, ReceiptStatus
 
 TAG = pack_key(TagName("docker.io", "library/nginx", "latest"))

@@ -19,7 +19,7 @@ CORE = [
     "util/findings.py",
 ]
 CORE += ["registry/resolve/decision.py", "registry/resolve/pulls.py"]
-PORTS = ["stores/content.py", "stores/interface.py", "routing/interface.py", "transfer/interface.py"]
+PORTS = ["interfaces"]
 IMPURE = {
     *("asyncio", "datetime", "logging", "os", "secrets", "select", "selectors"),
     *("signal", "socket", "ssl", "subprocess", "threading", "time", "uuid"),
@@ -45,7 +45,7 @@ def imports_of(path: Path) -> Iterator[str]:
 @pytest.mark.parametrize("part", CORE)
 def test_the_core_imports_no_io_modules(part: str) -> None:
     for path in modules(part):
-        tops = {name.split(".")[0] for name in imports_of(path)} - {"spegel_gossip", "msgpack"}
+        tops = {name.split(".")[0] for name in imports_of(path)} - {"spegel_gossip", "msgpack", "msgspec"}
         assert tops <= sys.stdlib_module_names, f"{path}: third-party import {tops}"
         assert not tops & IMPURE, f"{path}: {tops & IMPURE}"
 

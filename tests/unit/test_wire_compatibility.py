@@ -2,6 +2,7 @@
 
 import pytest
 
+from spegel_gossip.interfaces.pulling import PullProblem
 from spegel_gossip.replication.prefetch.messages import PullState
 from spegel_gossip.routing.directory.codec import decode_untrusted
 from spegel_gossip.routing.directory.messages import (
@@ -11,7 +12,6 @@ from spegel_gossip.routing.directory.messages import (
     RecordKind,
     SwarmState,
 )
-from spegel_gossip.stores.pulling import PullProblem
 from spegel_gossip.transfer import holder
 
 

@@ -11,10 +11,10 @@ from typing import Final, TypeVar
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 STATUS_PATH: Final = "/report/status"

@@ -9,6 +9,15 @@ from typing import Final
 import trio
 
 from spegel_gossip.diagnostics.cluster.reports import ReportedImage
+from spegel_gossip.interfaces.content import (
+    ContentEvent,
+    ContentStore,
+    ContentStoreError,
+    ImageChanged,
+    ImageRemoved,
+    local_manifest,
+    read_whole,
+)
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.filters import ContentFilter
@@ -24,15 +33,6 @@ from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
-from spegel_gossip.stores.content import (
-    ContentEvent,
-    ContentStore,
-    ContentStoreError,
-    ImageChanged,
-    ImageRemoved,
-    local_manifest,
-    read_whole,
-)
 
 READ_TIMEOUT: Final = 1.0
 """Seconds that `ImageInventory.images` may spend reading manifests. The next call reads the rest."""

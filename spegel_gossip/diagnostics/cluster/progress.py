@@ -15,11 +15,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.diagnostics.cluster.reports import Link, PullProgress
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import MAX_SIZE, ManifestKind
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.oci.request import BlobRequest, ManifestRequest
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     BlobAdded,
     ContentEvent,
     ContentStore,
@@ -27,6 +23,10 @@ from spegel_gossip.stores.content import (
     PartialChanged,
     local_manifest,
 )
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import MAX_SIZE, ManifestKind
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_PULLS: Final = 32

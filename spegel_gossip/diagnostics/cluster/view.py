@@ -28,7 +28,7 @@ from spegel_gossip.diagnostics.cluster.reports import (
 from spegel_gossip.diagnostics.cluster.rollouts import rollout
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.routing.interface import Peer
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import MemberState

@@ -126,6 +126,7 @@ def containerd(
 ) -> Iterator[Finding]:
     """Check containerd's socket, content directory and registry configuration."""
     # Imported here because grpc is slow to import.
+    from spegel_gossip.interfaces.content import ContentStoreUnavailableError
     from spegel_gossip.stores.containerd.hosts_check import (
         CRI_NAMESPACE,
         check_configuration,
@@ -133,7 +134,6 @@ def containerd(
     )
     from spegel_gossip.stores.containerd.listing import choose_root
     from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
-    from spegel_gossip.stores.content import ContentStoreUnavailableError
 
     error = diagnose_socket(config.address)
     if error is not None:

@@ -17,6 +17,7 @@ from math import inf
 import trio
 from prometheus_client import REGISTRY
 
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip.event_log import EventLog
 from spegel_gossip.membership.gossip.findings import membership_findings, rejection_findings
 from spegel_gossip.membership.gossip.inbound import (
@@ -40,7 +41,6 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams, Sender
 from spegel_gossip.net.wire.server import PeerServer
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.engine import Swim

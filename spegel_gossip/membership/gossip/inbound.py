@@ -12,11 +12,11 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip.tcp_watch import CHECK_TIMEOUT, TcpFailure, TcpFault, probe_tcp
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 

@@ -11,6 +11,7 @@ from typing import TypeVar
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip.event_log import EventLog
 from spegel_gossip.membership.gossip.joining import SeedFailure, seed_failure
 from spegel_gossip.membership.gossip.tcp_watch import PADDING, PING_PATH
@@ -18,7 +19,6 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.metrics import RateLimitedLog
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.engine import Swim
 from spegel_gossip.swim.exchanges import Turns

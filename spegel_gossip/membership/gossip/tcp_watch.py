@@ -15,9 +15,9 @@ from enum import Enum
 
 import trio
 
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerNotConnectedError, PeerUnreachableError, WireError
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member_order import MemberOrder
 

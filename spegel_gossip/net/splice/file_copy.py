@@ -15,10 +15,10 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.content import PartialBlob
 from spegel_gossip.net.http.connection import DISCONNECT_ERRNOS
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError, SourceFailedError
 from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
-from spegel_gossip.stores.content import PartialBlob
 
 FIRST_BYTES: Final = 64 << 10
 """Maximum number of body bytes to send together with the response headers.

@@ -14,6 +14,8 @@ from typing import Protocol
 import trio
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.interfaces.content import BlobReader, ContentStoreError, PartialBlob, is_committed
+from spegel_gossip.interfaces.transfer import BlobStream, Segment
 from spegel_gossip.net.http.limits import Permit
 from spegel_gossip.net.splice.delivery import (
     BodyWriter,
@@ -29,8 +31,6 @@ from spegel_gossip.net.splice.page_cache import PageCacheEvictor
 from spegel_gossip.net.splice.pipes import PipePool
 from spegel_gossip.net.splice.socket_copy import SocketCopier
 from spegel_gossip.oci.range import ByteRange
-from spegel_gossip.stores.content import BlobReader, ContentStoreError, PartialBlob, is_committed
-from spegel_gossip.transfer.interface import BlobStream, Segment
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

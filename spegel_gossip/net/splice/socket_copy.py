@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 
 import trio
 
+from spegel_gossip.interfaces.transfer import Segment
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError
 from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
-from spegel_gossip.transfer.interface import Segment
 
 THROUGHPUT_CHECK_INTERVAL = 0.5
 """Seconds between checks of whether the sending peer is fast enough."""

@@ -18,6 +18,7 @@ import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.connection import disable_nagle, send_all
 from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, render_request
 from spegel_gossip.net.wire import metrics, signing
@@ -35,7 +36,6 @@ from spegel_gossip.net.wire.response import (
 )
 from spegel_gossip.net.wire.signing import BodySealer, request_context, response_context
 from spegel_gossip.net.wire.tls import PeerTls
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.bounded import BoundedTable
 

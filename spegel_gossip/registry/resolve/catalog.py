@@ -14,6 +14,15 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.content import (
+    ContentStore,
+    ContentStoreError,
+    ImageChanged,
+    local_manifest,
+    read_whole,
+)
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, ManifestKind, Platform
 from spegel_gossip.oci.media_type import MANIFESTS
@@ -23,15 +32,6 @@ from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.registry.resolve.decision import Origin
 from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
-from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
-from spegel_gossip.routing.interface import Facts, Router, RoutingError
-from spegel_gossip.stores.content import (
-    ContentStore,
-    ContentStoreError,
-    ImageChanged,
-    local_manifest,
-    read_whole,
-)
 
 PullSources = Callable[[Digest], Awaitable[Collection[str]]]
 """A callback that returns the `host/repository` names (without ports) that a manifest was pulled from."""

@@ -10,6 +10,18 @@ from typing import Final
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import (
+    BlobAdded,
+    BlobRemoved,
+    ContentEvent,
+    ContentStore,
+    ImageChanged,
+    ImageRemoved,
+    TagChanged,
+    TagRemoved,
+)
+from spegel_gossip.interfaces.facts import Fact, FactKey
+from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform
@@ -37,18 +49,6 @@ from spegel_gossip.registry.responses import (
     RegistryDownError,
 )
 from spegel_gossip.registry.rules import RegistryConfig
-from spegel_gossip.routing.directory.facts import Fact, FactKey
-from spegel_gossip.routing.interface import Facts, Router, RoutingError
-from spegel_gossip.stores.content import (
-    BlobAdded,
-    BlobRemoved,
-    ContentEvent,
-    ContentStore,
-    ImageChanged,
-    ImageRemoved,
-    TagChanged,
-    TagRemoved,
-)
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)

@@ -13,11 +13,11 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.routing import Facts, Purpose, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry.resolve.pulls import pinned
-from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
-from spegel_gossip.routing.interface import Facts, Purpose, Router, RoutingError
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_REQUESTED: Final = 4_096

@@ -15,14 +15,14 @@ from typing import Final
 import structlog
 import trio
 
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
 from spegel_gossip.registry.resolve.pulls import repository_of
-from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
-from spegel_gossip.routing.interface import Facts
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
 

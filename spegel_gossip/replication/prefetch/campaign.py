@@ -13,6 +13,8 @@ from typing import Final
 import trio
 
 from spegel_gossip.errors import DecodeError, SpegelGossipError
+from spegel_gossip.interfaces.pulling import PullProblem
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerRefusedError, WireError
 from spegel_gossip.oci.reference import Reference
@@ -26,8 +28,6 @@ from spegel_gossip.replication.prefetch.messages import (
     decode_status_untrusted,
     encode_request,
 )
-from spegel_gossip.routing.interface import Peer
-from spegel_gossip.stores.pulling import PullProblem
 
 ALL_NODES = "all"
 OWN_ZONE = "zone"

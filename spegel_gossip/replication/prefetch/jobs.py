@@ -12,6 +12,8 @@ import structlog
 import trio
 from prometheus_client import Counter
 
+from spegel_gossip.interfaces.content import BlobAdded, ContentEvent, ContentStore
+from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, ManifestKind
@@ -23,8 +25,6 @@ from spegel_gossip.replication.prefetch.messages import (
     decode_request_untrusted,
     encode_status,
 )
-from spegel_gossip.stores.content import BlobAdded, ContentEvent, ContentStore
-from spegel_gossip.stores.pulling import ImagePuller, PullFailedError, PullProblem
 
 PULLS = Counter(
     "spegel_gossip_prefetch_pulls",

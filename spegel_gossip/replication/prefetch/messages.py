@@ -13,9 +13,9 @@ from typing import Final, Self, cast
 import msgpack
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.pulling import PullProblem
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.pulling import PullProblem
 from spegel_gossip.swim.fields import binary, integer, listed, text
 
 PULL_PATH: Final = "/prefetch/pull"

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.keys import PackedKey, pack_key
+from spegel_gossip.interfaces.routing import Facts
+from spegel_gossip.interfaces.spares import Image, LocalImage
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.replication.spares.placement import Copies
-from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
-from spegel_gossip.routing.interface import Facts
-from spegel_gossip.stores.interface import Image, LocalImage
 
 
 @dataclass(slots=True, kw_only=True)

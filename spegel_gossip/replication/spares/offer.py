@@ -12,12 +12,12 @@ from typing import Final, cast
 import msgpack
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.manifest import MAX_DESCRIPTORS, MAX_MEDIA_TYPE_LENGTH, MAX_SIZE
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.interface import Image
 from spegel_gossip.swim.fields import integer, listed, text
 
 OFFER_PATH: Final = "/spares/offer"

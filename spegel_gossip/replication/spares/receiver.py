@@ -17,14 +17,19 @@ import trio
 from prometheus_client import Counter
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import (
+    ContentEvent,
+    ContentMismatchError,
+    ContentStoreError,
+    PartialChanged,
+)
+from spegel_gossip.interfaces.spares import Image, SpareStore
+from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE, BlobFetcher, Segment
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted
-from spegel_gossip.stores.content import ContentEvent, ContentMismatchError, ContentStoreError, PartialChanged
-from spegel_gossip.stores.interface import Image, SpareStore
-from spegel_gossip.transfer.interface import MAX_BACKGROUND_PAUSE, BlobFetcher, Segment
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)

@@ -12,13 +12,13 @@ import structlog
 import trio
 from prometheus_client import Counter, Gauge
 
+from spegel_gossip.interfaces.content import ContentEvent, ContentStoreError, PartialChanged
+from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import Reply
 from spegel_gossip.replication.spares.placement import Placement, Zones
 from spegel_gossip.replication.spares.receiver import Receiver
-from spegel_gossip.stores.content import ContentEvent, ContentStoreError, PartialChanged
-from spegel_gossip.stores.interface import Image, LocalImage, SpareStore
 from spegel_gossip.util.findings import Check, Finding, format_names
 
 log = structlog.get_logger(__name__)

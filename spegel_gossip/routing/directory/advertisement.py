@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.codec import (
     ADVERTISE_OVERHEAD,
@@ -19,7 +20,6 @@ from spegel_gossip.routing.directory.codec import (
     MAX_BATCH_RECORDS,
     record_bytes,
 )
-from spegel_gossip.routing.directory.keys import PackedKey, token_of
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import (
     Advertise,

@@ -16,7 +16,7 @@ from typing import Final, cast
 import msgpack
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.routing.directory.keys import MAX_PACKED_KEY, MIN_PACKED_KEY, PackedKey
+from spegel_gossip.interfaces.keys import MAX_PACKED_KEY, MIN_PACKED_KEY, PackedKey
 from spegel_gossip.routing.directory.messages import (
     MAX_DOWNLOADS_LISTED,
     MAX_HOLDERS_ANSWERED,

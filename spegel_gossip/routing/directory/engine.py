@@ -10,12 +10,12 @@ import random
 from collections.abc import Mapping
 from typing import Final
 
+from spegel_gossip.interfaces.keys import PackedKey, is_tag, is_valid_tag, token_of
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL, Advertisement
 from spegel_gossip.routing.directory.codec import decode_untrusted, encode, encode_response_within
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.key_owner import DescribeSwarm, KeyOwner, OnHolder
-from spegel_gossip.routing.directory.keys import PackedKey, is_tag, is_valid_tag, token_of
 from spegel_gossip.routing.directory.membership import RING_CHANGE_INTERVAL, RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
     Advertise,

@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from spegel_gossip.interfaces.keys import PackedKey, is_tag, token_of
 from spegel_gossip.routing.directory.hedged_lookup import view_of
-from spegel_gossip.routing.directory.keys import PackedKey, is_tag, token_of
 from spegel_gossip.routing.directory.membership import RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
     MAX_HOLDERS_ANSWERED,

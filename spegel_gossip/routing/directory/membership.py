@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.ring.handover import Handover, handovers
 from spegel_gossip.ring.ring import Ring
-from spegel_gossip.routing.directory.keys import PackedKey, token_of
 from spegel_gossip.swim.names import name_hash
 
 RING_CHANGE_INTERVAL: Final = 1.0

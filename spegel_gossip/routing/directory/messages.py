@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, Self
 
-from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey
 
 MAX_U64: Final = (1 << 64) - 1
 

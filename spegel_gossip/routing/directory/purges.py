@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.routing.directory.messages import Purge, PurgeItem, ReceiptStatus
 from spegel_gossip.util.backoff import Timers, backoff
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.ring.ring import Ring
-from spegel_gossip.routing.directory.keys import PackedKey, token_of
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import (
     Advertise,

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from spegel_gossip.routing.interface import Peer
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 

@@ -9,12 +9,12 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.facts import Fact, FactKey, FactKind
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.directory.messages import MAX_U64, KeyResult
 from spegel_gossip.routing.lookup.tags import MAX_FILE_BYTES, SAVE_INTERVAL
 from spegel_gossip.routing.lookup.views import digest_of

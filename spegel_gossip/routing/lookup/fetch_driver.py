@@ -16,21 +16,24 @@ import structlog
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.content import (
+    BlobAdded,
+    ContentEvent,
+    PartialChanged,
+    PartialInterrupted,
+    PartialRemoved,
+)
+from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
+from spegel_gossip.interfaces.routing import FetchLeasedError, Holders, NoHolderError, OwnersUnreachableError
+from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.net.backlog import ReceiveBacklog
 from spegel_gossip.net.wire.datagrams import Sender
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import REBUILD_CHANGES, Ring
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.keys import PackedKey, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import Outgoing, PurgeItem
-from spegel_gossip.routing.interface import (
-    FetchLeasedError,
-    Holders,
-    NoHolderError,
-    OwnersUnreachableError,
-    SpeedTester,
-)
+from spegel_gossip.routing.interface import SpeedTester
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.pending import PendingRequests
@@ -41,14 +44,6 @@ from spegel_gossip.routing.swarm.node import SwarmNode
 from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
 from spegel_gossip.routing.swarm.speed_tests import SpeedTest
 from spegel_gossip.routing.swarm.uplink import Upload
-from spegel_gossip.stores.content import (
-    BlobAdded,
-    ContentEvent,
-    PartialChanged,
-    PartialInterrupted,
-    PartialRemoved,
-)
-from spegel_gossip.transfer.interface import SlotYieldedError
 
 log = structlog.get_logger(__name__)
 

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from spegel_gossip.interfaces.content import ImageChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
-from spegel_gossip.stores.content import ImageChanged
 
 ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
 """Loads a manifest from the local store, or returns None if it is unavailable."""

@@ -15,11 +15,11 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.keys import Key, PackedKey, is_tag, pack_key
+from spegel_gossip.interfaces.routing import NoHolderError, OwnersUnreachableError, Purpose
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import HedgedLookup, LookupOutcome, query_order
-from spegel_gossip.routing.directory.keys import Key, PackedKey, is_tag, pack_key
 from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose, Outgoing, ReceivedResponse
-from spegel_gossip.routing.interface import NoHolderError, OwnersUnreachableError, Purpose
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.pending import PendingRequests
 from spegel_gossip.routing.lookup.transport import Transport

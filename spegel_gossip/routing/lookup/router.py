@@ -10,34 +10,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.net.wire.client import PeerClient
-from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams
-from spegel_gossip.net.wire.server import PeerServer
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.ring.ring import Ring
-from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL
-from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.keys import Key, pack_key, unpack_key_untrusted
-from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult, PurgeItem
-from spegel_gossip.routing.interface import (
-    Holders,
-    HoldersSkippedError,
-    NoHolderError,
-    Peer,
-    Purpose,
-    TagHolders,
-)
-from spegel_gossip.routing.lookup import metrics
-from spegel_gossip.routing.lookup.choice import HolderChoice
-from spegel_gossip.routing.lookup.facts import FactTable
-from spegel_gossip.routing.lookup.fetch_driver import FetchDriver
-from spegel_gossip.routing.lookup.indexer import ImageIndexer
-from spegel_gossip.routing.lookup.queries import HolderFinder, unix_ms
-from spegel_gossip.routing.lookup.tags import TagAdvertiser
-from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
-from spegel_gossip.routing.lookup.views import KeyView, PurgeView, digest_of, survey
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     AvailabilityChanged,
     BlobAdded,
     BlobRemoved,
@@ -50,6 +23,33 @@ from spegel_gossip.stores.content import (
     TagChanged,
     TagRemoved,
 )
+from spegel_gossip.interfaces.keys import Key, pack_key, unpack_key_untrusted
+from spegel_gossip.interfaces.routing import (
+    Holders,
+    HoldersSkippedError,
+    NoHolderError,
+    Peer,
+    Purpose,
+    TagHolders,
+)
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams
+from spegel_gossip.net.wire.server import PeerServer
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.ring.ring import Ring
+from spegel_gossip.routing.directory.advertisement import SPREAD_INTERVAL
+from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.routing.directory.messages import EngineCounts, KeyResult, PurgeItem
+from spegel_gossip.routing.lookup import metrics
+from spegel_gossip.routing.lookup.choice import HolderChoice
+from spegel_gossip.routing.lookup.facts import FactTable
+from spegel_gossip.routing.lookup.fetch_driver import FetchDriver
+from spegel_gossip.routing.lookup.indexer import ImageIndexer
+from spegel_gossip.routing.lookup.queries import HolderFinder, unix_ms
+from spegel_gossip.routing.lookup.tags import TagAdvertiser
+from spegel_gossip.routing.lookup.transport import BATCH_PATH, Transport
+from spegel_gossip.routing.lookup.views import KeyView, PurgeView, digest_of, survey
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import (
     BootRaised,

@@ -12,11 +12,13 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from spegel_gossip.errors import SpegelGossipError
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import (
-    Assignment,
-    BlobQuery,
-    FetchRouter,
+from spegel_gossip.interfaces.content import (
+    ContentNotFoundError,
+    ContentStore,
+    ContentStoreError,
+    PartialStatus,
+)
+from spegel_gossip.interfaces.routing import (
     Holders,
     OwnersUnreachableError,
     Peer,
@@ -24,15 +26,11 @@ from spegel_gossip.routing.interface import (
     Router,
     RoutingError,
 )
+from spegel_gossip.interfaces.transfer import SlotYieldedError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.interface import Assignment, BlobQuery, FetchRouter
 from spegel_gossip.routing.swarm.request import Fault, SwarmRequest
-from spegel_gossip.stores.content import (
-    ContentNotFoundError,
-    ContentStore,
-    ContentStoreError,
-    PartialStatus,
-)
 from spegel_gossip.swim.names import name_hash
-from spegel_gossip.transfer.interface import SlotYieldedError
 
 
 class HolderSessions:

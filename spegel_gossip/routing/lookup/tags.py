@@ -18,16 +18,16 @@ from typing import Any, Final
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import TagChanged
+from spegel_gossip.interfaces.keys import pack_key, unpack_key_untrusted
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.keys import pack_key, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import PurgeItem
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.queries import unix_ms
 from spegel_gossip.routing.lookup.views import PurgeView
-from spegel_gossip.stores.content import TagChanged
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.durable import StateFile
 

@@ -8,11 +8,11 @@ from typing import Final
 
 import structlog
 
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.datagrams import DatagramKind, Datagrams
 from spegel_gossip.net.wire.response import WireError
 from spegel_gossip.routing.directory.messages import Outgoing
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.swim.address import Address
 

@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 import trio
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.keys import Key, PackedKey, pack_key, unpack_key_untrusted
+from spegel_gossip.interfaces.routing import Purpose, Router
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.keys import Key, PackedKey, pack_key, unpack_key_untrusted
 from spegel_gossip.routing.directory.messages import DownloadProgress, KeyResult, SwarmState, TagVersion
-from spegel_gossip.routing.interface import Purpose, Router
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 
 

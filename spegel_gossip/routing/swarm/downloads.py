@@ -10,8 +10,8 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final
 
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.swarm.messages import ProgressItem, ProgressState
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable

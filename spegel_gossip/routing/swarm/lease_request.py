@@ -10,7 +10,7 @@ from collections.abc import Iterator, MutableMapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import Final
 
-from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey
 
 MAX_FAILED_SOURCES: Final = 8
 """The maximum number of peers that a request lists as failed, stalled or slow. The newest are kept."""

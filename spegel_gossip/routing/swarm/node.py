@@ -13,10 +13,10 @@ from dataclasses import replace
 from itertools import count
 from typing import Final
 
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.hedged_lookup import view_of
-from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.directory.messages import SwarmState
 from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL, Downloads
 from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL, LeaseRequest

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from spegel_gossip.routing.directory.keys import PackedKey, token_of
+from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.routing.directory.messages import (
     MAX_DOWNLOADS_LISTED,
     Advice,

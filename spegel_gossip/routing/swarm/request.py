@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING
 
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.swarm.messages import MAX_FAILED_SOURCES, FetchNeed
 from spegel_gossip.routing.swarm.stalls import TrickleDetector
 from spegel_gossip.swim.names import name_hash

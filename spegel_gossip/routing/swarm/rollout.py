@@ -8,7 +8,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.routing.swarm.messages import Role
 

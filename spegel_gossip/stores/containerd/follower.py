@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import Availability, ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
@@ -29,7 +30,6 @@ from spegel_gossip.stores.containerd.service import (
     diagnose_socket,
 )
 from spegel_gossip.stores.containerd.verifier import IngestVerifier
-from spegel_gossip.stores.content import Availability, ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.disk_watch import DiskCallbacks, DiskWatch
 from spegel_gossip.stores.images import Images, ManifestCache

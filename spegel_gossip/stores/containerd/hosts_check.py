@@ -13,13 +13,13 @@ from typing import Final, NoReturn
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import (
+    ContentStoreUnavailableError,
+)
 from spegel_gossip.stores.containerd import config_toml
 from spegel_gossip.stores.containerd.config_patch import Edit, render_diff, restart_advice
 from spegel_gossip.stores.containerd.config_toml import PluginTable, RegistrySettings, Release
 from spegel_gossip.stores.containerd.service import ContainerdService, Link
-from spegel_gossip.stores.content import (
-    ContentStoreUnavailableError,
-)
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.textfiles import TextFileError
 

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from spegel_gossip.interfaces.content import ContentNotFoundError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN
 from spegel_gossip.stores.containerd.service import ContainerdService
-from spegel_gossip.stores.content import ContentNotFoundError
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.inventory import ImageRecord
 

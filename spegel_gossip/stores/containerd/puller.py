@@ -14,12 +14,12 @@ from typing import Any, Final
 import grpc
 import trio
 
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
+from spegel_gossip.interfaces.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.api import cri_pb2
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService, Link
-from spegel_gossip.stores.content import ContentStoreUnavailableError
-from spegel_gossip.stores.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
 
 NAMESPACE: Final = "k8s.io"
 """The containerd namespace into which the CRI plugin pulls all images."""

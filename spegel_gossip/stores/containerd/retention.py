@@ -18,13 +18,7 @@ import structlog
 import trio
 from prometheus_client import Counter, Gauge
 
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.manifest import Manifest
-from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService, ManifestRecord
-from spegel_gossip.stores.containerd.space import SpaceLimits
-from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     AvailabilityChanged,
     BlobAdded,
     BlobRemoved,
@@ -35,6 +29,12 @@ from spegel_gossip.stores.content import (
     TagChanged,
     local_manifest,
 )
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.manifest import Manifest
+from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService, ManifestRecord
+from spegel_gossip.stores.containerd.space import SpaceLimits
+from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding
 

@@ -24,6 +24,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
+from spegel_gossip.interfaces.content import ContentMismatchError, ContentStoreUnavailableError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
@@ -47,7 +48,6 @@ from spegel_gossip.stores.containerd.api import (
 )
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, decode_spare
-from spegel_gossip.stores.content import ContentMismatchError, ContentStoreUnavailableError
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
 
 log = structlog.get_logger(__name__)

@@ -18,6 +18,8 @@ from typing import Final
 import trio
 from prometheus_client import Gauge
 
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError, local_manifest
+from spegel_gossip.interfaces.spares import Image, LocalImage, ReadChunk
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, ManifestKind
@@ -26,8 +28,6 @@ from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdServ
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, SPARE_PREFIX, encode_spare
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentStoreUnavailableError, local_manifest
-from spegel_gossip.stores.interface import Image, LocalImage, ReadChunk
 from spegel_gossip.stores.inventory import ImageRecord
 
 SPARE_BYTES = Gauge(

@@ -11,6 +11,14 @@ from dataclasses import dataclass
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import (
+    BlobReader,
+    ContentNotFoundError,
+    ContentStoreUnavailableError,
+    Emit,
+    PartialBlob,
+    TagChanged,
+)
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import DOCKER_HUB, TagName
 from spegel_gossip.stores import metrics
@@ -19,14 +27,6 @@ from spegel_gossip.stores.containerd.follower import ContainerdFollower
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import Link
 from spegel_gossip.stores.containerd.space import DiskSpace, measure
-from spegel_gossip.stores.content import (
-    BlobReader,
-    ContentNotFoundError,
-    ContentStoreUnavailableError,
-    Emit,
-    PartialBlob,
-    TagChanged,
-)
 from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
 from spegel_gossip.stores.inventory import InventoriedStore
 

@@ -23,10 +23,10 @@ import structlog
 import trio
 import trio.from_thread
 
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.service import ContainerdService, Link
-from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.ingests import IngestDirectory
 from spegel_gossip.stores.inventory import digest_of_ref

@@ -22,11 +22,11 @@ from lzma import LZMAError
 from pathlib import Path
 from typing import IO, Any
 
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
-from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.inventory import tag_of
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory
 from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES, ImageIndex

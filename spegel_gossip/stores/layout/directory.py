@@ -24,8 +24,8 @@ from typing import TypeVar
 
 import trio
 
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ALGORITHMS, ContentRoot
 from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES, ImageIndex, InvalidIndexError, NamedEntry

@@ -16,10 +16,10 @@ from pathlib import Path
 import structlog
 import trio
 
+from spegel_gossip.interfaces.content import Availability, ContentStoreError, ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.media_type import MANIFESTS
-from spegel_gossip.stores.content import Availability, ContentStoreError, ContentStoreUnavailableError
 from spegel_gossip.stores.disk_watch import DiskCallbacks, DiskWatch
 from spegel_gossip.stores.images import Images, ManifestCache
 from spegel_gossip.stores.ingests import Ingests

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Self
 
+from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidManifestError
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import ContentStoreError
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.inventory import tag_of
 

@@ -14,8 +14,8 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.stores.pulling import MAX_DETAIL, PULL_TIMEOUT, PullFailedError, PullProblem
 
 EXIT_UNAUTHORISED: Final = os.EX_NOPERM
 EXIT_UNKNOWN_IMAGE: Final = os.EX_NOINPUT

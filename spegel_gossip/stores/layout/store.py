@@ -7,10 +7,7 @@ from pathlib import Path
 
 import trio
 
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores import metrics
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     BlobReader,
     ContentNotFoundError,
     ContentStoreUnavailableError,
@@ -18,6 +15,9 @@ from spegel_gossip.stores.content import (
     PartialBlob,
     TagChanged,
 )
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.stores import metrics
 from spegel_gossip.stores.content_root import BlobVanishedError, FileReader
 from spegel_gossip.stores.inventory import InventoriedStore
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory, in_thread

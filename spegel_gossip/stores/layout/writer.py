@@ -20,10 +20,10 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from spegel_gossip.interfaces.content import ContentMismatchError, ContentNotFoundError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import ContentMismatchError, ContentNotFoundError
 from spegel_gossip.stores.inventory import digest_of_ref
 from spegel_gossip.stores.layout.collection import DEFAULT_GRACE, CollectionResult, collect
 from spegel_gossip.stores.layout.directory import (

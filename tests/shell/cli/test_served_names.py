@@ -8,9 +8,9 @@ import trio
 
 from lab import images
 from spegel_gossip.cli.serve import ANY_REGISTRY, ServedLayout
+from spegel_gossip.interfaces.content import ContentNotFoundError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import ContentNotFoundError
 
 IMAGE = images.image(51)
 

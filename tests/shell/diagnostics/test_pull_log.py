@@ -5,10 +5,7 @@ import trio
 
 from spegel_gossip.diagnostics import pull_log
 from spegel_gossip.diagnostics.pull_log import PullLog
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference
-from spegel_gossip.oci.request import parse_request_untrusted
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     AvailabilityChanged,
     BlobAdded,
     ImageChanged,
@@ -16,6 +13,9 @@ from spegel_gossip.stores.content import (
     PartialChanged,
     PartialStatus,
 )
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.request import parse_request_untrusted
 
 LAYER = Digest.of(b"layer")
 

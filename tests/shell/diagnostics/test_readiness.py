@@ -6,8 +6,8 @@ from trio.testing import MockClock
 
 from fakes.memory_store import MemoryStore
 from spegel_gossip.diagnostics.checks import SEED_TIMEOUT, Readiness
+from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.membership.gossip.joining import SeedFailure
-from spegel_gossip.stores.content import Availability
 from spegel_gossip.util.findings import Check, Level
 
 FAILURES = [

@@ -14,9 +14,9 @@ from lab import images
 from lab.node import PROGRAM
 from lab.ports import free_ports
 from lab.process import Process, run, wait_until
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 TESTS = Path(__file__).parents[2]

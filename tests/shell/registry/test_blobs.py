@@ -8,8 +8,8 @@ from fakes.blob_sources import Ending, ScriptedSource
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher
 from fakes.memory_store import MemoryStore
+from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.content import Availability
 
 BLOB = random.Random(7).randbytes(300_000)
 DIGEST = Digest.of(BLOB)

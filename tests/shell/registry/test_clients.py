@@ -12,9 +12,9 @@ from fakes.blob_sources import Ending, ScriptedSource, ScriptedStream
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryReader, MemoryStore
+from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.transfer.interface import SlotYieldedError
 
 BLOB = random.Random(8).randbytes(2_000_000)
 DIGEST = Digest.of(BLOB)

@@ -8,6 +8,7 @@ from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryStore
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -17,7 +18,6 @@ from spegel_gossip.registry.manifests import Observation, Tags
 from spegel_gossip.registry.mirror import MAX_MISSING
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import RegistryConfig
-from spegel_gossip.routing.interface import NoHolderError
 
 INDEX = json.dumps({"schemaVersion": 2, "manifests": []}).encode()
 PULLED = Observation(Digest.of(INDEX), 1000.0)

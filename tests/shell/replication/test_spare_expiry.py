@@ -1,13 +1,13 @@
 import pytest
 import trio
 
+from spegel_gossip.interfaces.spares import Image, LocalImage
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply
 from spegel_gossip.replication.spares.placement import Copies
 from spegel_gossip.replication.spares.replicator import Replicator
-from spegel_gossip.stores.interface import Image, LocalImage
 
 DELAY, TTL = 30, 86_400
 MANIFEST, LAYER = Descriptor(Digest.of(b"m"), 1, "a/m"), Descriptor(Digest.of(b"l"), 9, "a/l")

@@ -8,15 +8,15 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError, DecodeError
+from spegel_gossip.interfaces.content import PartialChanged, PartialStatus
+from spegel_gossip.interfaces.routing import NoHolderError
+from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted, encode_offer
 from spegel_gossip.replication.spares.receiver import Receiver
-from spegel_gossip.routing.interface import NoHolderError
 from spegel_gossip.stores.containerd.spare_label import decode_spare, encode_spare
-from spegel_gossip.stores.content import PartialChanged, PartialStatus
-from spegel_gossip.stores.interface import Image
 
 MANIFEST, LAYER = Descriptor(Digest.of(b"m"), 1, "a/m"), Descriptor(Digest.of(b"l"), 9, "a/l")
 IMAGE = Image(name=Reference.parse("r.example/app:v1"), manifests=(MANIFEST,), parts=(LAYER,), updated_at=1.5)

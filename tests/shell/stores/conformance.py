@@ -12,9 +12,7 @@ import pytest
 import trio
 
 from lab import images
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     Availability,
     AvailabilityChanged,
     BlobAdded,
@@ -30,6 +28,8 @@ from spegel_gossip.stores.content import (
     TagChanged,
     TagRemoved,
 )
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
 
 MIB = 1024 * 1024
 WAIT_TIMEOUT = 15.0

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from lab import images
 from shell.stores.conformance import IngestInHand, Witness, content_of, root_of
+from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.store import LayoutStore
 from spegel_gossip.stores.layout.writer import LayoutIngest, LayoutWriter

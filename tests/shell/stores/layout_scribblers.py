@@ -17,11 +17,11 @@ from threading import Event
 
 import trio
 
+from spegel_gossip.interfaces.content import ContentMismatchError, ContentNotFoundError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import ContentMismatchError, ContentNotFoundError
 from spegel_gossip.stores.layout.writer import LayoutWriter
 
 BLOBS = 10

@@ -8,11 +8,16 @@ import trio
 
 from shell.stores.conformance import Witness
 from shell.stores.fake_containerd import FakeContainerd
+from spegel_gossip.interfaces.content import (
+    ContentNotFoundError,
+    PartialChanged,
+    PartialRemoved,
+    PartialStatus,
+)
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import disk_watch
 from spegel_gossip.stores.containerd import follower
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentNotFoundError, PartialChanged, PartialRemoved, PartialStatus
 
 DATA = b"the bytes of a layer"
 DIGEST = Digest.of(DATA)

@@ -7,10 +7,10 @@ import trio
 import trio.testing
 
 from shell.stores.fake_containerd import FakeContainerd
+from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import MAX_CALLS, Link
-from spegel_gossip.stores.pulling import PullFailedError, PullProblem
 
 APP = Reference.parse("registry.example.com/team/app:v1")
 WAIT_TIMEOUT = 30.0

@@ -9,10 +9,10 @@ import trio
 from lab import images
 from shell.stores.conformance import Witness, content_of, read_all
 from shell.stores.fake_containerd import FakeContainerd
+from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreUnavailableError, ImageChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import ContentNotFoundError, ContentStoreUnavailableError, ImageChanged
 
 NAME = "registry.test/app:v1"
 TAG = TagName.parse(NAME)

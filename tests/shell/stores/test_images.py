@@ -2,10 +2,10 @@ import pytest
 
 from lab import images as lab_images
 from shell.stores.conformance import content_of, root_of
+from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import Availability
 from spegel_gossip.stores.images import MAX_MANIFESTS_CACHED, Images, ManifestCache
 from spegel_gossip.stores.inventory import ImageRecord, Inventory, digest_of_ref, tag_of
 

@@ -2,13 +2,13 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     Availability,
     ContentNotFoundError,
     ContentStoreUnavailableError,
     PartialStatus,
 )
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.stores.inventory import Inventory

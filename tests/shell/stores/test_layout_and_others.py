@@ -19,11 +19,11 @@ from lab import images
 from lab.process import wait_until
 from shell.stores.conformance import content_of, read_all, root_of
 from shell.stores.layout_bench import LayoutBench, blob_path, open_new, put
+from spegel_gossip.interfaces.content import BlobAdded, ContentNotFoundError, PartialStatus
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores import disk_watch
-from spegel_gossip.stores.content import BlobAdded, ContentNotFoundError, PartialStatus
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.index import ImageIndex

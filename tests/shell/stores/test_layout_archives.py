@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from lab import images
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.layout.archive import unpack
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 

@@ -8,9 +8,9 @@ import pytest
 from lab import images
 from shell.stores.conformance import content_of, root_of
 from shell.stores.layout_bench import blob_path, open_new, put, put_image, ref_of
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.layout.collection import CollectionResult
 from spegel_gossip.stores.layout.writer import LayoutWriter
 

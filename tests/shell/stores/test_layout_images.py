@@ -10,9 +10,9 @@ from lab import images
 from spegel_gossip.cli.layouts import find_image
 from spegel_gossip.cli.serve import ANY_REGISTRY, ServedLayout
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.interfaces.content import ContentNotFoundError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.stores.content import ContentNotFoundError
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 
 INDEX = images.index(61)

@@ -6,10 +6,10 @@ import trio.testing
 
 from lab import images
 from shell.client.scripted import Request, Response, Script, ScriptedRegistry, error, serving
+from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.puller import LayoutPuller
-from spegel_gossip.stores.pulling import ImagePuller, PullFailedError, PullProblem
 
 IMAGE = images.image(1, [0, 300_000])
 

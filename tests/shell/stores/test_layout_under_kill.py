@@ -13,8 +13,8 @@ import trio
 from shell.stores import layout_scribblers as scribblers
 from shell.stores.conformance import read_all
 from shell.stores.layout_bench import blob_path
+from spegel_gossip.interfaces.content import BlobAdded, ContentEvent, ContentNotFoundError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.stores.content import BlobAdded, ContentEvent, ContentNotFoundError
 from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.follower import LayoutConfig
 from spegel_gossip.stores.layout.store import LayoutStore

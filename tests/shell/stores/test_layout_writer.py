@@ -18,17 +18,17 @@ import pytest
 import trio
 
 from shell.stores.layout_bench import blob_path, open_new, put, ref_of
-from spegel_gossip.oci import media_type as types
-from spegel_gossip.oci.descriptor import Descriptor
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     ContentMismatchError,
     ContentNotFoundError,
     ContentStoreUnavailableError,
     ContentWriter,
     Ingest,
 )
+from spegel_gossip.oci import media_type as types
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores.layout.directory import LayoutDirectory, LockedError
 from spegel_gossip.stores.layout.writer import LayoutWriter, open_ingest_file
 

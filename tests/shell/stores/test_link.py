@@ -8,9 +8,9 @@ from typing import NoReturn
 
 import pytest
 
+from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import Link, diagnose_socket
-from spegel_gossip.stores.content import ContentStoreUnavailableError
 from spegel_gossip.stores.content_root import ContentRoot
 
 NOBODY = 65_534

@@ -7,10 +7,10 @@ import trio
 from fakes.memory_store import MemoryIngest, MemoryStore
 from lab import images
 from shell.stores.conformance import StoreConformance, Witness, content_of, root_of
+from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import Availability
 
 
 @dataclass

@@ -8,10 +8,10 @@ import trio
 
 from shell.stores.conformance import Witness
 from shell.stores.fake_containerd import FakeContainerd
+from spegel_gossip.interfaces.content import PartialRemoved
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd import verifier
 from spegel_gossip.stores.containerd.store import ContainerdStore
-from spegel_gossip.stores.content import PartialRemoved
 
 DATA = bytes(range(256)) * 40
 DIGEST = Digest.of(DATA)

@@ -8,10 +8,10 @@ from typing import TypeAlias
 from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, ScriptedHolder
 from fakes.memory_store import MemoryStore
+from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.net.splice.delivery import Delivery
-from spegel_gossip.routing.interface import Peer
-from spegel_gossip.stores.content import ContentStore
-from spegel_gossip.transfer.interface import BlobStream
 
 Blob: TypeAlias = Callable[[int], bytes]
 ServeStore: TypeAlias = Callable[[str, ContentStore], Awaitable[Peer]]

@@ -10,6 +10,9 @@ import pytest
 import trio
 
 from fakes.holders import RawAnswer, ScriptedHolder, TableRouter
+from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.net.splice.delivery import Delivery
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
@@ -18,14 +21,11 @@ from spegel_gossip.net.wire.keyring import Keyring, new_key
 from spegel_gossip.net.wire.server import PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.routing.lookup.sessions import HolderSessions
-from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.holder import PositionOf
-from spegel_gossip.transfer.interface import BlobStream
 from spegel_gossip.transfer.server import TransferServer
 
 KEYRING = Keyring((base64.b64decode(new_key()),))

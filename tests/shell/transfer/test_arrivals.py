@@ -7,12 +7,12 @@ import structlog
 import trio
 import trio.testing
 
+from spegel_gossip.interfaces.content import BlobAdded, TagChanged
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.stores.content import BlobAdded, TagChanged
 from spegel_gossip.transfer.arrivals import MAX_IMAGES, POLL_INTERVAL, TAG_TIMEOUT, Origin, Reports
 
 TAG = TagName.parse("docker.io/library/app:v1")

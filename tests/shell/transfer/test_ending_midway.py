@@ -10,14 +10,14 @@ import trio
 from fakes.holders import TableRouter
 from fakes.memory_store import MemoryPartial, MemoryStore
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding, is_paced
+from spegel_gossip.interfaces.content import ContentNotFoundError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.routing.lookup.sessions import SwarmSessions
 from spegel_gossip.routing.swarm.messages import FetchNeed
-from spegel_gossip.stores.content import ContentNotFoundError
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from unit.transfer.stand_ins import ScriptedOwner

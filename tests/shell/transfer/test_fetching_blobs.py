@@ -6,19 +6,19 @@ from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding
-from spegel_gossip.net.splice.delivery import Delivery, EndReason
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidRangeError
-from spegel_gossip.routing.interface import (
+from spegel_gossip.interfaces.content import Availability
+from spegel_gossip.interfaces.routing import (
     AllHoldersFailedError,
     NoHolderError,
     OwnersUnreachableError,
     Peer,
     Purpose,
 )
-from spegel_gossip.stores.content import Availability
+from spegel_gossip.interfaces.transfer import BlobFetcher
+from spegel_gossip.net.splice.delivery import Delivery, EndReason
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.interface import BlobFetcher
 
 MIB = 1 << 20
 SIZE = 2 * MIB + 5

@@ -7,9 +7,9 @@ from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, ScriptHolder, ServeStore
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, NoHolderError, Peer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
-from spegel_gossip.routing.interface import AllHoldersFailedError, NoHolderError, Peer
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 
 MANIFEST = b'{"schemaVersion": 2, "layers": []}'

@@ -5,10 +5,10 @@ import trio
 
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.response import PeerResponse
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.transfer.holder import BEHIND_HEADER, TAIL_HEADER, TailRequest
 
 SIZE = 3_000_001

@@ -5,18 +5,18 @@ import trio
 
 from fakes.holders import TableRouter
 from fakes.memory_store import MemoryStore
+from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.net.splice.delivery import Delivery
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.routing.lookup.sessions import SwarmSessions
 from spegel_gossip.routing.swarm.messages import FetchNeed
-from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.holder import BUSY_HEADER, TAIL_HEADER, TailRequest
-from spegel_gossip.transfer.interface import BlobStream
 from unit.transfer.stand_ins import ScriptedOwner
 
 Consume = Callable[[BlobStream], Awaitable[tuple[Delivery, bytes]]]

@@ -7,10 +7,10 @@ import trio.testing
 
 from fakes.holders import TableRouter
 from shell.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, answer, holding, is_paced
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, Holders, Purpose
 from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import AllHoldersFailedError, Holders, Purpose
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.transfer.config import TransferConfig

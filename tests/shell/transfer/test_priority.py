@@ -5,10 +5,10 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from fakes.memory_store import MemoryStore
+from spegel_gossip.interfaces.transfer import MAX_BACKGROUND_PAUSE
 from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.transfer.config import BACKGROUND_CONFIG
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.interface import MAX_BACKGROUND_PAUSE
 
 
 @pytest.mark.parametrize("is_pull_endless", [False, True])

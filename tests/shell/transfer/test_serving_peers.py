@@ -6,14 +6,14 @@ import trio
 from fakes.blob_sources import MemoryReader
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, ServeStore
-from spegel_gossip.net.wire.client import PeerClient
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import Peer
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     Availability,
     ContentNotFoundError,
     ContentStoreUnavailableError,
 )
+from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.transfer.config import TransferConfig
 
 SIZE = 1_000_003

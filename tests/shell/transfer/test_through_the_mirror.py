@@ -12,12 +12,12 @@ from fakes.holders import RawAnswer, TableRouter
 from fakes.http_client import HttpClient
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Blob, ScriptHolder, ServeStore
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 

@@ -10,23 +10,19 @@ from fakes.holders import RawAnswer, ScriptedHolder, TableRouter
 from fakes.memory_store import MemoryStore
 from shell.transfer.bench import Consume, ScriptHolder, ServeStore, holding
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.interfaces.routing import AllHoldersFailedError, FetchLeasedError, Peer
+from spegel_gossip.interfaces.transfer import BlobStream, SlotYieldedError
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import (
-    AllHoldersFailedError,
-    FetchLeasedError,
-    Peer,
-)
 from spegel_gossip.routing.lookup.sessions import SwarmSessions, finishes_first
 from spegel_gossip.routing.swarm.messages import FetchNeed
 from spegel_gossip.routing.swarm.slots import HOLD_TIMEOUT, MAX_EMPTY_RESPONSES
-from spegel_gossip.stores.content import ContentStore
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.transfer.arrivals import Arrivals, Reports
 from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
-from spegel_gossip.transfer.interface import BlobStream, SlotYieldedError
 from unit.transfer.stand_ins import ScriptedOwner
 
 SIZE = 300_000

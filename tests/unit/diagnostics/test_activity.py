@@ -4,12 +4,12 @@ import pytest
 
 from fakes.memory_store import MemoryStore
 from spegel_gossip.diagnostics.snapshots import Snapshots
+from spegel_gossip.interfaces.content import TagChanged
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.media_type import OCI_MANIFEST
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.routing.lookup.views import HolderView, KeyView, OwnerView
-from spegel_gossip.stores.content import TagChanged
 
 NAME = Reference.parse("registry.lab/team/app:v1").tag_name
 IMAGE = TagChanged(NAME, Descriptor(Digest.of(b"a manifest"), 10, OCI_MANIFEST), updated_at=0.0)

@@ -3,13 +3,13 @@ from __future__ import annotations
 import pytest
 
 from spegel_gossip.diagnostics.explain import _tag_versions, images_for
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind
 from spegel_gossip.oci.media_type import OCI_INDEX, OCI_MANIFEST
 from spegel_gossip.oci.platforms import parse_platform
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.directory.messages import TagVersion
 from spegel_gossip.routing.lookup.views import KeyView
 

@@ -1,7 +1,7 @@
 import pytest
 
+from spegel_gossip.interfaces.pulling import PullProblem
 from spegel_gossip.stores.containerd.puller import _translate_error
-from spegel_gossip.stores.pulling import PullProblem
 
 
 @pytest.mark.parametrize(

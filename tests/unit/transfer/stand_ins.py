@@ -7,15 +7,15 @@ from dataclasses import replace
 
 import trio
 
+from spegel_gossip.interfaces.keys import PackedKey
+from spegel_gossip.interfaces.routing import FetchLeasedError, Holders, NoHolderError, Peer
+from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import PackedKey
 from spegel_gossip.routing.directory.messages import KeyResult
-from spegel_gossip.routing.interface import FetchLeasedError, Holders, NoHolderError, Peer
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest, FetchResponse, Verdict
 from spegel_gossip.routing.swarm.node import SwarmNode
 from spegel_gossip.routing.swarm.request import NextAction, SwarmRequest
 from spegel_gossip.swim.names import name_hash
-from spegel_gossip.transfer.interface import SlotYieldedError
 
 OWNER = "owner"
 IN_LINE = Digest.of(b"a blob whose lease waits for a slot")

@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.stores.content import PartialStatus
+from spegel_gossip.interfaces.content import PartialStatus
 from spegel_gossip.transfer.holder import TailRequest, is_ahead, parse_tail_untrusted
 
 

@@ -6,16 +6,15 @@ import trio.testing
 
 from fakes.holders import TableRouter
 from fakes.memory_store import MemoryStore
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.interface import (
+from spegel_gossip.interfaces.routing import (
     AllHoldersFailedError,
-    Assignment,
-    BlobQuery,
     NoHolderError,
     OwnersUnreachableError,
     Peer,
     Purpose,
 )
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.interface import Assignment, BlobQuery
 from spegel_gossip.routing.lookup.sessions import HolderSession, SwarmSession, SwarmSessions
 from spegel_gossip.routing.swarm.messages import FetchNeed
 from spegel_gossip.routing.swarm.request import Fault, SwarmRequest

@@ -8,11 +8,17 @@ from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import CONCURRENT_READS, ImageInventory
 from spegel_gossip.diagnostics.cluster.progress import RETENTION, STALL_TIMEOUT, PullTracker
 from spegel_gossip.diagnostics.cluster.reports import REGISTRY
+from spegel_gossip.interfaces.content import (
+    BlobAdded,
+    ImageChanged,
+    ImageRemoved,
+    PartialChanged,
+    PartialStatus,
+)
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
-from spegel_gossip.stores.content import BlobAdded, ImageChanged, ImageRemoved, PartialChanged, PartialStatus
 
 APP = "registry.example/app"
 IMAGE = images.image(1, [100_000, 100_000])

@@ -17,12 +17,12 @@ from spegel_gossip.diagnostics.status.app import (
     EventStreams,
     create_status_app,
 )
+from spegel_gossip.interfaces.routing import OwnersUnreachableError
 from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.interface import OwnersUnreachableError
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.health import Health
 

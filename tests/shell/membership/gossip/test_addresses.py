@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from shell.membership.gossip.nodes import Node, Nodes
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import joining
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberDied, UdpBlocked
 from spegel_gossip.swim.member import MemberState

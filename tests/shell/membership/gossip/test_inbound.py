@@ -2,10 +2,10 @@
 
 import pytest
 
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import inbound
 from spegel_gossip.membership.gossip.inbound import ConnectBack, InboundCheck, request_connect_back
 from spegel_gossip.membership.gossip.tcp_watch import TcpFault
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 OWN = Address("10.0.0.1", 29501)

@@ -11,6 +11,7 @@ from prometheus_client import REGISTRY
 from structlog.testing import capture_logs
 
 from shell.membership.gossip.nodes import FAST, KEYRING, Node, Nodes
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import driver, joining, streams
 from spegel_gossip.membership.gossip.streams import PUSH_PULL_PATH
 from spegel_gossip.membership.gossip.tcp_watch import PING_PATH
@@ -19,7 +20,6 @@ from spegel_gossip.net.wire.datagrams import DatagramKind, Envelope
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim import exchange_codec
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.engine import Swim

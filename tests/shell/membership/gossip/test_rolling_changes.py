@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from shell.membership.gossip.nodes import KEYRING, Node, Nodes
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.keyring import Keyring
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.events import MemberDied, NoteReceived
 
 NAMES = ("a", "b", "c")

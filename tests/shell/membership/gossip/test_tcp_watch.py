@@ -12,9 +12,9 @@ import trio
 from trio.testing import MockClock
 
 from shell.membership.gossip.nodes import Node, Nodes
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import tcp_watch
 from spegel_gossip.membership.gossip.tcp_watch import PADDING, TcpFailure, TcpFault, TcpWatch, probe_tcp
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 ADDRESS = Address("10.0.0.1", 29501)

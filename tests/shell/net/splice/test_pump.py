@@ -17,12 +17,12 @@ from fakes.blob_sources import (
     ScriptedSource,
     ScriptedStream,
 )
+from spegel_gossip.interfaces.content import BlobReader, ContentStoreUnavailableError
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.file_copy import THREADS
 from spegel_gossip.net.splice.pipes import Pipe
 from spegel_gossip.net.splice.pump import Pump, PumpConfig
 from spegel_gossip.net.splice.socket_copy import SocketCopier
-from spegel_gossip.stores.content import BlobReader, ContentStoreUnavailableError
 
 Sock = trio.socket.SocketType
 Connect = Callable[[], Awaitable[tuple[Sock, Sock]]]

@@ -11,10 +11,10 @@ import trio
 
 from fakes.blob_sources import FileReader
 from fakes.page_cache import cached_pages, evict
+from spegel_gossip.interfaces.content import PartialStatus
 from spegel_gossip.net.splice.delivery import Delivery, Throttle
 from spegel_gossip.net.splice.file_copy import FIRST_BYTES
 from spegel_gossip.net.splice.pump import Pump, PumpConfig
-from spegel_gossip.stores.content import PartialStatus
 
 Sock = trio.socket.SocketType
 Connect = Callable[[], Awaitable[tuple[Sock, Sock]]]

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
@@ -17,7 +18,6 @@ from spegel_gossip.net.wire.datagrams import Datagrams
 from spegel_gossip.net.wire.keyring import Keyring, new_key
 from spegel_gossip.net.wire.server import LIMITS, PeerServer
 from spegel_gossip.net.wire.sockets import PeerSockets, open_peer_sockets
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from shell.net.wire.endpoints import Endpoint, Endpoints, make_keyring
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.response import (
@@ -17,7 +18,6 @@ from spegel_gossip.net.wire.response import (
     PeerUnreachableError,
 )
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 TWO = Limits(max_connections=2)

@@ -7,11 +7,11 @@ import trio
 
 from shell.net.wire.endpoints import Endpoints, make_keyring
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.credentials import Mismatch
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.response import MAX_BODY_BYTES, PeerRefusedError, PeerUnreachableError
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 TWO_DAYS = 2 * 86_400.0

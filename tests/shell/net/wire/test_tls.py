@@ -14,6 +14,7 @@ from fakes.blob_sources import FileReader
 from shell.net.wire.certificates import Authority
 from shell.net.wire.endpoints import make_keyring
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.net.wire import tls
@@ -23,7 +24,6 @@ from spegel_gossip.net.wire.response import PeerUnreachableError
 from spegel_gossip.net.wire.server import LIMITS, PeerExchange, PeerRequest, PeerServer
 from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.net.wire.tls import PeerTls, TlsFiles
-from spegel_gossip.routing.interface import Peer
 from spegel_gossip.swim.address import Address
 
 KEYRING = make_keyring()

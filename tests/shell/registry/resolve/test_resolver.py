@@ -13,6 +13,7 @@ from fakes.memory_store import MemoryStore
 from lab import images
 from shell.net.wire.endpoints import make_keyring
 from shell.routing.lookup.nodes import Nodes, until_true
+from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.descriptor import Descriptor
@@ -27,7 +28,6 @@ from spegel_gossip.registry.resolve.probe import Outcome, ProbeResult
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.rules import RegistryConfig
 from spegel_gossip.registry.server import RegistryServer
-from spegel_gossip.stores.content import BlobAdded, ImageChanged, ImageRemoved, TagChanged
 from spegel_gossip.swim.address import Address
 
 NAME = Reference.parse("registry.test:5000/team/app:v1")

@@ -11,6 +11,8 @@ import trio
 
 from fakes.memory_store import MemoryStore
 from shell.net.wire.endpoints import make_keyring
+from spegel_gossip.interfaces.pulling import PullFailedError
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.server import PeerServer
@@ -21,8 +23,6 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import Campaigns
 from spegel_gossip.replication.prefetch.jobs import Jobs
 from spegel_gossip.replication.prefetch.messages import PULL_PATH
-from spegel_gossip.routing.interface import Peer
-from spegel_gossip.stores.pulling import PullFailedError
 from spegel_gossip.swim.address import Address
 
 

@@ -6,6 +6,8 @@ import trio.testing
 
 from shell.replication.prefetch.nodes import Nodes, PrefetchNode
 from shell.routing.lookup.nodes import until_true
+from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.campaign import (
     MAX_CAMPAIGNS,
@@ -15,8 +17,6 @@ from spegel_gossip.replication.prefetch.campaign import (
     TooManyCampaignsError,
 )
 from spegel_gossip.replication.prefetch.messages import PullState
-from spegel_gossip.routing.interface import Peer
-from spegel_gossip.stores.pulling import PullFailedError, PullProblem
 
 APP = Reference.parse("registry.example.com/team/app:v1")
 

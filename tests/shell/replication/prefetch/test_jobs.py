@@ -6,14 +6,14 @@ import trio.testing
 
 from shell.replication.prefetch.nodes import Nodes, PrefetchNode
 from shell.routing.lookup.nodes import until_true
+from spegel_gossip.interfaces.content import BlobAdded
+from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.jobs import MAX_JOBS, POLL_TIMEOUT
 from spegel_gossip.replication.prefetch.messages import ID_BYTES, PrefetchRequest, PullState, PullStatus
-from spegel_gossip.stores.content import BlobAdded
-from spegel_gossip.stores.pulling import PullFailedError, PullProblem
 
 APP = Reference.parse("registry.example.com/team/app:v1")
 

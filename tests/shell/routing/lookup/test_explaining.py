@@ -13,12 +13,12 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.shapes import DecisionShape, ExplainShape, PullShape
 from spegel_gossip.diagnostics.explain import Explainer
 from spegel_gossip.diagnostics.pull_log import PullLog
+from spegel_gossip.interfaces.content import BlobAdded, TagChanged
+from spegel_gossip.interfaces.routing import OPEN_PORTS, NoHolderError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.interface import OPEN_PORTS, NoHolderError
-from spegel_gossip.stores.content import BlobAdded, TagChanged
 from spegel_gossip.transfer.arrivals import Reports
 
 

@@ -5,27 +5,23 @@ import trio
 
 from shell.held_loop import hold_the_loop
 from shell.routing.lookup.nodes import Node, Nodes, until_true
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import pack_key
-from spegel_gossip.routing.directory.messages import Outgoing
-from spegel_gossip.routing.interface import (
-    FetchLeasedError,
-    FetchRouter,
-    Holders,
-    NoHolderError,
-)
-from spegel_gossip.routing.swarm import owner as rules
-from spegel_gossip.routing.swarm.codec import encode_fetch
-from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest
-from spegel_gossip.routing.swarm.request import SwarmRequest
-from spegel_gossip.stores.content import (
+from spegel_gossip.interfaces.content import (
     BlobAdded,
     PartialChanged,
     PartialInterrupted,
     PartialRemoved,
     PartialStatus,
 )
-from spegel_gossip.transfer.interface import SlotYieldedError
+from spegel_gossip.interfaces.keys import pack_key
+from spegel_gossip.interfaces.routing import FetchLeasedError, Holders, NoHolderError
+from spegel_gossip.interfaces.transfer import SlotYieldedError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.routing.directory.messages import Outgoing
+from spegel_gossip.routing.interface import FetchRouter
+from spegel_gossip.routing.swarm import owner as rules
+from spegel_gossip.routing.swarm.codec import encode_fetch
+from spegel_gossip.routing.swarm.messages import FetchNeed, FetchRequest
+from spegel_gossip.routing.swarm.request import SwarmRequest
 
 BLOB = Digest.of(b"a blob that everybody wants")
 MIB = 1 << 20

@@ -7,15 +7,15 @@ import pytest
 import trio
 
 from shell.routing.lookup.nodes import Nodes, until_true
+from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, TagChanged
+from spegel_gossip.interfaces.routing import NoHolderError, Purpose
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.routing.interface import NoHolderError, Purpose
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
-from spegel_gossip.stores.content import BlobAdded, ImageChanged, TagChanged
 
 SHOWN = TagName("docker.io", "library/nginx", "1.27")
 HIDDEN = TagName("docker.io", "secret/app", "1")

@@ -8,11 +8,8 @@ import trio
 import trio.testing
 
 from shell.routing.lookup.nodes import Node, Nodes, until_true
-from spegel_gossip.oci.descriptor import Descriptor
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.directory.hedged_lookup import query_order
-from spegel_gossip.routing.interface import (
+from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, TagChanged, TagRemoved
+from spegel_gossip.interfaces.routing import (
     Holders,
     NoHolderError,
     OwnersUnreachableError,
@@ -20,8 +17,11 @@ from spegel_gossip.routing.interface import (
     Router,
     TagHolders,
 )
+from spegel_gossip.oci.descriptor import Descriptor
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import TagName
+from spegel_gossip.routing.directory.hedged_lookup import query_order
 from spegel_gossip.routing.lookup.transport import MAX_STREAMS
-from spegel_gossip.stores.content import BlobAdded, BlobRemoved, TagChanged, TagRemoved
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberJoined
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState

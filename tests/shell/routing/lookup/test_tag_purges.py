@@ -7,13 +7,13 @@ import pytest
 import trio
 
 from shell.routing.lookup.nodes import Node, Nodes, until_true
+from spegel_gossip.interfaces.content import BlobAdded, TagChanged
+from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.interface import NoHolderError
 from spegel_gossip.routing.lookup.router import LookupConfig
 from spegel_gossip.routing.lookup.views import digest_of
-from spegel_gossip.stores.content import BlobAdded, TagChanged
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import ClockDiffers
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState

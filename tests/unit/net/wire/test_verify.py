@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire import signing
 from spegel_gossip.net.wire import signing as nonces_module
 from spegel_gossip.net.wire.client import OutgoingRequest, Signer
@@ -20,7 +21,6 @@ from spegel_gossip.net.wire.signing import (
     RequestRefusedError,
     RequestVerifier,
 )
-from spegel_gossip.routing.interface import Peer
 
 OLD, NEW = Keyring((bytes(range(32)),)), Keyring((bytes(range(32, 64)),))
 NOW = 1_800_000_000.0

@@ -2,8 +2,8 @@ import random
 
 import pytest
 
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.replication.prefetch.campaign import SelectionError, choose
-from spegel_gossip.routing.interface import Peer
 
 NODES = [Peer(f"{zone}{number}", zone, ()) for zone in "xyz" for number in range(4)]
 

@@ -4,6 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.pulling import PullProblem
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.messages import (
     MAX_DETAIL,
@@ -15,7 +16,6 @@ from spegel_gossip.replication.prefetch.messages import (
     encode_request,
     encode_status,
 )
-from spegel_gossip.stores.pulling import PullProblem
 
 REQUEST = PrefetchRequest(bytes(range(16)), Reference.parse("registry.example.com:5000/team/app:v1"))
 STATUS = PullStatus(

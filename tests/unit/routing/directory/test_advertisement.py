@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import (
@@ -17,7 +18,6 @@ from spegel_gossip.routing.directory.advertisement import (
     OutgoingAdvertise,
 )
 from spegel_gossip.routing.directory.codec import MAX_BATCH_RECORDS
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import ReceiptStatus, Record, RecordKind, Summary, encode_note
 

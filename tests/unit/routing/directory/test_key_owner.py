@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import random
 
+from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.hedged_lookup import view_of
 from spegel_gossip.routing.directory.key_owner import KeyOwner
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.directory.membership import RingChange, RingHistory, Roster
 from spegel_gossip.routing.directory.messages import (
     MAX_HOLDERS_ANSWERED,

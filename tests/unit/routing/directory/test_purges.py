@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.directory.messages import ReceiptStatus
 from spegel_gossip.routing.directory.purges import (
     MAX_CLOCK_LEAD_MS,

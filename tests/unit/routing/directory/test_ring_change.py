@@ -1,8 +1,8 @@
 from __future__ import annotations
 
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of
 from spegel_gossip.routing.directory.membership import COMPARE_BATCH, RingChange
 
 KEYS = [pack_key(Digest.of(str(number).encode())) for number in range(3 * COMPARE_BATCH)]

@@ -1,6 +1,6 @@
+from spegel_gossip.interfaces.keys import pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
-from spegel_gossip.routing.directory.keys import pack_key, token_of
 from spegel_gossip.routing.directory.membership import MAX_REMEMBERED_RINGS, REMEMBERED_INTERVAL, RingHistory
 
 KEY = pack_key(Digest.of(b"key"))

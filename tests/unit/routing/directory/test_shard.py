@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
+from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory import shard as shard_module
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key, token_of
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import (
     Advertise,

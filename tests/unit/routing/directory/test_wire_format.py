@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.codec import decode_untrusted, encode
-from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.directory.messages import (
     Advertise,
     Advice,

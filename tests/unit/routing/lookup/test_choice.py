@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from spegel_gossip.routing.interface import Peer
+from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.routing.lookup.choice import ASSUMED_TRANSFER, MAX_SKIP, MIN_SKIP, HolderChoice
 from spegel_gossip.swim.address import Address
 

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.directory.messages import KeyResult
 from spegel_gossip.routing.lookup.queries import CACHE_INTERVAL, MAX_CACHED, LookupCache
 

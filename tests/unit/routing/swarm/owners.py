@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
+from spegel_gossip.interfaces.keys import PackedKey, pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import PackedKey, pack_key
 from spegel_gossip.routing.swarm.messages import (
     FetchNeed,
     FetchRequest,

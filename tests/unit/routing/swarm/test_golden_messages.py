@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 import lab
-from spegel_gossip.routing.directory.keys import PackedKey
+from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.routing.swarm.codec import decode_fetch_untrusted, encode_fetch
 from spegel_gossip.routing.swarm.messages import (
     DownloadReport,

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from itertools import count
 
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.swarm.downloads import REPORT_INTERVAL
 from spegel_gossip.routing.swarm.lease_request import MAX_UNANSWERED, RESEND_INTERVAL, LeaseRequest
 from spegel_gossip.routing.swarm.messages import FetchNeed, FetchResponse, Verdict

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
+from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.advertisement import ACK_TIMEOUT, COALESCE_INTERVAL, SPREAD_INTERVAL
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.keys import pack_key
 from spegel_gossip.routing.swarm.lease_request import RESEND_INTERVAL
 from spegel_gossip.routing.swarm.messages import FetchRequest, FetchResponse, Verdict
 from spegel_gossip.routing.swarm.node import SwarmNode

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from spegel_gossip.interfaces.keys import PackedKey, pack_private_tag
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.routing.directory.keys import PackedKey, pack_private_tag
 
 NO_DIGEST: Final = Digest.of(b"")
 """The placeholder digest for a `Fact` that carries only a version."""

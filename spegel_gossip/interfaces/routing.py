@@ -1,0 +1,211 @@
+"""The interfaces for finding the nodes that have a blob or tag, and for reporting how they performed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Protocol
+
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.facts import Fact, FactKey
+from spegel_gossip.interfaces.keys import Key
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.swim.address import Address
+
+OPEN_PORTS = "run `spegel-gossip members`, and open the peer port (UDP and TCP) on the unreachable nodes"
+
+_DIGEST_PREFIXES = ("sha256:", "sha512:")
+
+
+def parse_key(text: str) -> Key:
+    """Parse a digest or an image reference into the digest or tag to look up.
+
+    Docker's short names are accepted, and a digest takes precedence over a tag.
+
+    Raises:
+        InvalidDigestError: the text has a digest prefix but is malformed.
+        InvalidReferenceError: the text is neither a digest nor an image reference.
+    """
+    # The grammar would read `sha256:ab` as a tag of docker.io/library/sha256, which is never intended.
+    if text.startswith(_DIGEST_PREFIXES):
+        return Digest.parse(text)
+    reference = Reference.parse(text)
+    # Prefer the digest, because the tag may have moved.
+    key = reference.digest or reference.tag_name
+    if key is None:
+        raise InvalidReferenceError(text, "the reference has neither a tag nor a digest")
+    return key
+
+
+class RoutingError(SpegelGossipError):
+    """No peer is available to serve the requested blob or tag."""
+
+    remedy = ""
+    """The next step that `explain` and `doctor` suggest to the operator, or an empty string."""
+
+
+class NoHolderError(RoutingError):
+    """The directory lists no node that has the blob or tag."""
+
+    def __init__(self, key: Key) -> None:
+        self.key = key
+        super().__init__(f"no node in the cluster has {key}")
+
+
+class HoldersSkippedError(NoHolderError):
+    """Every node that has the content is temporarily skipped, because connections to it failed."""
+
+    remedy = OPEN_PORTS
+
+    def __str__(self) -> str:
+        return f"recent connections to all nodes that have {self.key} failed"
+
+
+class FetchLeasedError(NoHolderError):
+    """This node was chosen to fetch the blob from the registry on behalf of the cluster."""
+
+
+class OwnersUnreachableError(RoutingError):
+    """None of the members that track the key's holders (its ring owners) could be reached."""
+
+    remedy = OPEN_PORTS
+
+    def __init__(self, key: Key) -> None:
+        self.key = key
+        super().__init__(f"cannot look up {key}: its directory nodes (ring owners) did not respond")
+
+
+class AllHoldersFailedError(RoutingError):
+    """Every attempt to download a blob or manifest from a peer failed."""
+
+    def __init__(self, key: Key, attempts: Sequence[str]) -> None:
+        """`attempts` describes each failed transfer, in the form `peer name: reason`."""
+        self.key = key
+        self.attempts = tuple(attempts)
+        super().__init__(f"cannot fetch {key} from any peer: {'; '.join(self.attempts) or 'none tried'}")
+
+
+class Purpose(Enum):
+    """The reason for looking up which peers have a blob or tag. It determines how results are cached."""
+
+    READ = "read"
+    """A lookup for a HEAD request or a tag. A successful result is cached for one second."""
+
+    FETCH = "fetch"
+    """A lookup for a GET request, which may use a cached result only once.
+
+    A second GET for the same blob suggests that the peers in the cached result could not serve the blob.
+    """
+
+    SEARCH = "search"
+    """An uncached lookup that queries all of the blob's ring owners, to find as many peers as possible."""
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """Another live node in the cluster, with its zone and addresses."""
+
+    name: str
+    zone: str
+    addresses: tuple[Address, ...]
+    """The addresses on which the node accepts peer traffic, in order of preference."""
+
+
+@dataclass(frozen=True, slots=True)
+class Holders:
+    """The live peers that have a blob, in order of preference."""
+
+    key: Key
+    holders: tuple[Peer, ...]
+    """The peers to download the blob from, best first. The local node is never included."""
+
+    size: int
+    """The blob's size in bytes, or 0 if no holder reported it."""
+
+
+@dataclass(frozen=True, slots=True)
+class TagHolders:
+    """The digest that the upstream registry most recently returned for a tag, and the peers that have it."""
+
+    name: TagName
+    digest: Digest
+    observed_at: float
+    """The Unix time at which the upstream registry last resolved the tag to `digest`, or 0 if unknown."""
+
+    holders: tuple[Peer, ...]
+
+
+class Router(Protocol):
+    """Finds the nodes that have a blob or tag, and receives reports about transfers from them.
+
+    Implemented by `lookup.router.Lookup`, and by `registry.standalone.NoPeers` without a cluster.
+    """
+
+    async def lookup(self, digest: Digest, purpose: Purpose) -> Holders:
+        """Return the live peers that have a blob, best first.
+
+        Raises:
+            NoHolderError: no peer has the blob, or all that do are being skipped as unreachable.
+            OwnersUnreachableError: the blob's ring owners did not respond.
+        """
+
+    async def lookup_tag(self, name: TagName) -> TagHolders:
+        """Return the newest digest that the cluster knows for a tag, and the peers that have the image.
+
+        The list of peers is empty if only the local node can serve the manifest.
+
+        Raises:
+            NoHolderError: no reachable node has a complete image with the tag.
+            OwnersUnreachableError: the tag's ring owners did not respond.
+        """
+
+    def pull_started(self, parts: Mapping[Digest, int]) -> None:
+        """Record which blobs a new image pull will download. `parts` maps digests to sizes in bytes."""
+
+    def tag_answered(self, name: TagName, observed_at: float | None) -> None:
+        """Record how the mirror answered a tag request, in order to track the age of the tag's digest.
+
+        `observed_at` is the Unix time at which the upstream registry last confirmed the digest that was
+        served. None means that the mirror served no digest and containerd will ask the registry.
+        """
+
+    def tag_observed_at(self, name: TagName, digest: Digest) -> float | None:
+        """Return the Unix time at which the upstream registry last resolved the tag to `digest`.
+
+        Return 0 if the time is unknown. Return None if an operator has purged the tag since then, in which
+        case the local image must not be used to resolve the tag.
+        """
+
+    def report_miss(self, digest: Digest, holder: str) -> None:
+        """Tell a blob's ring owners that the peer `holder` advertises the blob but returned 404 for it."""
+
+    def report_unreachable(self, holder: str) -> None:
+        """Record a failed connection to the peer `holder`, so that this node skips the peer temporarily."""
+
+    def report_transfer(self, holder: str, *, moved_bytes: int, seconds: float) -> None:
+        """Record the throughput of a download from the peer `holder`, for ranking peers later."""
+
+
+class Facts(Protocol):
+    """A cluster-wide key-value store for image and registry metadata. Implemented by `FactTable`."""
+
+    def own(self, key: FactKey) -> Fact | None:
+        """Return the value that this node publishes under `key`, if any."""
+
+    def publish(self, key: FactKey, fact: Fact) -> None:
+        """Publish this node's value for `key` to the cluster.
+
+        If the key refers to a tag that an operator has purged, a value older than the purge is discarded.
+        """
+
+    def withdraw(self, key: FactKey) -> None:
+        """Stop publishing this node's value for `key`, if there is one."""
+
+    async def lookup(self, key: FactKey) -> Fact | None:
+        """Return the value with the highest version that a live node publishes under `key`.
+
+        If no other member responds, return this node's own value, if any.
+        """
