@@ -19,6 +19,12 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.setting import KEY
 
 LIBRARY = ("swim", "ring", "oci", "client")
+SHAPES = {
+    "": "spegel_gossip.diagnostics.admin.shapes",
+    "cluster.": "spegel_gossip.diagnostics.cluster.shapes",
+}
+"""The modules that declare JSON documents, by the prefix of their names in the record."""
+
 VALUES = Path(spegel_gossip.__file__).parents[1] / "deploy" / "chart" / "values.yaml"
 
 
@@ -62,11 +68,11 @@ def metrics() -> dict[str, list[str]]:
 
 def json_keys() -> dict[str, list[str]]:
     """The keys of each document that `--json` prints and `/api` returns."""
-    shapes = importlib.import_module("spegel_gossip.diagnostics.admin.shapes")
     return {
-        name: sorted(entry.__annotations__)
-        for name, entry in vars(shapes).items()
-        if isinstance(entry, type) and entry.__module__ == shapes.__name__
+        prefix + name: sorted(entry.__annotations__)
+        for prefix, module in SHAPES.items()
+        for name, entry in vars(importlib.import_module(module)).items()
+        if isinstance(entry, type) and entry.__module__ == module
     }
 
 
