@@ -22,6 +22,7 @@ import trio
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.net.http.limits import Permit
+from spegel_gossip.net.splice.kernel import TCP_CORK, TCP_NOTSENT_LOWAT
 
 
 class TransferError(SpegelGossipError):
@@ -246,11 +247,11 @@ class BodyWriter:
         if limit != self.queue_limit:
             self.queue_limit = limit
             with suppress(OSError):  # not TCP, or closed
-                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, limit)
+                self._sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, limit)
 
     def _cork(self, value: int) -> None:
         with suppress(OSError):  # not TCP, or closed
-            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, value)
+            self._sock.setsockopt(socket.IPPROTO_TCP, TCP_CORK, value)
 
     async def write(self, data: bytes | memoryview) -> None:
         """Send bytes from memory.

@@ -6,7 +6,6 @@ Worker threads do the sending, so that disk reads do not block the event loop.
 from __future__ import annotations
 
 import errno
-import os
 import select
 import time
 from collections.abc import Callable
@@ -18,7 +17,8 @@ import trio
 from spegel_gossip.interfaces.content import PartialBlob
 from spegel_gossip.net.http.connection import DISCONNECT_ERRNOS
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError, SourceFailedError
-from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
+from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, read_cached, sendfile, splice
+from spegel_gossip.net.splice.pipes import Pipe, PipePool
 
 FIRST_BYTES: Final = 64 << 10
 """Maximum number of body bytes to send together with the response headers.
@@ -29,12 +29,7 @@ Only data that is already in the page cache is sent this way.
 
 def read_first(fd: int, offset: int, count: int) -> bytes:
     """Return up to `FIRST_BYTES` of a file range from the page cache, or b"" if the read would block."""
-    data = bytearray(min(count, FIRST_BYTES))
-    try:
-        found = os.preadv(fd, [data], offset, os.RWF_NOWAIT)
-    except OSError:
-        return b""  # not cached, or the file system lacks RWF_NOWAIT
-    return bytes(data[:found])
+    return read_cached(fd, offset, min(count, FIRST_BYTES))
 
 
 THREADS: Final = 8
@@ -147,7 +142,7 @@ def _send_cached(out: int, fd: int, offset: int, count: int) -> int:
     """
     if read_first(fd, offset, 1) and read_first(fd, offset + count - 1, 1):
         with suppress(BlockingIOError):
-            return os.sendfile(out, fd, offset, count)
+            return sendfile(out, fd, offset, count)
     return 0
 
 
@@ -166,14 +161,14 @@ def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:
     if pipe.is_large_enough:
         try:
             if not pipe.pending:
-                pipe.pending = os.splice(fd, pipe.writer, min(count, pipe.capacity), offset_src=offset)
-            moved = os.splice(pipe.reader, out, pipe.pending, flags=SPLICE_FLAGS)
+                pipe.pending = splice(fd, pipe.writer, min(count, pipe.capacity), offset_src=offset)
+            moved = splice(pipe.reader, out, pipe.pending, flags=SPLICE_FLAGS)
             pipe.pending -= moved
         except OSError as exc:
             if exc.errno not in UNSUPPORTED_ERRNOS:
                 raise
     if moved is None:
-        moved = os.sendfile(out, fd, offset, min(count, MAX_SENDFILE_BYTES))
+        moved = sendfile(out, fd, offset, min(count, MAX_SENDFILE_BYTES))
     if not moved:
         raise OSError(errno.ENODATA, f"the file is at least {count} bytes shorter than expected")
     return moved

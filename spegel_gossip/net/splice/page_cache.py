@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+
+from spegel_gossip.net.splice import kernel
 
 EVICTION_BYTES = 16 << 20
 """Minimum number of bytes to evict from the page cache at once during a transfer.
@@ -35,8 +36,5 @@ class PageCacheEvictor:
             self._drop(offset)
 
     def _drop(self, until: int) -> None:
-        with suppress(OSError):  # best effort
-            os.posix_fadvise(
-                self._fd, self._dropped_until, until - self._dropped_until, os.POSIX_FADV_DONTNEED
-            )
+        kernel.evict(self._fd, self._dropped_until, until - self._dropped_until)
         self._dropped_until = until

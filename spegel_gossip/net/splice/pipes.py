@@ -3,15 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import os
 from collections.abc import Iterator
-
-SPLICE_FLAGS = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
-
-UNSUPPORTED_ERRNOS = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM})
-"""Errors that mean splice is unavailable."""
 
 PIPE_SIZES = (1 << 20, 256 << 10)
 """Pipe capacities in bytes, tried in order until the kernel accepts one.
@@ -35,11 +29,13 @@ class Pipe:
     def __init__(self) -> None:
         self.reader, self.writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self.pending = 0
+        self.capacity = 0
         for size in PIPE_SIZES:
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError, AttributeError):
                 fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, size)
                 break
-        self.capacity = fcntl.fcntl(self.writer, fcntl.F_GETPIPE_SZ)
+        with contextlib.suppress(OSError, AttributeError):  # a pipe of unknown size is not used
+            self.capacity = fcntl.fcntl(self.writer, fcntl.F_GETPIPE_SZ)
 
     @property
     def is_large_enough(self) -> bool:

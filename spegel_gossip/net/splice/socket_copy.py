@@ -15,7 +15,8 @@ import trio
 
 from spegel_gossip.interfaces.transfer import Segment
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError
-from spegel_gossip.net.splice.pipes import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, Pipe, PipePool
+from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, splice
+from spegel_gossip.net.splice.pipes import Pipe, PipePool
 
 THROUGHPUT_CHECK_INTERVAL = 0.5
 """Seconds between checks of whether the sending peer is fast enough."""
@@ -169,7 +170,7 @@ class SocketCopier:
     Transfers take turns, so that the event loop can still answer membership pings promptly.
     """
 
-    def __init__(self, pipes: PipePool, *, splice: Callable[..., int] = os.splice) -> None:
+    def __init__(self, pipes: PipePool, *, splice: Callable[..., int] = splice) -> None:
         """Create a copier that takes its pipes from `pipes`. Tests can replace the `splice` system call."""
         self._pipes = pipes
         # A task that acquires the semaphore resumes in the next iteration, which bounds the work in each.

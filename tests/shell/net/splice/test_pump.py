@@ -1,4 +1,5 @@
 import errno
+import fcntl
 import os
 import select
 import socket
@@ -19,7 +20,7 @@ from fakes.blob_sources import (
 )
 from spegel_gossip.interfaces.content import BlobReader, ContentStoreUnavailableError
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
-from spegel_gossip.net.splice.file_copy import THREADS
+from spegel_gossip.net.splice.file_copy import THREADS, read_first
 from spegel_gossip.net.splice.pipes import Pipe
 from spegel_gossip.net.splice.pump import Pump, PumpConfig
 from spegel_gossip.net.splice.socket_copy import SocketCopier
@@ -301,6 +302,31 @@ async def test_a_relay_falls_back_to_copying_without_splice(
     assert received == blob(MIB)
     assert stream.asked == [0, 400_000]  # no source was blamed for it
     assert len(calls) == 1
+
+
+@pytest.mark.parametrize(
+    "missing",
+    [
+        [(os, "RWF_NOWAIT"), (socket, "TCP_NOTSENT_LOWAT")],
+        [(os, "splice"), (os, "sendfile"), (os, "preadv"), (os, "posix_fadvise")],
+        [(fcntl, "F_SETPIPE_SZ"), (fcntl, "F_GETPIPE_SZ")],
+    ],
+    ids=["flags", "calls", "pipe sizes"],
+)
+async def test_blobs_are_sent_by_a_python_that_was_built_without_optional_features(
+    missing, tcp_pair: Connect, blob: Blob, tmp_path: Path, nursery: trio.Nursery, monkeypatch
+) -> None:
+    for module, name in missing:
+        monkeypatch.delattr(module, name, raising=False)
+    content = blob(5 * MIB)
+    (tmp_path / "blob").write_bytes(content)
+    reader = FileReader(tmp_path / "blob")
+    pump = Pump(PumpConfig(drop_cache_above=0))
+
+    assert content.startswith(read_first(reader.fileno(), 0, len(content)))
+    for source in (reader, ScriptedStream(content, [ScriptedSource()], nursery)):
+        _, received = await deliver(lambda sock, s=source: pump.send(sock, s, 0, len(content)), tcp_pair)
+        assert received == content
 
 
 @pytest.mark.parametrize("error", [errno.EINVAL, errno.ENOSYS, errno.EPERM])
