@@ -19,8 +19,9 @@ import trio
 from benchmarks.harness import Bench, run
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.diagnostics.admin.server import AdminServer
-from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, encode
+from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport
 from spegel_gossip.diagnostics.cluster.view import ClusterView
+from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.util.findings import Check
 

@@ -48,6 +48,11 @@ class PullProblem(IntEnum):
     REGISTRY_DOWN = 11
     RATE_LIMITED = 12
 
+    @classmethod
+    def _missing_(cls, _value: object) -> PullProblem:
+        """Treat a problem of a newer release as a general failure."""
+        return cls.FAILED
+
 
 class PullFailedError(SpegelGossipError):
     """The content store failed to pull an image. `problem` classifies the failure."""

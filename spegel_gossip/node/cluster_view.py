@@ -7,9 +7,10 @@ import trio
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.diagnostics.cluster.progress import PullTracker
-from spegel_gossip.diagnostics.cluster.reports import REGISTRY, ReportedFinding, StatusReport, encode
+from spegel_gossip.diagnostics.cluster.reports import REGISTRY, ReportedFinding, StatusReport
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.interfaces.content import ContentEvent
+from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.util.findings import Finding, Level

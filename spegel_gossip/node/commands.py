@@ -171,7 +171,7 @@ def _node_shape(name: str, zone: str, status: PullStatus) -> PrefetchNodeShape:
         "total": status.total,
         "upstream": status.upstream,
         "peers": status.peers,
-        "seconds": round(status.seconds, 3),
+        "seconds": status.milliseconds / 1000,
         "problem": status.problem.name.lower() if status.problem else "",
         "detail": status.detail,
     }

@@ -18,9 +18,9 @@ from spegel_gossip.diagnostics.cluster.reports import (
     PullProgress,
     ReportedFinding,
     StatusReport,
-    encode,
 )
 from spegel_gossip.diagnostics.status.app import create_status_app
+from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.net.http.quart import QuartHandler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.listeners import listen

@@ -9,8 +9,9 @@ import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
-from spegel_gossip.diagnostics.cluster.reports import ReportedImage, StatusReport, encode
+from spegel_gossip.diagnostics.cluster.reports import ReportedImage, StatusReport
 from spegel_gossip.diagnostics.cluster.view import ClusterView
+from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import msgpack
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from fakes.swim_values import address_of, make_record
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.keys import PackedKey
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.replication.prefetch import messages as prefetch
 from spegel_gossip.routing.directory import codec as directory
 from spegel_gossip.routing.directory import messages
@@ -77,13 +78,12 @@ MESSAGES: list[tuple[Decode, bytes]] = [
             swarm_messages.Progress(1, 2, True, (swarm_messages.ProgressItem(KEY, 1, 2, 3),)),
         )
     ),
-    (
-        prefetch.decode_request_untrusted,
-        prefetch.encode_request(prefetch.PrefetchRequest(bytes(16), Reference.parse("a.b/c:d"))),
-    ),
-    (
-        prefetch.decode_status_untrusted,
-        prefetch.encode_status(prefetch.PullStatus(state=prefetch.PullState.DONE)),
+    *(
+        (partial(decode_untrusted, kind=type(one), what="message"), encode(one))
+        for one in (
+            prefetch.PrefetchRequest(bytes(16), "a.b/c:d"),
+            prefetch.PullStatus(state=prefetch.PullState.DONE),
+        )
     ),
 ]
 

@@ -20,6 +20,7 @@ CORE = [
 ]
 CORE += ["registry/resolve/decision.py", "registry/resolve/pulls.py"]
 PORTS = ["interfaces"]
+PURE_PACKAGES = {"spegel_gossip", "msgpack", "msgspec"}
 IMPURE = {
     *("asyncio", "datetime", "logging", "os", "secrets", "select", "selectors"),
     *("signal", "socket", "ssl", "subprocess", "threading", "time", "uuid"),
@@ -45,7 +46,7 @@ def imports_of(path: Path) -> Iterator[str]:
 @pytest.mark.parametrize("part", CORE)
 def test_the_core_imports_no_io_modules(part: str) -> None:
     for path in modules(part):
-        tops = {name.split(".")[0] for name in imports_of(path)} - {"spegel_gossip", "msgpack", "msgspec"}
+        tops = {name.split(".")[0] for name in imports_of(path)} - PURE_PACKAGES
         assert tops <= sys.stdlib_module_names, f"{path}: third-party import {tops}"
         assert not tops & IMPURE, f"{path}: {tops & IMPURE}"
 
@@ -64,6 +65,6 @@ def test_the_core_takes_randomness_as_an_argument(part: str) -> None:
 def test_interfaces_do_no_io(part: str) -> None:
     for path in modules(part):
         # typing_extensions is imported only during type checking.
-        tops = {name.split(".")[0] for name in imports_of(path)} - {"spegel_gossip", "typing_extensions"}
+        tops = {name.split(".")[0] for name in imports_of(path)} - PURE_PACKAGES - {"typing_extensions"}
         assert tops <= sys.stdlib_module_names, f"{path}: third-party import {tops}"
         assert not tops & IMPURE, f"{path}: {tops & IMPURE}"

@@ -1,22 +1,18 @@
-"""The status and image reports that members send each other, and their wire format.
-
-Each record travels as a MessagePack array. Fields are only appended, and decoders ignore extra ones.
-"""
+"""The status and image reports that members send each other."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
-import msgpack
+from msgspec.structs import force_setattr
 
-from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted
 
 REGISTRY: Final = ""
 """The value of `Link.source` that stands for the upstream registry. Node names are never empty."""
 
 
-class ReportedFinding(NamedTuple):
+class ReportedFinding(WireStruct, frozen=True):
     """A health check result received from another member.
 
     `cause`, `summary` and `remedy` are empty if the check passed.
@@ -30,38 +26,42 @@ class ReportedFinding(NamedTuple):
     summary: str = ""
     remedy: str = ""
 
+    def __post_init__(self) -> None:
+        if self.level not in {"ok", "fail"}:
+            force_setattr(self, "level", "warn")
 
-class Link(NamedTuple):
+
+class Link(WireStruct, frozen=True):
     """The bytes and transfer rate that a pull has received from one peer or from the registry."""
 
     source: str
-    received: int
-    rate: int
+    received: Unsigned
+    rate: Unsigned
     """Bytes per second over the last few seconds in which the link was in use."""
 
     is_active: bool
 
 
-class PullProgress(NamedTuple):
+class PullProgress(WireStruct, frozen=True):
     image: str
     state: str
     """`pulling`, `stalled` or `done`."""
 
-    total: int
+    total: Unsigned
     """Bytes to download; blobs that the node already had do not count."""
 
     links: tuple[Link, ...]
 
 
-class StatusReport(NamedTuple):
+class StatusReport(WireStruct, frozen=True):
     findings: tuple[ReportedFinding, ...] = ()
-    registry_bytes: int = 0
-    peer_bytes: int = 0
+    registry_bytes: Unsigned = 0
+    peer_bytes: Unsigned = 0
     registries_down: tuple[str, ...] = ()
     pulls: tuple[PullProgress, ...] = ()
 
 
-class ReportedImage(NamedTuple):
+class ReportedImage(WireStruct, frozen=True):
     repository: str
     """The repository's full name, including the registry host."""
 
@@ -69,7 +69,7 @@ class ReportedImage(NamedTuple):
     """The image's tag, or empty if it was pulled by digest."""
 
     digest: str
-    size: int
+    size: Unsigned
     """Compressed bytes of the config and layers, for the largest platform that the node has."""
 
     is_complete: bool
@@ -77,72 +77,9 @@ class ReportedImage(NamedTuple):
     """The platforms for which the node has every blob. Empty for non-image artifacts."""
 
 
-def encode(report: StatusReport | Sequence[ReportedImage]) -> bytes:
-    # Findings quote file names, which need not be valid UTF-8.
-    data: bytes = msgpack.packb(report, unicode_errors="replace")
-    return data
-
-
 def decode_status_untrusted(data: bytes) -> StatusReport:
-    match _unpack(data):
-        case ([*findings], int(upstream), int(peers), [*down], [*pulls], *_) if min(upstream, peers) >= 0:
-            return StatusReport(
-                tuple(map(_finding, findings)), upstream, peers, _strings(down), tuple(map(_pull, pulls))
-            )
-        case _:
-            raise DecodeError("malformed status report")
+    return decode_untrusted(data, StatusReport, what="status report")
 
 
 def decode_images_untrusted(data: bytes) -> list[ReportedImage]:
-    images = _unpack(data)
-    if not isinstance(images, tuple):
-        raise DecodeError("malformed image list")
-    return list(map(_image, images))
-
-
-def _unpack(data: bytes) -> object:
-    try:
-        return msgpack.unpackb(data, use_list=False)
-    except (ValueError, msgpack.UnpackException) as exc:
-        raise DecodeError("the report is not valid MessagePack") from exc
-
-
-def _finding(value: object) -> ReportedFinding:
-    match value:
-        case (str(check), str(level), str(cause), str(summary), str(remedy), *_):
-            return ReportedFinding(
-                check, level if level in {"ok", "fail"} else "warn", cause, summary, remedy
-            )
-        case _:
-            raise DecodeError("malformed check result in a status report")
-
-
-def _pull(value: object) -> PullProgress:
-    match value:
-        case (str(image), str(state), int(total), [*links], *_) if total >= 0:
-            return PullProgress(image, state, total, tuple(map(_link, links)))
-        case _:
-            raise DecodeError("malformed pull progress in a status report")
-
-
-def _link(value: object) -> Link:
-    match value:
-        case (str(source), int(received), int(rate), bool(is_active), *_) if min(received, rate) >= 0:
-            return Link(source, received, rate, is_active)
-        case _:
-            raise DecodeError("malformed transfer entry in a status report")
-
-
-def _image(value: object) -> ReportedImage:
-    match value:
-        case (str(repository), str(tag), str(digest), int(size), bool(is_complete), [*platforms], *_):
-            return ReportedImage(repository, tag, digest, size, is_complete, _strings(platforms))
-        case _:
-            raise DecodeError("malformed entry in an image list")
-
-
-def _strings(values: Sequence[object]) -> tuple[str, ...]:
-    strings = tuple(value for value in values if isinstance(value, str))
-    if len(strings) != len(values):
-        raise DecodeError("malformed list of strings in a member's report")
-    return strings
+    return decode_untrusted(data, list[ReportedImage], what="image list")

@@ -14,6 +14,7 @@ from typing import Final, Generic, TypeVar
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
@@ -154,7 +155,7 @@ class ClusterView:
         def accept(peer: Peer, data: bytes) -> None:
             report = decode_status_untrusted(data)
             summary.add(peer.name, report.findings)
-            reports[peer.name] = report._replace(findings=())
+            reports[peer.name] = replace(report, findings=())
 
         async def compare_seeds() -> None:
             nonlocal seed_check

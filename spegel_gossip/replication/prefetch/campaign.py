@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.errors import DecodeError, SpegelGossipError
+from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.pulling import PullProblem
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
@@ -25,8 +26,6 @@ from spegel_gossip.replication.prefetch.messages import (
     PrefetchRequest,
     PullState,
     PullStatus,
-    decode_status_untrusted,
-    encode_request,
 )
 
 ALL_NODES = "all"
@@ -93,7 +92,7 @@ class Campaigns:
         if len(self._campaigns) >= MAX_CAMPAIGNS:
             del self._campaigns[ended[0]]
         campaign = Campaign(
-            PrefetchRequest(os.urandom(ID_BYTES), image),
+            PrefetchRequest(os.urandom(ID_BYTES), str(image)),
             min(at_once, MAX_AT_ONCE),
             {node.name: PullStatus(state=PullState.WAITING) for node in nodes},
             {node.name: node.zone for node in nodes},
@@ -150,7 +149,7 @@ class Campaigns:
         if peer is None:
             return PullStatus.failed(PullProblem.UNREACHABLE, "the node has left the cluster or is dead")
         try:
-            response = await self.client.call(peer, "POST", PULL_PATH, body=encode_request(request))
+            response = await self.client.call(peer, "POST", PULL_PATH, body=encode(request))
         except PeerRefusedError as exc:
             return PullStatus.failed(PullProblem.FAILED, f"the node rejected the request: {exc.reason}")
         except WireError as exc:
@@ -164,9 +163,9 @@ class Campaigns:
                 PullProblem.FAILED, f"the node returned HTTP {response.status}: check its log"
             )
         try:
-            return decode_status_untrusted(response.body)
+            return decode_untrusted(response.body, PullStatus, what="prefetch status")
         except DecodeError as exc:
-            return PullStatus.failed(PullProblem.FAILED, f"the node sent an invalid prefetch status: {exc}")
+            return PullStatus.failed(PullProblem.FAILED, f"the node sent a {exc}")
 
 
 class TooManyCampaignsError(SpegelGossipError):

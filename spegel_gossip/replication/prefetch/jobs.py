@@ -13,6 +13,7 @@ import trio
 from prometheus_client import Counter
 
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent, ContentStore
+from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
@@ -22,8 +23,6 @@ from spegel_gossip.replication.prefetch.messages import (
     PrefetchRequest,
     PullState,
     PullStatus,
-    decode_request_untrusted,
-    encode_status,
 )
 
 PULLS = Counter(
@@ -86,8 +85,8 @@ class Jobs:
         if request.method != "POST":
             await exchange.respond(405, headers={"Allow": "POST"})
             return
-        status = self.poll(decode_request_untrusted(request.body))
-        await exchange.respond(200, body=encode_status(status), sealed=True)
+        status = self.poll(decode_untrusted(request.body, PrefetchRequest, what="prefetch request"))
+        await exchange.respond(200, body=encode(status), sealed=True)
 
     def poll(self, request: PrefetchRequest) -> PullStatus:
         """Return the progress of the requested image pull, queuing the pull if the request's id is new."""
@@ -186,7 +185,7 @@ class Jobs:
             total=sum(job.parts.values()),
             upstream=upstream,
             peers=peers,
-            seconds=max(0.0, seconds),
+            milliseconds=max(0, int(seconds * 1000)),
             problem=job.problem,
             detail=job.detail,
         )

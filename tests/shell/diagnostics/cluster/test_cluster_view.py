@@ -9,9 +9,10 @@ import trio
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.server import AdminServer
-from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, encode
+from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport
 from spegel_gossip.diagnostics.cluster.view import SharedPoll
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.swim.member import MemberState
 

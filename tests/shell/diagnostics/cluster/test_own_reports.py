@@ -7,7 +7,7 @@ from fakes.memory_store import MemoryStore
 from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import CONCURRENT_READS, ImageInventory
 from spegel_gossip.diagnostics.cluster.progress import RETENTION, STALL_TIMEOUT, PullTracker
-from spegel_gossip.diagnostics.cluster.reports import REGISTRY
+from spegel_gossip.diagnostics.cluster.reports import REGISTRY, Link, PullProgress
 from spegel_gossip.interfaces.content import (
     BlobAdded,
     ImageChanged,
@@ -126,9 +126,9 @@ async def test_a_pull_has_a_name_and_a_rate_per_source(autojump_clock, reference
     runtime.source = "b"
     await runtime.advance(6000)
 
-    links = (REGISTRY, 1000, 1000, False), ("b", 5000, 5000, True)
+    links = Link(REGISTRY, 1000, 1000, False), Link("b", 5000, 5000, True)
     total = sum(blob.size for blob in IMAGE.blobs)
-    assert await runtime.tracker.pulls() == ((APP + suffix, "pulling", total, links),)
+    assert await runtime.tracker.pulls() == (PullProgress(APP + suffix, "pulling", total, links),)
 
     # containerd skips the layers that it has already unpacked.
     await runtime.tracker.on_content(BlobAdded(runtime.layer, runtime.size))

@@ -19,7 +19,7 @@ APP = Reference.parse("registry.example.com/team/app:v1")
 
 
 def new_ask(image: Reference = APP) -> PrefetchRequest:
-    return PrefetchRequest(os.urandom(ID_BYTES), image)
+    return PrefetchRequest(os.urandom(ID_BYTES), str(image))
 
 
 async def ended(node: PrefetchNode, ask: PrefetchRequest) -> PullStatus:

@@ -1,4 +1,5 @@
 import pytest
+from msgspec.structs import replace
 
 from fakes.reporting_members import held_image
 from spegel_gossip.diagnostics.cluster.catalog import Catalog, select
@@ -21,7 +22,7 @@ def test_each_node_is_one_copy_under_whichever_names_it_has():
 
 
 def test_a_tag_with_two_digests_has_two_rows():
-    assert [row["copies"] for row in rows([AMD], [AMD._replace(digest=held_image(2).digest)])] == [1, 1]
+    assert [row["copies"] for row in rows([AMD], [replace(AMD, digest=held_image(2).digest)])] == [1, 1]
 
 
 @pytest.mark.parametrize(

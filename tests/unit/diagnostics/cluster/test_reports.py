@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from spegel_gossip.diagnostics.cluster import reports, shapes
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.messages import encode
 
 LINK = reports.Link(source="b", received=4, rate=5, is_active=True)
 STATUS = reports.StatusReport(
@@ -29,7 +30,7 @@ def wire_forms(*extra):
 
 
 def test_the_field_order_is_fixed():
-    assert (reports.encode(STATUS), reports.encode(IMAGES)) == wire_forms()
+    assert (encode(STATUS), encode(IMAGES)) == wire_forms()
 
 
 @pytest.mark.parametrize("extra", [(), ("from a later release",)])
@@ -38,6 +39,14 @@ def test_appended_fields_are_ignored(extra):
 
     assert reports.decode_status_untrusted(status) == STATUS
     assert reports.decode_images_untrusted(images) == IMAGES
+
+
+def test_a_file_name_that_is_not_utf_8_and_an_unknown_level_are_replaced():
+    report = reports.StatusReport((reports.ReportedFinding("disk", "later", summary="/var/\udcff"),))
+
+    [finding] = reports.decode_status_untrusted(encode(report)).findings
+
+    assert (finding.level, finding.summary) == ("warn", "/var/?")
 
 
 @given(st.integers(0, 50), st.binary(max_size=3))

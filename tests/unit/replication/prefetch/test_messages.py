@@ -1,30 +1,30 @@
+from functools import partial
+
 import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
+from spegel_gossip.interfaces.messages import decode_untrusted, encode
 from spegel_gossip.interfaces.pulling import PullProblem
-from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.prefetch.messages import (
     MAX_DETAIL,
     PrefetchRequest,
     PullState,
     PullStatus,
-    decode_request_untrusted,
-    decode_status_untrusted,
-    encode_request,
-    encode_status,
 )
 
-REQUEST = PrefetchRequest(bytes(range(16)), Reference.parse("registry.example.com:5000/team/app:v1"))
+decode_request_untrusted = partial(decode_untrusted, kind=PrefetchRequest, what="request")
+decode_status_untrusted = partial(decode_untrusted, kind=PullStatus, what="status")
+REQUEST = PrefetchRequest(bytes(range(16)), "registry.example.com:5000/team/app:v1")
 STATUS = PullStatus(
     state=PullState.FAILED,
     here=1,
     total=2,
     upstream=3,
     peers=4,
-    seconds=1.5,
+    milliseconds=1500,
     problem=PullProblem.UNAUTHORISED,
     detail="401",
 )
@@ -37,22 +37,22 @@ values = st.recursive(
 
 
 def test_messages_round_trip() -> None:
-    assert decode_request_untrusted(encode_request(REQUEST)) == REQUEST
-    assert decode_status_untrusted(encode_status(STATUS)) == STATUS
+    assert decode_request_untrusted(encode(REQUEST)) == REQUEST
+    assert decode_status_untrusted(encode(STATUS)) == STATUS
 
 
 def test_the_wire_format_is_stable() -> None:
-    assert encode_request(REQUEST).hex() == (
+    assert encode(REQUEST).hex() == (
         "92c410000102030405060708090a0b0c0d0e0fd925"
         "72656769737472792e6578616d706c652e636f6d3a353030302f7465616d2f6170703a7631"
     )
-    assert encode_status(STATUS).hex() == "980401020304cd05dc03a3343031"
+    assert encode(STATUS).hex() == "980401020304cd05dc03a3343031"
 
 
 def test_unknown_trailing_fields_are_ignored() -> None:
-    later = msgpack.packb([*msgpack.unpackb(encode_status(STATUS)), {"more": [1]}])
+    later = msgpack.packb([*msgpack.unpackb(encode(STATUS)), {"more": [1]}])
     assert decode_status_untrusted(later) == STATUS
-    later = msgpack.packb([*msgpack.unpackb(encode_request(REQUEST)), "more"])
+    later = msgpack.packb([*msgpack.unpackb(encode(REQUEST)), "more"])
     assert decode_request_untrusted(later) == REQUEST
 
 
@@ -65,7 +65,7 @@ def test_an_unknown_state_means_pulling_and_an_unknown_problem_means_failed() ->
 def test_a_long_error_detail_is_truncated() -> None:
     long = PullStatus(state=PullState.FAILED, detail="x" * 5000)
 
-    assert len(decode_status_untrusted(encode_status(long)).detail) == MAX_DETAIL
+    assert len(decode_status_untrusted(encode(long)).detail) == MAX_DETAIL
 
 
 @given(st.binary() | values.map(msgpack.packb) | st.lists(values, min_size=2, max_size=9).map(msgpack.packb))
@@ -84,5 +84,5 @@ def test_an_invalid_image_name_is_rejected(image: str) -> None:
 
 
 def test_short_id_is_rejected_with_the_expected_length():
-    with pytest.raises(DecodeError, match="16 bytes"):
+    with pytest.raises(DecodeError, match="length >= 16"):
         decode_request_untrusted(msgpack.packb([bytes(15), str(REQUEST.image)]))

@@ -1,0 +1,44 @@
+"""The encoding of messages between nodes: MessagePack arrays, declared as `msgspec` structs.
+
+Two releases share a cluster during an upgrade. A field is therefore never moved or removed, and a new one is
+appended with a default. Decoders skip the trailing fields that they do not know. SWIM has its own codec.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, TypeVar
+
+import msgpack
+import msgspec
+
+from spegel_gossip.errors import DecodeError, SpegelGossipError
+
+Unsigned = Annotated[int, msgspec.Meta(ge=0)]
+"""An integer from 0 to 2**64 - 1, which is the largest that MessagePack can hold."""
+
+_T = TypeVar("_T")
+
+
+class WireStruct(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The base class of messages and their parts. Fields are sent in the order of their declaration."""
+
+
+def encode(message: object) -> bytes:
+    try:
+        return msgspec.msgpack.encode(message)
+    except UnicodeEncodeError:
+        # Error messages quote file names, which need not be valid UTF-8.
+        return bytes(
+            msgpack.packb(msgspec.to_builtins(message, builtin_types=[bytes]), unicode_errors="replace")
+        )
+
+
+def decode_untrusted(data: bytes, kind: type[_T], *, what: str) -> _T:
+    """Decode a `kind`, or raise a `DecodeError` that calls it `what`.
+
+    A struct can add checks in `__post_init__`, by raising `ValueError` or `SpegelGossipError`.
+    """
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, SpegelGossipError) as exc:
+        raise DecodeError(f"malformed {what}: {exc}") from exc
