@@ -248,10 +248,3 @@ def test_an_upgrade_that_reuses_the_values_of_the_last_release_changes_nothing(r
     new = added(yaml.safe_load((CHART / "values.yaml").read_text()))
 
     assert render(*(f"--set={name}=null" for name in new)) == render()
-
-
-def test_the_readme_mentions_every_value() -> None:
-    readme = (CHART / "README.md").read_text()
-    values = yaml.safe_load((CHART / "values.yaml").read_text())
-
-    assert [name for name in values if f"`{name}`" not in readme] == []

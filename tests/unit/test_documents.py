@@ -1,6 +1,8 @@
-"""Checks the links between documents, to their headings, and from the code to documents."""
+"""Checks the generated reference, the links between documents, and those from the code to documents."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -61,3 +63,9 @@ def test_architecture_names_every_package_and_only_existing_files():
     files = re.findall(r"`(?!tests/)((?:[a-z_]+/)+[a-z_]+\.py)`", page)
     assert [name for name in files if not (ROOT / "spegel_gossip" / name).exists()] == []
     assert len(files) > 5
+
+
+def test_the_reference_is_current():
+    script = ROOT / "scripts" / "render_reference.py"
+    done = subprocess.run([sys.executable, script, "--check"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"run scripts/render-reference\n{done.stdout}{done.stderr}"

@@ -26,3 +26,13 @@ def test_a_command_that_prints_a_table_can_still_import_rich() -> None:
     drawn = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
 
     assert drawn.stdout.split() == ["A", "1"]
+
+
+@pytest.mark.parametrize(
+    "module", ["spegel_gossip.node.lifecycle", "spegel_gossip.cli.run", "spegel_gossip.cli.pull_push"]
+)
+def test_the_nodes_process_has_no_http_client(module: str) -> None:
+    script = f"import sys, {module}; print(sorted({{'httpx', 'spegel_gossip.client'}} & set(sys.modules)))"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+
+    assert done.stdout == "[]\n"

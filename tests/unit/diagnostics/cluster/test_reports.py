@@ -1,12 +1,11 @@
 from contextlib import suppress
-from pathlib import Path
 
 import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spegel_gossip.diagnostics.cluster import reports, shapes
+from spegel_gossip.diagnostics.cluster import reports
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.messages import encode
 
@@ -55,12 +54,3 @@ def test_a_damaged_report_raises_only_decode_error(position, damage):
     for decode, data in zip(decoders, wire_forms(), strict=True):
         with suppress(DecodeError):
             assert decode(data[:position] + damage + data[position + 1 :]) is not None
-
-
-def test_every_json_key_is_documented():
-    page = (Path(__file__).parents[4] / "docs" / "cluster.md").read_text()
-    keys = {
-        key for name, one in vars(shapes).items() if name.endswith("Shape") for key in one.__annotations__
-    }
-
-    assert {key for key in keys if f"`{key}`" in page} == keys != set()

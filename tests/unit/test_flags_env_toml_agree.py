@@ -1,14 +1,11 @@
-import re
 from pathlib import Path
 
 import pytest
 
 from spegel_gossip.cli.run import run
-from spegel_gossip.cli.settings import format_default, load_settings
+from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.config import SETTINGS, default_of
-from spegel_gossip.config.setting import Setting
 
-DOCS = Path(__file__).parents[2] / "docs" / "configuration.md"
 # A non-default value for each setting.
 EXAMPLES = {
     "node_name": "node-a",
@@ -54,26 +51,6 @@ EXAMPLES = {
     "log_level": "debug",
     "log_format": "console",
 }
-
-
-def documented_row(setting: Setting, default: object) -> str:
-    flag = f"--{setting.flag}/--no-{setting.flag}" if setting.has_negative else f"--{setting.flag}"
-    metavar = f" {setting.metavar}" if setting.metavar else ""
-    many = ", repeated" if setting.is_many else ""
-    given = f"`{flag}{metavar}`{many}".replace("|", "\\|")
-    default_text = setting.default_text or f"`{format_default(default)}`"
-    return f"| {given}<br>`{setting.envvar}` | {default_text} | {setting.help} |"
-
-
-@pytest.mark.parametrize("name", sorted(SETTINGS))
-def test_the_documented_row_matches_the_setting(name: str) -> None:
-    assert documented_row(SETTINGS[name], default_of(name)) in DOCS.read_text().splitlines()
-
-
-def test_the_documentation_names_no_variable_that_is_not_read() -> None:
-    named = set(re.findall(r"SPEGEL_GOSSIP_[A-Z_]*[A-Z]", DOCS.read_text()))
-
-    assert named == {setting.envvar for setting in SETTINGS.values()} | {"SPEGEL_GOSSIP_CONFIG"}
 
 
 def test_run_has_exactly_the_setting_flags_and_config() -> None:

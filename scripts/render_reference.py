@@ -1,0 +1,294 @@
+"""Renders the tables of docs/reference.md from the code.
+
+Each table replaces the lines between `<!-- generated:NAME -->` and `<!-- end -->`. The rest of the page is
+edited directly. With `--check`, prints the difference instead, and exits with 1 if there is one.
+"""
+
+import ast
+import difflib
+import enum
+import functools
+import importlib
+import inspect
+import itertools
+import json
+import operator
+import pkgutil
+import re
+import sys
+import typing
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from types import ModuleType
+
+import click
+import yaml
+from prometheus_client import REGISTRY
+from prometheus_client.metrics import MetricWrapperBase
+from prometheus_client.registry import Collector
+
+import spegel_gossip
+from spegel_gossip.cli.main import cli
+from spegel_gossip.cli.settings import format_default
+from spegel_gossip.config import SETTINGS, default_of
+from spegel_gossip.diagnostics.status.app import FindingsCollector
+from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
+from spegel_gossip.swim.config import SwimConfig
+from spegel_gossip.swim.introspection import SwimCounters
+
+ROOT = Path(__file__).parents[1]
+PAGE = ROOT / "docs" / "reference.md"
+CHART = ROOT / "deploy" / "chart"
+METRIC_PREFIX = "spegel_gossip_"
+
+PORTS = {
+    "registry": ("TCP", "`127.0.0.1`", "containerd's pulls"),
+    "router": ("UDP and TCP", "the node's", "gossip and transfers between nodes"),
+    "metrics": ("TCP", "`127.0.0.1`; with the chart also the node's", "status page, metrics, health probes"),
+    "cleanup": ("TCP", "the node's", "the uninstall hook reports that the node is clean"),
+}
+"""Protocol, address and purpose of each port under the chart's `service`."""
+
+DOCUMENTS = {
+    "Findings": "`doctor`",
+    "Health": "`doctor --cluster`",
+    "Catalog": "`images`",
+    "Log": "the log in `doctor --bundle`",
+    "Activity": "`/api/activity.json`",
+    "Images": "`/api/images.json`",
+    "Overview": "`/api/cluster.json`",
+}
+"""Where a JSON document appears, unless it has the name of its command."""
+
+LIMITS = [
+    ("members, including departed ones", "swim", "max_members", "the longest-departed is evicted"),
+    ("relayed pings", "swim", "max_relays", "the requester's other relays respond"),
+    ("outgoing push-pulls", "swim", "max_push_pulls", "queued"),
+    ("incoming push-pulls", "membership", "MAX_SERVED_PUSH_PULLS", "queued"),
+    ("inbound peer connections", "net.wire", "LIMITS.max_connections", "an idle one is closed, if any"),
+    ("request nonces", "net.wire", "MAX_NONCES", "503"),
+    ("request nonces per sender", "net.wire", "MAX_NONCES_PER_SENDER", "503"),
+    ("datagram senders", "net.wire", "MAX_SENDERS", "the least recent is evicted"),
+    ("cluster keys", "net.wire", "MAX_KEYS", "refused"),
+    ("queued prefetches", "replication", "MAX_JOBS", "refused as `busy`"),
+    ("bytes of a manifest", "oci", "MAX_MANIFEST_BYTES", "not shared"),
+]
+"""The limits that an operator can meet: subject, package, constant, and what happens at the limit."""
+
+
+@functools.cache
+def modules() -> list[ModuleType]:
+    found = pkgutil.walk_packages(spegel_gossip.__path__, "spegel_gossip.")
+    return [importlib.import_module(entry.name) for entry in found if not entry.name.endswith("__main__")]
+
+
+def classes() -> dict[str, type]:
+    return {
+        f"{module.__name__}.{name}": value
+        for module in modules()
+        for name, value in vars(module).items()
+        if isinstance(value, type) and value.__module__ == module.__name__
+    }
+
+
+def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [" | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in row).rstrip() for row in rows]
+    return "\n".join([" | ".join(heads), "|".join("---" for _ in heads), *lines])
+
+
+def quoted(words: Iterable[str]) -> str:
+    return ", ".join(f"`{word}`" for word in words)
+
+
+def all_commands(group: click.Group = cli, path: str = "") -> Iterator[tuple[str, click.Command]]:
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        if isinstance(command, click.Group):
+            yield from all_commands(command, f"{path}{name} ")
+        elif command is not None:
+            yield path + name, command
+
+
+def commands() -> str:
+    def synopsis(name: str, command: click.Command) -> str:
+        arguments = [one for one in command.params if isinstance(one, click.Argument)]
+        words = [(one.metavar or str(one.name).upper(), one.required) for one in arguments]
+        return " ".join([name, *(word if required else f"[{word}]" for word, required in words)])
+
+    rows = [(f"`{synopsis(name, one)}`", one.get_short_help_str(300)) for name, one in all_commands()]
+    return table(("command", "purpose"), rows)
+
+
+def flags() -> str:
+    """The flags other than settings. Commands that share a flag share its row."""
+    shared = {"--config", "--json", *(f"--{setting.flag}" for setting in SETTINGS.values())}
+    users: dict[tuple[str, str], list[str]] = {}
+    for name, command in all_commands():
+        for option in command.params:
+            if isinstance(option, click.Option) and not option.hidden and option.opts[0] not in shared:
+                flag = " ".join(filter(None, ["/".join(option.opts + option.secondary_opts), option.metavar]))
+                default = f" Default: `{option.default}`." if option.show_default is True else ""
+                users.setdefault((flag, f"{option.help}{default}"), []).append(name)
+    rows = [(quoted(names), f"`{flag}`", text) for (flag, text), names in users.items()]
+    return table(("command", "flag", "meaning"), rows)
+
+
+def settings() -> str:
+    rows = []
+    for name, setting in SETTINGS.items():
+        flag = f"--{'[no-]' * setting.has_negative}{setting.flag} {setting.metavar}".strip()
+        default = setting.default_text or f"`{format_default(default_of(name))}`"
+        rows.append((f"`{flag}{'…' * setting.is_many}`", default, setting.help))
+    return table(("setting", "default", "meaning"), rows)
+
+
+def all_metrics() -> Iterator[tuple[str, str, Sequence[str], str]]:
+    """Yield the name, type, labels and help of each metric."""
+    idle = GossipStatus(
+        members=[], tcp_blocked=0, local_health=0, queue_length=0, streams_open=0, counters=SwimCounters()
+    )
+    collectors = {GossipCollector: GossipCollector(lambda: idle), FindingsCollector: FindingsCollector(list)}
+    for name, value in classes().items():
+        if Collector in value.__mro__ and value not in collectors:
+            sys.exit(f"{name} exports metrics: add an instance to `all_metrics` in {__file__}")
+    for collector in collectors.values():
+        for family in collector.collect():
+            yield family.name, family.type, family._labelnames, family.documentation
+    for one in REGISTRY._collector_to_names:
+        if isinstance(one, MetricWrapperBase):
+            yield one._name, one._type, one._labelnames, one._documentation
+
+
+def metrics() -> str:
+    """The metrics that the chart's alerts use, with their help, and then the others by prefix."""
+    alerts = "".join(path.read_text() for path in CHART.glob("alerts/*"))
+    alerting = set(re.findall(rf"{METRIC_PREFIX}\w+", alerts))
+    described, others = [], []
+    for name, kind, labels, text in sorted(all_metrics()):
+        exposed = name + "_total" * (kind == "counter")
+        shown = exposed.removeprefix(METRIC_PREFIX) + (f"{{{','.join(labels)}}}" if labels else "")
+        if exposed in alerting:
+            described.append((f"`{shown}`", text))
+        else:
+            others.append(shown)
+    groups = itertools.groupby(others, key=lambda name: name[:4])
+    listed = "\n".join(f"- {quoted(names)}" for _, names in groups)
+    return f"{table(('used by an alert', 'meaning'), described)}\n\nThe others:\n\n{listed}"
+
+
+def shapes_in(annotation: object) -> list[type]:
+    if typing.is_typeddict(annotation):
+        return [annotation]
+    return [shape for argument in typing.get_args(annotation) for shape in shapes_in(argument)]
+
+
+def key_docstrings(shape: type) -> dict[str, str]:
+    body = ast.parse(inspect.getsource(shape)).body[0].body
+    return {
+        key.target.id: after.value.value
+        for key, after in itertools.pairwise(body)
+        if isinstance(key, ast.AnnAssign) and isinstance(after, ast.Expr)
+    }
+
+
+def json_keys() -> str:
+    """One row for each `TypedDict` named `…Shape`. A key's values are those that its docstring quotes."""
+    known = classes().values()
+    shapes = {one: typing.get_type_hints(one) for one in known if typing.is_typeddict(one)}
+    shapes = {one: hints for one, hints in shapes.items() if one.__name__.endswith("Shape")}
+    enums = {one.__name__: one for one in known if issubclass(one, enum.Enum)}
+    nested = {inner for hints in shapes.values() for hint in hints.values() for inner in shapes_in(hint)}
+    command_names = {name.split()[0] for name, _ in all_commands()}
+
+    def label(shape: type) -> str:
+        return shape.__name__.removesuffix("Shape")
+
+    def describe(shape: type, key: str, docstring: str) -> str:
+        hint = shapes[shape][key]
+        if inner := shapes_in(hint):
+            return f"`{key}`: *{label(inner[0])}*{'[]' * (typing.get_origin(hint) is list)}"
+        values = []
+        if typing.get_origin(hint) is typing.Literal:
+            values = list(typing.get_args(hint))
+        elif hint in (str, dict[str, int]) and "such as" not in docstring:
+            for word in re.findall(r"`(\w+)`", docstring):
+                if word in enums:
+                    values += [member.name.lower() for member in enums[word] if member.value]
+                else:
+                    values.append(word)
+        return f"`{key}` ({'/'.join(dict.fromkeys(values))})" if len(values) > 1 else f"`{key}`"
+
+    rows = []
+    for shape, hints in shapes.items():
+        name, docstrings = label(shape), key_docstrings(shape)
+        is_command = name.lower() in command_names and shape not in nested
+        place = DOCUMENTS.get(name) or (f"`{name.lower()}`" if is_command else "")
+        title = f"*{name}*" if not place else f"{place}, *{name}*" if shape in nested else place
+        rows.append((title, ", ".join(describe(shape, key, docstrings.get(key, "")) for key in hints)))
+    return table(("document or object", "keys"), sorted(rows, key=lambda row: (row[0][0] == "*", row[0])))
+
+
+def values_file() -> dict:
+    return yaml.safe_load((CHART / "values.yaml").read_text())
+
+
+def chart_values() -> str:
+    def leaves(values: dict, path: str = "") -> Iterator[str]:
+        for key, value in values.items():
+            if isinstance(value, dict) and value:
+                yield from leaves(value, f"{path}{key}.")
+            elif value in (None, "", [], {}) or (isinstance(value, list) and isinstance(value[0], dict)):
+                yield f"{path}{key}"
+            else:
+                yield f"{path}{key}={value if isinstance(value, str) else json.dumps(value)}"
+
+    groups = {key: value for key, value in values_file().items() if isinstance(value, dict) and value}
+    single = {key: value for key, value in values_file().items() if key not in groups}
+    rows = [(f"`{key}`", quoted(leaves(value))) for key, value in groups.items()]
+    return table(("section", "values"), [("top level", quoted(leaves(single))), *rows])
+
+
+def ports() -> str:
+    rows = []
+    for name, service in values_file()["service"].items():
+        protocol, address, purpose = PORTS[name]
+        rows.append((f"{service['port']} {protocol}", address, purpose, f"`service.{name}.port`"))
+    return table(("port", "address", "purpose", "chart value"), rows)
+
+
+def limits() -> str:
+    def value_of(package: str, name: str) -> int:
+        inside = [one for one in modules() if one.__name__.startswith(f"spegel_gossip.{package}")]
+        having = [one for one in (*inside, SwimConfig()) if hasattr(one, name.partition(".")[0])]
+        values = set(map(operator.attrgetter(name), having))
+        if len(values) != 1:
+            sys.exit(f"{package} has {len(values)} values of {name}: correct `LIMITS` in {__file__}")
+        return values.pop()
+
+    rows = [(subject, f"{value_of(package, name):,}", result) for subject, package, name, result in LIMITS]
+    return table(("per node", "limit", "beyond it"), rows)
+
+
+TABLES = {
+    one.__name__: one for one in (commands, flags, settings, metrics, json_keys, chart_values, ports, limits)
+}
+
+
+def main() -> int:
+    old = PAGE.read_text()
+    new = re.sub(
+        r"(<!-- generated:(\w+) -->\n).*?(<!-- end -->)",
+        lambda block: f"{block[1]}\n{TABLES[block[2]]()}\n\n{block[3]}",
+        old,
+        flags=re.DOTALL,
+    )
+    if sys.argv[1:] == ["--check"]:
+        sys.stdout.write("\n".join(difflib.unified_diff(old.split("\n"), new.split("\n"), lineterm="", n=0)))
+        return int(old != new)
+    PAGE.write_text(new)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
