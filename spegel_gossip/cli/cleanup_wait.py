@@ -51,13 +51,24 @@ class NotCleanedError(SpegelGossipError):
     metavar="DURATION",
     help="How long to wait for all nodes to finish their cleanup before failing.",
 )
-def cleanup_wait(nodes: str, timeout: float) -> None:
+@click.option(
+    "--lenient",
+    is_flag=True,
+    envvar="SPEGEL_GOSSIP_CLEANUP_LENIENT",
+    help="After the timeout, name the unfinished nodes but exit with 0.",
+)
+def cleanup_wait(nodes: str, timeout: float, lenient: bool) -> None:
     """Wait until `cleanup node` has finished on every node that a DNS name resolves to."""
     service = SeedAddress.parse(nodes)
     if service.port is None:
         raise ConfigError(f"--nodes: {nodes!r} has no port: write NAME:PORT")
-    cleaned = wait_for_nodes(partial(_resolve, service.host), partial(_accepts, port=service.port), timeout)
-    print_line(f"{len(cleaned)} nodes are cleaned")
+    resolve, is_cleaned = partial(_resolve, service.host), partial(_accepts, port=service.port)
+    try:
+        print_line(f"{len(wait_for_nodes(resolve, is_cleaned, timeout))} nodes are cleaned")
+    except NotCleanedError as exc:
+        if not lenient:
+            raise
+        print_line(f"warning: {exc}", err=True)
 
 
 def wait_for_nodes(

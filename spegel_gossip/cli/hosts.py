@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
-from contextlib import closing, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import click
 
 from spegel_gossip.cli.output import print_json, print_line, print_table
 from spegel_gossip.cli.settings import load_settings, setting_options
-from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, show_hosts, write_hosts
 from spegel_gossip.hosts.link import LinkError, create_link, remove_links
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
@@ -51,12 +51,9 @@ def write(context: click.Context, /, lenient: bool, link: bool, **flags: object)
     If containerd is running, also check that it reads the files, and print the fix if it does not.
     """
     config = hosts_config(flags)
-    changes, entries = write_hosts(config)
-    print_changes(config, changes)
-    for entry in entries:
-        if entry.note:
-            print_line(f"{entry.directory}/{entry.folder}: {entry.note}", err=True)
-    is_complete = all(entry.state is HostsState.CURRENT for entry in entries if entry.is_wanted)
+    is_complete = False
+    with _tolerating_errors(lenient):
+        is_complete = _write_and_report(config)
     address = load_settings(flags)["containerd_address"]
     if link:
         try:
@@ -71,11 +68,25 @@ def write(context: click.Context, /, lenient: bool, link: bool, **flags: object)
 
 @hosts.command("remove")
 @setting_options(*HOSTS_SETTINGS)
+@click.option(
+    "--lenient",
+    is_flag=True,
+    envvar="SPEGEL_GOSSIP_HOSTS_LENIENT",
+    help="Exit with 0 even if a hosts.toml file or the symlink cannot be restored.",
+)
+@click.option(
+    "--marked-only",
+    is_flag=True,
+    envvar="SPEGEL_GOSSIP_HOSTS_MARKED_ONLY",
+    help="Keep entries for this mirror that lack spegel-gossip's marker comments, such as your own.",
+)
 @click.pass_context
-def remove(context: click.Context, /, **flags: object) -> None:
+def remove(context: click.Context, /, lenient: bool, marked_only: bool, **flags: object) -> None:
     """Remove this mirror from every hosts.toml, keeping all other content."""
-    if not remove_and_report(hosts_config(flags)):
-        context.exit(1)
+    config = hosts_config(flags)
+    with _tolerating_errors(lenient):
+        if not (remove_and_report(config, marked_only=marked_only) or lenient):
+            context.exit(1)
 
 
 @hosts.command("show")
@@ -108,6 +119,27 @@ def hosts_config(flags: Mapping[str, object]) -> HostsConfig:
         mirror=values["mirror_address"] or values["registry_listen"],
         registries=values["mirror_registries"],
     )
+
+
+@contextmanager
+def _tolerating_errors(lenient: bool) -> Iterator[None]:
+    """If `lenient`, print an error about the hosts directory instead of raising it."""
+    try:
+        yield
+    except ConfigError as exc:
+        if not lenient:
+            raise
+        print_line(exc, err=True)
+
+
+def _write_and_report(config: HostsConfig) -> bool:
+    """Write the mirror's hosts.toml entries, print the changes, and return whether all were written."""
+    changes, entries = write_hosts(config)
+    print_changes(config, changes)
+    for entry in entries:
+        if entry.note:
+            print_line(f"{entry.directory}/{entry.folder}: {entry.note}", err=True)
+    return all(entry.state is HostsState.CURRENT for entry in entries if entry.is_wanted)
 
 
 def _link(address: Path, config: HostsConfig) -> None:
@@ -145,12 +177,12 @@ def _print_bypass_reasons(address: Path, config: HostsConfig) -> None:
                 print_line(line, err=True)
 
 
-def remove_and_report(config: HostsConfig) -> bool:
+def remove_and_report(config: HostsConfig, *, marked_only: bool = False) -> bool:
     """Remove the mirror's hosts.toml entries and its symlink, and print the changes.
 
     Return whether everything was removed.
     """
-    changes, left = remove_hosts(config)
+    changes, left = remove_hosts(config, marked_only=marked_only)
     print_changes(config, changes)
     for file, reason in left.items():
         print_line(f"{file} may still list the mirror: {reason}", err=True)

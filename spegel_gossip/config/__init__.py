@@ -374,6 +374,14 @@ class NodeConfig:
         default=False,
         has_negative=True,
     )
+    remove_hosts_on_exit: bool = setting.define(
+        "remove-hosts-on-exit",
+        None,
+        "",
+        "With `--write-hosts`, remove this mirror from the `hosts.toml` files when the node stops.",
+        default=False,
+        has_negative=True,
+    )
     swarm: bool = setting.define(
         "swarm",
         None,

@@ -9,6 +9,7 @@ from spegel_gossip.config import NodeConfig, default_of
 from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.keyring import load_keyring
+from spegel_gossip.util.selinux import permission_remedy
 
 _STATE_DIR_MODE = 0o700
 
@@ -69,10 +70,8 @@ def _check_dir(flag: str, path: Path, wanted: int) -> None:
         raise ConfigError(f"{flag}: {path} {problem}: create or mount it, or use another directory")
     if not os.access(path, wanted):
         what = "written to" if wanted & os.W_OK else "entered"
-        raise ConfigError(
-            f"{flag}: {path} cannot be {what} by this user: change its permissions or its mount, or use "
-            "another directory"
-        )
+        remedy = permission_remedy("change its permissions or its mount, or use another directory")
+        raise ConfigError(f"{flag}: {path} cannot be {what} by this user: {remedy}")
 
 
 def _exists(flag: str, path: Path) -> bool:
@@ -80,7 +79,5 @@ def _exists(flag: str, path: Path) -> bool:
         return path.exists()
     except OSError as exc:
         # A parent directory is not searchable, typically because it belongs to root.
-        raise ConfigError(
-            f"{flag}: cannot access {path} ({exc.strerror}): run as a user with permission, or use another "
-            "directory"
-        ) from exc
+        remedy = permission_remedy("run as a user with permission, or use another directory")
+        raise ConfigError(f"{flag}: cannot access {path} ({exc.strerror}): {remedy}") from exc

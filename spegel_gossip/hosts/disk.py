@@ -33,6 +33,7 @@ MAX_FOLDERS: Final = 65_536
 """The maximum number of registry folders. A directory with more is assumed to be the wrong path."""
 
 _TEMPORARY_FILE: Final = ".hosts.toml.spegel-gossip"
+_ORIGINAL_FILE: Final = ".hosts.toml.spegel-gossip-original"
 _TEMPORARY_FOLDER: Final = ".spegel-gossip."
 """The name prefix that hides a registry folder from containerd while it is being created or removed."""
 
@@ -73,6 +74,7 @@ def recover(hosts_dir: Path) -> None:
             # If the folder is not writable, its own step fails and reports that.
             with contextlib.suppress(OSError):
                 (entry / _TEMPORARY_FILE).unlink(missing_ok=True)
+                (entry / _ORIGINAL_FILE).unlink(missing_ok=True)
 
 
 def apply(step: Step) -> None:
@@ -153,15 +155,36 @@ def _create_folder(folder: Path, content: bytes) -> None:
 
 def _replace(folder: Path, content: bytes, previous: bytes | None) -> None:
     temporary = folder / _TEMPORARY_FILE
-    _write_file(temporary, content, folder / HOSTS_FILE)
+    has_same_owner = _write_file(temporary, content, folder / HOSTS_FILE)
     if _read(folder) != previous:
         temporary.unlink()
         raise ConcurrentChangeError(str(folder))
-    temporary.rename(folder / HOSTS_FILE)
+    if has_same_owner:
+        temporary.rename(folder / HOSTS_FILE)
+    else:
+        _rewrite_original(folder, temporary, content)
     sync_directory(folder)
 
 
-def _write_file(path: Path, content: bytes, like: Path | None) -> None:
+def _rewrite_original(folder: Path, stand_in: Path, content: bytes) -> None:
+    """Update a hosts.toml whose owner or group this process cannot give to a new file, as on MicroK8s.
+
+    The original file is rewritten under another name. Meanwhile containerd reads `stand_in`, a complete copy.
+    """
+    file, original = folder / HOSTS_FILE, folder / _ORIGINAL_FILE
+    with os.fdopen(os.open(file, os.O_WRONLY | os.O_NOFOLLOW), "wb") as output:
+        original.hardlink_to(file)
+        stand_in.rename(file)
+        sync_directory(folder)
+        output.write(content)
+        output.truncate()
+        os.fsync(output.fileno())
+    original.rename(file)
+
+
+def _write_file(path: Path, content: bytes, like: Path | None) -> bool:
+    """Create a file with the owner and mode of `like`. Return False if the owner could not be set."""
+    has_same_owner = True
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
@@ -169,13 +192,18 @@ def _write_file(path: Path, content: bytes, like: Path | None) -> None:
         if like is not None and like.exists():
             # Preserve owner and mode: the file may hold credentials.
             old, new = like.stat(), os.fstat(file.fileno())
+            mode = stat.S_IMODE(old.st_mode)
             if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
-                os.fchown(file.fileno(), old.st_uid, old.st_gid)
-            os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode))
+                try:
+                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
+                except PermissionError:
+                    has_same_owner, mode = False, mode & ~stat.S_IRWXG
+            os.fchmod(file.fileno(), mode)
         else:
             # Ignore the umask: containerd may run as another user.
             os.fchmod(file.fileno(), _FILE_MODE)
         os.fsync(file.fileno())
+    return has_same_owner
 
 
 def _remove(folder: Path, previous: bytes, *, with_folder: bool) -> None:

@@ -30,6 +30,7 @@ from spegel_gossip.hosts.plan import (
 from spegel_gossip.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
+from spegel_gossip.util.selinux import permission_remedy
 
 MIN_REPAIR_DELAY = 0.05
 """Minimum seconds to wait before restoring a modified hosts.toml, so that the other program can finish."""
@@ -90,16 +91,19 @@ def write_hosts(config: HostsConfig) -> tuple[list[Change], list[HostsEntry]]:
         return changes, _describe_folders(config, directories)
 
 
-def remove_hosts(config: HostsConfig) -> tuple[list[Change], dict[Path, str]]:
+def remove_hosts(config: HostsConfig, *, marked_only: bool = False) -> tuple[list[Change], dict[Path, str]]:
     """Remove the mirror from all hosts.toml files.
 
     This call blocks. It returns the changes, and the reason for each file that could not be edited.
+    With `marked_only`, an entry without marker comments counts as the operator's and stays.
 
     Raises:
         ConfigError: the directory is missing or a file is not writable.
     """
+    # Marked entries are found by their markers, and unmarked ones by the URL.
+    url = "" if marked_only else config.mirror_url
     with _locked(config.hosts_dir) as directories:
-        changes = _apply_plan(directories, lambda seen: plan_remove(config.mirror_url, seen))
+        changes = _apply_plan(directories, lambda seen: plan_remove(url, seen))
         unremovable = unremovable_folders(config.mirror_url, _read_all_folders(directories))
         return changes, {folder / HOSTS_FILE: reason for folder, reason in unremovable.items()}
 
@@ -186,7 +190,7 @@ def _as_config_error(hosts_dir: Path) -> Iterator[None]:
         remedy = {
             errno.ENOENT: "create or mount the directory, and set it as containerd's config_path",
             errno.EROFS: "mount the directory read-write",
-            errno.EACCES: "run as root, or give this user write access",
+            errno.EACCES: permission_remedy("run as root, or give this user write access"),
             errno.EPERM: "run as root, or give this user write access",
             errno.ENOSPC: "free up space on that disk",
         }.get(exc.errno or 0, "give another directory")

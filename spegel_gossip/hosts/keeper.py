@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -13,7 +14,7 @@ import trio
 from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.hosts.files import Change, HostsConfig, write_hosts
+from spegel_gossip.hosts.files import Change, HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.inotify import Inotify, Mask
@@ -51,8 +52,9 @@ class HostsKeeper:
     exponentially, until the files stay unchanged for a full interval.
     """
 
-    def __init__(self, config: HostsConfig) -> None:
+    def __init__(self, config: HostsConfig, *, remove_on_exit: bool = False) -> None:
         self._config = config
+        self._remove_on_exit = remove_on_exit
         self._write_error = ""
         self._entries: Sequence[HostsEntry] = ()
         self._logged: object = None
@@ -66,6 +68,22 @@ class HostsKeeper:
         The task counts as started after the first attempt, even if it failed. A write error is logged once
         and retried.
         """
+        try:
+            await self._keep(task_status)
+        finally:
+            if self._remove_on_exit:
+                with trio.CancelScope(shield=True):
+                    await self._remove()
+
+    async def _remove(self) -> None:
+        try:
+            changes, _ = await trio.to_thread.run_sync(partial(remove_hosts, self._config, marked_only=True))
+        except ConfigError as exc:
+            log.warning("cannot remove the mirror from hosts.toml", reason=str(exc))
+        else:
+            log.info("removed the mirror from hosts.toml", files=len(changes))
+
+    async def _keep(self, task_status: trio.TaskStatus[None]) -> NoReturn:
         with closing(Watch()) as watch:
             await self._repair(watch)
             task_status.started()

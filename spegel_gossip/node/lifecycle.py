@@ -164,7 +164,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     await nursery.start(parts.registry.run)
     # Write hosts.toml after the registry endpoint is up, and before reporting ready.
     if config.write_hosts:
-        keeper = HostsKeeper(_hosts_config(config))
+        keeper = HostsKeeper(_hosts_config(config), remove_on_exit=config.remove_hosts_on_exit)
         await nursery.start(_keep_hosts, keeper, stopping)
         parts.diagnosis.add(keeper.findings)
     parts.readiness.listening(trio.current_time())

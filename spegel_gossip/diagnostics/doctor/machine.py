@@ -20,6 +20,7 @@ from spegel_gossip.net.tcp_table import TABLES, tcp_sockets
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level
+from spegel_gossip.util.selinux import permission_remedy
 
 _PROGRAM = "spegel-gossip"
 
@@ -42,7 +43,8 @@ def state_dir(path: Path) -> Finding:
     if stats.f_flag & os.ST_RDONLY:
         return fail(f"{path} is mounted read-only", "mount the state directory read-write")
     if not os.access(path, os.W_OK | os.X_OK):
-        return fail(f"{path} is not writable by this user", "run as root, or change the directory's owner")
+        remedy = permission_remedy("run as root, or change the directory's owner")
+        return fail(f"{path} is not writable by this user", remedy)
     if stats.f_bavail * stats.f_frsize < MIN_FREE_FOR_STATE or (stats.f_files and not stats.f_favail):
         return fail(
             f"the disk that holds {path} is full, so the node may not rejoin the cluster after a restart",

@@ -62,8 +62,7 @@ class NodeTaints:
                 ]
                 self._request(api.patch_node, patch)
         except ApiException as exc:
-            remedy = ": allow the ServiceAccount to get and patch Nodes" if exc.status == 403 else ""
-            raise TaintError(f"the API server returned {exc.status} {exc.reason}{remedy}") from exc
+            raise TaintError(f"the API server returned {exc.status} {exc.reason}{_remedy(exc)}") from exc
         except (urllib3.exceptions.HTTPError, OSError) as exc:
             raise TaintError(f"cannot reach the API server: {exc}") from exc
         except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
@@ -75,3 +74,9 @@ class NodeTaints:
         with operation(self._node, *body, _preload_content=False, _request_timeout=timeouts) as response:
             node: dict[str, Any] = json.loads(response.read(MAX_NODE_BYTES))
         return node
+
+
+def _remedy(refusal: ApiException) -> str:
+    if "aks-node-validating-webhook" in str(refusal.body):
+        return ": AKS protects a node pool's taints, so set this one with --node-init-taints instead"
+    return ": allow the ServiceAccount to get and patch Nodes" if refusal.status == 403 else ""

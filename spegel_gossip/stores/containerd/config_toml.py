@@ -80,6 +80,9 @@ class RegistrySettings:
 
     discards_layers: bool = False
 
+    snapshotter: str = ""
+    """The CRI plugin's snapshotter, or an empty string if it is unknown or the default."""
+
     is_linked: bool = False
     """Whether a symlink works around containerd 2.x reading a `config_path` list as a single path.
 
@@ -280,6 +283,7 @@ def from_status(config: Mapping[str, Any]) -> RegistrySettings | None:
         config_path=str(registry["configPath"]),
         conflicts=_conflicts(registry, (1, 0)),
         discards_layers=_table(config, "containerd").get("discardUnpackedLayers") is True,
+        snapshotter=str(_table(config, "containerd").get("snapshotter", "")),
     )
 
 
@@ -308,6 +312,7 @@ def from_files(release: Release, files: ConfigFiles) -> RegistrySettings:
         or settings.get("disable_snapshot_annotations") is False
         or any(settings.get(switch) is True for switch in switches),
         discards_layers=settings.get("discard_unpacked_layers") is True,
+        snapshotter=str(settings.get("snapshotter", "")),
     )
 
 

@@ -147,6 +147,13 @@ def check_configuration(
         return
     if hosts_dirs:
         yield _check_directories(configuration, known, [config_toml.stable_path(path) for path in hosts_dirs])
+    if (known.snapshotter or written.snapshotter) == "soci":
+        yield Check.HOSTS_READ.warn(
+            "containerd uses the SOCI snapshotter, which fetches layers from the registry and bypasses the "
+            "mirror",
+            "to share layers between nodes, use the overlayfs snapshotter; on EKS, turn off the "
+            "FastImagePull feature gate in the NodeConfig",
+        )
     yield _check_layers(configuration, known, keeps_layers=keeps_layers)
 
 

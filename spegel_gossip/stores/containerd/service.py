@@ -49,6 +49,7 @@ from spegel_gossip.stores.containerd.api import (
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, decode_spare
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
+from spegel_gossip.util.selinux import permission_remedy
 
 log = structlog.get_logger(__name__)
 
@@ -553,7 +554,8 @@ def diagnose_socket(address: Path) -> str | None:
             return f"{address.parent} does not exist: start containerd, or in a pod mount that directory"
         return f"{address} does not exist: start containerd, or correct --containerd-address"
     except PermissionError:
-        return f"permission denied on {address}: run as root, or give this user access to the socket"
+        remedy = permission_remedy("run as root, or give this user access to the socket")
+        return f"permission denied on {address}: {remedy}"
     except ConnectionRefusedError:
         return f"{address} refuses connections: start containerd, or check its log if it is already starting"
     except OSError as exc:

@@ -37,10 +37,11 @@ def test_an_empty_response_is_not_success():
         cleanup_wait.wait_for_nodes(list, bool, 0.2)
 
 
-def test_a_timeout_suggests_a_remedy(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    assert run_cli(["cleanup", "wait", "--nodes", f"127.0.0.1:{free_port()}", "--timeout", "1"]) == 1
+@pytest.mark.parametrize(("options", "status"), [([], 1), (["--lenient"], 0)])
+def test_a_timeout_suggests_a_remedy(capsys, options, status):
+    nodes = f"--nodes=127.0.0.1:{free_port()}"
+
+    assert run_cli(["cleanup", "wait", nodes, "--timeout=1", *options]) == status
     assert "hosts remove" in capsys.readouterr().err
 
 

@@ -1,11 +1,14 @@
 import base64
 import json
+import os
 import socket
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from lab.node import PROGRAM
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.net.wire.keyring import KEY_BYTES, load_keyring
 
@@ -38,6 +41,51 @@ def test_a_skipped_file_fails_the_command_unless_lenient(
 
     assert theirs.read_text() == "[host\n"
     assert (tmp_path / "_default" / "hosts.toml").exists()
+
+
+@pytest.mark.parametrize("command", ["write", "remove"])
+def test_an_unusable_directory_fails_the_command_unless_lenient(tmp_path, capsys, command):
+    arguments = ["hosts", command, f"--hosts-dir={tmp_path / 'missing'}"]
+
+    assert run_cli(arguments) == 2
+    capsys.readouterr()
+    assert run_cli([*arguments, "--lenient"]) == 0
+    assert "create or mount" in capsys.readouterr().err
+
+
+def test_an_operators_own_entry_survives_the_removal_of_marked_entries(tmp_path):
+    where = f"--hosts-dir={tmp_path}"
+    run_cli(["hosts", "write", where])
+    lines = (tmp_path / "_default" / "hosts.toml").read_text().splitlines(keepends=True)
+    copied = "".join(line for line in lines if not line.startswith("#"))
+    theirs = tmp_path / "docker.io" / "hosts.toml"
+    theirs.parent.mkdir()
+    theirs.write_text(copied)
+
+    assert run_cli(["hosts", "remove", "--marked-only", where]) == 0
+
+    assert list(tmp_path.iterdir()) == [theirs.parent]
+    assert theirs.read_text() == copied
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to a group that it is not in")
+def test_a_file_of_another_group_is_edited_and_restored_without_capabilities(tmp_path):
+    """MicroK8s ships such a file, and the chart's containers drop all capabilities."""
+    file = tmp_path / "docker.io" / "hosts.toml"
+    file.parent.mkdir()
+    file.write_text('server = "https://docker.io"\n')
+    file.chmod(0o660)
+    os.chown(file, 0, 998)
+
+    def after(command):
+        confined = ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
+        subprocess.run([*confined, PROGRAM, "hosts", command, f"--hosts-dir={tmp_path}"], check=True)
+        assert (file.stat().st_gid, stat.S_IMODE(file.stat().st_mode)) == (998, 0o660)
+        assert list(file.parent.iterdir()) == [file]
+        return file.read_text()
+
+    assert "127.0.0.1:29500" in after("write")
+    assert after("remove") == 'server = "https://docker.io"\n'
 
 
 def test_hosts_name_the_address_by_which_containerd_reaches_the_mirror(tmp_path: Path) -> None:

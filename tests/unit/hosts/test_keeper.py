@@ -1,5 +1,6 @@
 from pathlib import Path
 
+import pytest
 import trio
 
 from spegel_gossip.hosts.files import HostsConfig
@@ -38,6 +39,18 @@ async def test_files_are_written_at_startup_and_restored_after_deletion(
     file.unlink()
 
     await wait_for(file)
+
+
+@pytest.mark.parametrize(("remove_on_exit", "left"), [(False, ["_default"]), (True, [])])
+async def test_the_files_are_removed_on_exit_only_on_request(tmp_path, remove_on_exit, left):
+    config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR)
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(HostsKeeper(config, remove_on_exit=remove_on_exit).run)
+        assert is_there(tmp_path / "_default")
+        nursery.cancel_scope.cancel()
+
+    assert [path.name for path in await trio.Path(tmp_path).iterdir()] == left
 
 
 async def test_a_directory_created_later_is_found(tmp_path: Path, nursery: trio.Nursery) -> None:

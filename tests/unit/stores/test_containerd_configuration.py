@@ -239,3 +239,13 @@ def test_the_hosts_check_is_skipped_if_the_node_writes_no_hosts_files() -> None:
     (kept,) = check_configuration(configuration(written=RegistrySettings()), [])
 
     assert kept.check is Check.LAYERS_KEPT
+
+
+@pytest.mark.parametrize(("snapshotter", "warnings"), [("soci", 1), ("overlayfs", 0)])
+def test_a_snapshotter_that_fetches_layers_past_the_mirror_is_named(snapshotter, warnings):
+    written = from_files((2, 4), files(f'version = 3\n[{NEW}]\nsnapshotter = "{snapshotter}"'))
+    exported = from_exports({"RegistryConfigPath": str(CERTS)})
+    status = from_status({"registry": {"configPath": str(CERTS)}, "containerd": {"snapshotter": snapshotter}})
+
+    for known in (configuration(reported=exported, written=written), configuration(reported=status)):
+        assert sum("FastImagePull" in one.remedy for one in check_configuration(known, [CERTS])) == warnings

@@ -53,7 +53,12 @@ def test_a_taint_that_is_added_concurrently_survives(server, taints):
 
 @pytest.mark.parametrize(
     ("response", "message"),
-    [(api.body({}, 403), "get and patch Nodes"), (api.raw(b"<html>"), "not a Node"), (node(1), "not a Node")],
+    [
+        (api.body({}, 403), "get and patch Nodes"),
+        (api.body({"message": 'webhook "aks-node-validating-webhook.azmk8s.io" denied'}, 400), "init-taints"),
+        (api.raw(b"<html>"), "not a Node"),
+        (node(1), "not a Node"),
+    ],
 )
 def test_a_bad_response_is_explained(server, taints, response, message):
     server.lists = [response]
