@@ -101,7 +101,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
         u64,
         u32,
         st.lists(records, max_size=5).map(tuple),
-        st.none() | st.builds(EndOfSync, u64, summaries, u64),
+        st.none() | st.builds(EndOfSync.of, u64, summaries, u64),
     ),
     st.builds(Receipt, u64, kinds),
     st.builds(Resync, u64, u64),
@@ -174,7 +174,7 @@ def test_a_kind_of_a_later_release_is_skipped() -> None:
     assert decode_untrusted(msgpack.packb([200, 1, {"a": [1, 2]}])) is None
 
 
-@given(st.lists(records, max_size=40), u64, u64, u32, st.builds(EndOfSync, u64, summaries, u64))
+@given(st.lists(records, max_size=40), u64, u64, u32, st.builds(EndOfSync.of, u64, summaries, u64))
 def test_an_advertisement_is_never_longer_than_its_estimate(
     some: list[Record], id_: int, boot: int, round_: int, end_of_sync: EndOfSync
 ) -> None:

@@ -161,7 +161,7 @@ class Fuzzer:
             Record(self.key(), rng.choice((0, 1, 1, 2, 9)), rng.randrange(30), 7, rng.choice([None, KEYS[1]]))
             for _ in range(rng.randrange(4))
         )
-        end_of_sync = EndOfSync(
+        end_of_sync = EndOfSync.of(
             rng.choice((0, self.engine.ring.epoch)), Summary(rng.randrange(3), 0), rng.randrange(40)
         )
         purpose = rng.choice(list(LookupPurpose))

@@ -59,7 +59,7 @@ MESSAGES: list[tuple[Decode, bytes]] = [
         (directory.decode_untrusted, directory.encode(one))
         for one in (
             messages.Advertise(
-                1, 2, 3, (Record(KEY, 1, 2, 3, KEY, 4),), messages.EndOfSync(1, Summary(2, 3), 4)
+                1, 2, 3, (Record(KEY, 1, 2, 3, KEY, 4),), messages.EndOfSync.of(1, Summary(2, 3), 4)
             ),
             messages.Receipt(1, 0),
             messages.Resync(1, 2),

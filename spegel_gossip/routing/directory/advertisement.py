@@ -9,19 +9,21 @@ from __future__ import annotations
 
 import random
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec.structs import replace
 
 from spegel_gossip.interfaces.keys import PackedKey, token_of
 from spegel_gossip.ring.ring import Ring
 from spegel_gossip.routing.directory.codec import (
     ADVERTISE_OVERHEAD,
     MAX_BATCH_BYTES,
-    MAX_BATCH_RECORDS,
     record_bytes,
 )
 from spegel_gossip.routing.directory.membership import RingChange
 from spegel_gossip.routing.directory.messages import (
+    MAX_BATCH_RECORDS,
     Advertise,
     EndOfSync,
     ReceiptStatus,
@@ -315,7 +317,7 @@ class Advertisement:
         records = tuple(self._own[key] for key in keys)
         end_of_sync = None
         if delivery.in_flight is not None and delivery.in_flight.ends_sync:
-            end_of_sync = EndOfSync(self._ring.epoch, delivery.summary, delivery.round_sequence)
+            end_of_sync = EndOfSync.of(self._ring.epoch, delivery.summary, delivery.round_sequence)
         is_long = sum(map(record_bytes, records)) > self._max_records_bytes
         by_stream = is_long or delivery.failures >= STREAM_AFTER_FAILURES
         if delivery.in_flight is not None:

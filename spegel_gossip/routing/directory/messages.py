@@ -2,6 +2,7 @@
 
 A record says that a node has a blob or tag, and only that node writes it. The record with the highest (boot
 ID, sequence number) wins, so records may arrive in any order. A reply carries the `id` of its request.
+A message's `tag` is its kind, which is sent as the first field.
 """
 
 from __future__ import annotations
@@ -11,11 +12,18 @@ import struct
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final, Self
+from typing import Annotated, Final, Self
 
-from spegel_gossip.interfaces.keys import PackedKey
+from msgspec import Meta
+
+from spegel_gossip.interfaces.keys import MAX_PACKED_KEY, MIN_PACKED_KEY, PackedKey
+from spegel_gossip.interfaces.messages import Unsigned, WireStruct
 
 MAX_U64: Final = (1 << 64) - 1
+
+U8 = Annotated[int, Meta(ge=0, lt=1 << 8)]
+U32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
+WireKey = Annotated[PackedKey, Meta(min_length=MIN_PACKED_KEY, max_length=MAX_PACKED_KEY)]
 
 
 class RecordKind(IntEnum):
@@ -30,19 +38,18 @@ class RecordKind(IntEnum):
     """An unused record kind. Its number is reserved in the wire format."""
 
 
-@dataclass(frozen=True, slots=True)
-class Record:
+class Record(WireStruct, frozen=True):
     """A node's announcement that it has, or no longer has, one blob or tag."""
 
-    key: PackedKey
-    kind: int
+    key: WireKey
+    kind: U8
     """A `RecordKind`, or an unknown value from a newer release."""
-    sequence: int
-    size: int = 0
+    sequence: Unsigned
+    size: Unsigned = 0
     """The size in bytes of the blob, or of a tag's manifest. 0 if unknown."""
-    digest: PackedKey | None = None
+    digest: WireKey | None = None
     """For a tag, the digest that it points to."""
-    observed_at_ms: int = 0
+    observed_at_ms: Unsigned = 0
     """For a tag, the Unix time in ms at which the upstream registry last returned `digest`, or 0."""
 
     @property
@@ -56,8 +63,7 @@ _HASHED = struct.Struct(">QQQ")
 def record_hash(record: Record, boot: int) -> int:
     """Return a 64-bit hash of a record's key, kind and version, for use in a `Summary` checksum.
 
-    The version is the record's sequence number together with `boot`, an ID that increases when the node
-    restarts.
+    The version is the record's sequence number together with its writer's `Advertise.boot`.
     """
     numbers = _HASHED.pack(record.kind, boot, record.sequence)
     return int.from_bytes(hashlib.blake2b(numbers + record.key, digest_size=8).digest(), "big")
@@ -72,10 +78,7 @@ class Summary:
 
     @classmethod
     def of(cls, records: Iterable[Record], boot: int) -> Self:
-        """Compute the checksum of one node's records, ignoring withdrawn ones.
-
-        `boot` is the boot ID of the node that wrote the records. The ID increases when that node restarts.
-        """
+        """Compute the checksum of one node's records, ignoring withdrawn ones."""
         count, xor = 0, 0
         for record in records:
             if not record.is_withdrawn:
@@ -84,10 +87,7 @@ class Summary:
         return cls(count, xor)
 
     def with_change(self, *, old: Record | None, new: Record | None, boot: int) -> Summary:
-        """Return the checksum after replacing the record `old` with `new`.
-
-        `boot` is the boot ID of the node that wrote the records. The ID increases when that node restarts.
-        """
+        """Return the checksum after replacing the record `old` with `new`."""
         count, xor = self.count, self.xor
         if old is not None and not old.is_withdrawn:
             count, xor = count - 1, xor ^ record_hash(old, boot)
@@ -134,6 +134,9 @@ def encode_note(epoch: int, summary: Summary) -> bytes:
     return _NOTE.pack(epoch & _LOW_EPOCH, min(summary.count, _LOW_EPOCH), summary.xor)
 
 
+MAX_BATCH_RECORDS: Final = 4_096
+"""Maximum number of records in one `Advertise` message. That many blob records take about 200 kB."""
+
 MAX_HOLDERS_ANSWERED: Final = 64
 """Maximum number of nodes listed per key in a lookup response. This is more than a download ever needs."""
 
@@ -156,19 +159,6 @@ MAX_LOOKUP_KEYS: Final = 24
 """Maximum number of keys in one lookup request, chosen so that the response fits in a datagram."""
 
 
-class DirectoryKind(IntEnum):
-    """The message type, which is the first field of every message. Existing values must not change."""
-
-    ADVERTISE = 1
-    ACK = 2
-    RESYNC = 3
-    LOOKUP_REQUEST = 4
-    LOOKUP_RESPONSE = 5
-    MISS = 6
-    RECHECK = 7
-    PURGE = 8
-
-
 class LookupPurpose(IntEnum):
     """Whether a lookup is a normal read or asks for diagnostic details. Existing values must not change."""
 
@@ -179,37 +169,44 @@ class LookupPurpose(IntEnum):
     EXPLAIN = 2
 
 
-@dataclass(frozen=True, slots=True)
-class EndOfSync:
+class EndOfSync(WireStruct, frozen=True):
     """Tells the recipient that the sender has sent all of its records, with a checksum to verify them."""
 
-    epoch: int
+    epoch: Unsigned
     """The version of the sender's hash ring. A recipient with a different version ignores the checksum."""
-    summary: Summary
-    last_sequence: int
+    count: U32
+    xor: Unsigned
+    last_sequence: Unsigned
     """The sequence number of the sender's newest record at the start of the sync.
 
     In a sync, the sender resends all of its records. Any record up to this number that was not resent is
     obsolete, so the recipient deletes it.
     """
 
+    @classmethod
+    def of(cls, epoch: int, summary: Summary, last_sequence: int) -> Self:
+        return cls(epoch, summary.count, summary.xor, last_sequence)
 
-@dataclass(frozen=True, slots=True)
-class Advertise:
+    @property
+    def summary(self) -> Summary:
+        return Summary(self.count, self.xor)
+
+
+class Advertise(WireStruct, frozen=True, tag=1):
     """Sends a node's new or changed directory records to one of their ring owners."""
 
-    id: int
-    boot: int
+    id: Unsigned
+    boot: Unsigned
     """A number that increases each time the sender restarts.
 
     When the recipient sees a higher number, the sender's records from before the restart become invalid.
     """
-    round: int
+    round: U32
     """A counter that increases each time the sender starts to resend all of its records to this recipient.
 
     When the resend ends, the recipient uses the counter to find and delete records that were not resent.
     """
-    records: tuple[Record, ...]
+    records: Annotated[tuple[Record, ...], Meta(max_length=MAX_BATCH_RECORDS)]
     end_of_sync: EndOfSync | None = None
 
 
@@ -222,43 +219,39 @@ class ReceiptStatus(IntEnum):
     """The recipient rejected a `Purge` message as expired. Older releases reply `OK` instead."""
 
 
-@dataclass(frozen=True, slots=True)
-class Receipt:
+class Receipt(WireStruct, frozen=True, tag=2):
     """Acknowledges an `Advertise` or `Purge` message. `status` is a `ReceiptStatus`."""
 
-    id: int
-    status: int
+    id: Unsigned
+    status: U8
 
 
-@dataclass(frozen=True, slots=True)
-class Resync:
+class Resync(WireStruct, frozen=True, tag=3):
     """Asks a node to resend all of its directory records, because the requester's copy is out of sync."""
 
-    id: int
-    boot: int
+    id: Unsigned
+    boot: Unsigned
     """The recipient's boot ID, as last seen by the sender.
 
     The ID changes on every restart. The recipient ignores the request if the ID is out of date.
     """
 
 
-@dataclass(frozen=True, slots=True)
-class LookupKey:
+class LookupKey(WireStruct, frozen=True):
     """One key in a lookup request."""
 
-    key: PackedKey
-    view: int
+    key: WireKey
+    view: Unsigned
     """A hash of the key's owners on the requester's ring, used to detect that two nodes' rings differ."""
 
 
-@dataclass(frozen=True, slots=True)
-class LookupRequest:
+class LookupRequest(WireStruct, frozen=True, tag=4):
     """Asks a ring owner which nodes hold the given keys."""
 
-    id: int
-    purpose: int
+    id: Unsigned
+    purpose: U8
     """A member of `LookupPurpose`, or an unknown value from a newer release."""
-    keys: tuple[LookupKey, ...]
+    keys: Annotated[tuple[LookupKey, ...], Meta(max_length=MAX_LOOKUP_KEYS)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,43 +363,39 @@ class LookupResponse:
     answers: tuple[KeyResult, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Miss:
+class Miss(WireStruct, frozen=True, tag=6):
     """Reports that a node responded 404 for a blob or tag that it claims to have.
 
     The recipient is a ring owner: a node that tracks which nodes have that blob or tag.
     """
 
-    id: int
-    key: PackedKey
-    holder: int
+    id: Unsigned
+    key: WireKey
+    holder: Unsigned
 
 
-@dataclass(frozen=True, slots=True)
-class Recheck:
+class Recheck(WireStruct, frozen=True, tag=7):
     """Asks a node that returned 404 for a key to check its store, and to withdraw or readvertise the key."""
 
-    id: int
-    key: PackedKey
+    id: Unsigned
+    key: WireKey
 
 
-@dataclass(frozen=True, slots=True)
-class PurgeItem:
+class PurgeItem(WireStruct, frozen=True):
     """One tag (`key`) to purge from the cluster's cache of tag-to-digest mappings.
 
     Mappings that were recorded up to `at_ms`, a Unix time in milliseconds, are discarded.
     """
 
-    key: PackedKey
-    at_ms: int
+    key: WireKey
+    at_ms: Unsigned
 
 
-@dataclass(frozen=True, slots=True)
-class Purge:
+class Purge(WireStruct, frozen=True, tag=8):
     """Tells a member to discard the digests that it has learned for these tags."""
 
-    id: int
-    items: tuple[PurgeItem, ...]
+    id: Unsigned
+    items: Annotated[tuple[PurgeItem, ...], Meta(max_length=MAX_PURGES_PER_MESSAGE)]
 
 
 Message = Advertise | Receipt | Resync | LookupRequest | LookupResponse | Miss | Recheck | Purge

@@ -17,9 +17,15 @@ from spegel_gossip.routing.directory.advertisement import (
     Advertisement,
     OutgoingAdvertise,
 )
-from spegel_gossip.routing.directory.codec import MAX_BATCH_RECORDS
 from spegel_gossip.routing.directory.membership import RingChange
-from spegel_gossip.routing.directory.messages import ReceiptStatus, Record, RecordKind, Summary, encode_note
+from spegel_gossip.routing.directory.messages import (
+    MAX_BATCH_RECORDS,
+    ReceiptStatus,
+    Record,
+    RecordKind,
+    Summary,
+    encode_note,
+)
 
 KEYS = [pack_key(Digest.of(str(number).encode())) for number in range(50)]
 ALONE = Ring.of({"me": ""})

@@ -129,19 +129,19 @@ def test_records_that_precede_the_ring_change_are_kept(shard: Shard) -> None:
 
 def test_a_checksum_mismatch_is_reported(shard: Shard) -> None:
     advertise(shard, record(KEYS[0], 1))
-    same = EndOfSync(ALONE.epoch, Summary.of([record(KEYS[0], 1)], 1), 1)
+    same = EndOfSync.of(ALONE.epoch, Summary.of([record(KEYS[0], 1)], 1), 1)
     assert advertise(shard, end_of_sync=same) is ReceiptStatus.OK
     assert shard.has_synced("holder", 1)
-    assert advertise(shard, end_of_sync=EndOfSync(ALONE.epoch, Summary(5, 5), 1)) is ReceiptStatus.DIFFERS
+    assert advertise(shard, end_of_sync=EndOfSync.of(ALONE.epoch, Summary(5, 5), 1)) is ReceiptStatus.DIFFERS
     # Under another ring there is nothing to compare.
-    assert advertise(shard, end_of_sync=EndOfSync(MANY.epoch, Summary(5, 5), 1)) is ReceiptStatus.OK
+    assert advertise(shard, end_of_sync=EndOfSync.of(MANY.epoch, Summary(5, 5), 1)) is ReceiptStatus.OK
 
 
 def test_a_resync_drops_records_that_were_not_resent(shard: Shard) -> None:
     advertise(shard, record(KEYS[0], 1), record(KEYS[1], 2))
     advertise(shard, record(KEYS[2], 4))  # advertised during the resync
     summary = Summary.of([record(KEYS[1], 2), record(KEYS[2], 4)], 1)
-    status = advertise(shard, record(KEYS[1], 2), round_=1, end_of_sync=EndOfSync(ALONE.epoch, summary, 3))
+    status = advertise(shard, record(KEYS[1], 2), round_=1, end_of_sync=EndOfSync.of(ALONE.epoch, summary, 3))
     assert status is ReceiptStatus.OK
     assert [bool(named(shard, key)) for key in KEYS[:3]] == [False, True, True]
 
@@ -149,7 +149,7 @@ def test_a_resync_drops_records_that_were_not_resent(shard: Shard) -> None:
 def test_a_tombstone_survives_a_resync(shard: Shard) -> None:
     # If the resync dropped the tombstone, a delayed duplicate would restore the record.
     advertise(shard, record(KEYS[0], 2, RecordKind.WITHDRAWN))
-    advertise(shard, round_=1, end_of_sync=EndOfSync(ALONE.epoch, Summary(), 2))
+    advertise(shard, round_=1, end_of_sync=EndOfSync.of(ALONE.epoch, Summary(), 2))
     advertise(shard, record(KEYS[0], 1))
     assert named(shard, KEYS[0]) == []
 
