@@ -9,6 +9,7 @@ import platform
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -39,6 +40,7 @@ from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.walk import walk
 from spegel_gossip.registry.manifests import Observation, Tags
 from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.resolve.pulls import pinned
@@ -268,17 +270,15 @@ class Explainer:
         return from_registry(str(failure))
 
     async def _parts_of(self, root: Digest) -> list[_ImagePart]:
-        manifest = await self._manifest(root)
-        if manifest is None:
-            return [_ImagePart("blob", root)]
-        if manifest.kind is not ManifestKind.INDEX:
-            return [_ImagePart("manifest", root), *_children(manifest)]
-        parts = [_ImagePart("index", root)]
-        for entry in images_for(platform.machine(), manifest):
-            child = entry.descriptor
-            parts.append(_ImagePart("manifest", child.digest, child.size, str(entry.platform or "")))
-            image = await self._manifest(child.digest)
-            parts += [] if image is None else _children(image)
+        parts = []
+        for visit in await walk(root, self._manifest, partial(images_for, platform.machine())):
+            manifest = visit.manifest
+            if manifest is None and not visit.path:
+                return [_ImagePart("blob", root)]
+            role = "index" if manifest is not None and manifest.kind is ManifestKind.INDEX else "manifest"
+            size = visit.path[-1].descriptor.size if visit.path else 0
+            parts.append(_ImagePart(role, visit.digest, size, str(visit.platform or "")))
+            parts += [] if manifest is None else _children(manifest)
         return parts[:MAX_PARTS]
 
     async def _manifest(self, digest: Digest) -> Manifest | None:

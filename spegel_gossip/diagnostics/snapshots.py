@@ -32,13 +32,13 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.interfaces.content import TagChanged, local_manifest
+from spegel_gossip.interfaces.content import TagChanged, walk_local
 from spegel_gossip.interfaces.keys import PackedKey, unpack_key_untrusted
 from spegel_gossip.interfaces.routing import parse_key
 from spegel_gossip.membership.gossip.tcp_watch import TcpFailure
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
-from spegel_gossip.oci.manifest import ManifestKind
+from spegel_gossip.oci.walk import all_entries
 from spegel_gossip.registry.metrics import requests_by_outcome
 from spegel_gossip.ring.points import virtual_nodes
 from spegel_gossip.routing.directory.messages import MAX_HOLDERS_ANSWERED
@@ -324,16 +324,11 @@ class Snapshots:
 
     async def _size(self, root: Digest) -> int:
         """Return an image's size in bytes. For an index, sum the platforms stored on this node."""
-        size = self._sizes.get(root)
-        if size is None:
-            size, top = 0, await local_manifest(self._parts.store, root)
-            if top is not None and top.kind is ManifestKind.INDEX:
-                blobs = self._parts.store.blobs()
-                for child in [child.digest for child in top.children if child.digest in blobs]:
-                    size += await self._size(child)
-            elif top is not None:
-                size = sum({child.digest: child.size for child in top.children}.values())
-            self._sizes[root] = size
+        if size := self._sizes.get(root):
+            return size
+        stored = {visit.digest: visit.manifest for visit in await walk_local(self._parts.store, root)}
+        images = [one for one in stored.values() if one is not None and not all_entries(one)]
+        size = self._sizes[root] = sum(part.size for image in images for part in set(image.children))
         return size
 
 

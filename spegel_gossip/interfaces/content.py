@@ -16,6 +16,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.walk import Follow, Visit, all_entries, walk
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -374,14 +375,32 @@ class ContentWriter(Protocol):
         """
 
 
-async def local_manifest(store: ContentStore, digest: Digest) -> Manifest | None:
-    """Read and parse a stored manifest. Return None if it is missing, unreadable or invalid."""
+async def local_document(store: ContentStore, digest: Digest) -> bytes | None:
+    """Read a stored manifest or config. Return None if it is missing, unreadable, too large or corrupt."""
     try:
         reader = await store.open(digest)
         try:
             content = await read_whole(reader) if reader.size <= MAX_MANIFEST_BYTES else b""
         finally:
             await reader.aclose()
-        return parse_manifest_untrusted(content) if digest.matches(content) else None
-    except (ContentStoreError, InvalidManifestError):
+    except ContentStoreError:
         return None
+    return content if digest.matches(content) else None
+
+
+async def local_manifest(store: ContentStore, digest: Digest) -> Manifest | None:
+    """Read and parse a stored manifest. Return None if it is missing, unreadable or invalid."""
+    content = await local_document(store, digest)
+    try:
+        return None if content is None else parse_manifest_untrusted(content)
+    except InvalidManifestError:
+        return None
+
+
+async def walk_local(store: ContentStore, root: Digest, follow: Follow = all_entries) -> list[Visit]:
+    """Walk an image's manifests, reading those that the store's inventory lists."""
+
+    async def read(digest: Digest) -> Manifest | None:
+        return await local_manifest(store, digest) if digest in store.blobs() else None
+
+    return await walk(root, read, follow)

@@ -14,10 +14,10 @@ import trio
 
 from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import IndexEntry, Platform, parse_manifest_untrusted
+from spegel_gossip.oci.manifest import IndexEntry, Manifest, Platform, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
+from spegel_gossip.oci.walk import walk
 from spegel_gossip.registry.blobs import Blobs
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
 from spegel_gossip.registry.resolve.pulls import pinned
@@ -49,7 +49,7 @@ class StickyPulls:
         self._failed_until: BoundedTable[Digest, float] = BoundedTable(MAX_TRACKED)
 
     def promise(self, name: Reference, manifest: VerifiedManifest) -> None:
-        for entry in _entries(manifest):
+        for entry in parse_manifest_untrusted(manifest.content).manifests:
             self._promised_until[pinned(name, entry.descriptor.digest)] = (
                 trio.current_time() + PROMISE_INTERVAL
             )
@@ -79,19 +79,25 @@ class StickyPulls:
         )
 
     async def _blobs_of(self, root: VerifiedManifest, platform: Platform | None) -> set[Digest]:
-        blobs: set[Digest] = set()
-        manifests, now = [root], trio.current_time()
-        for manifest in manifests:
-            if any(now < self._failed_until.get(child, -math.inf) for child in manifest.children):
+        now = trio.current_time()
+
+        async def read(digest: Digest) -> Manifest:
+            found = root if digest == root.digest else await self._manifests.get(digest, may_lease=False)
+            if any(now < self._failed_until.get(child, -math.inf) for child in found.children):
                 raise DeferredToRegistryError("a recent pull of this image from the cluster failed")
-            if not (entries := _entries(manifest)):
-                blobs.update(manifest.children)
-            for entry in [entry for entry in entries if _matches_platform(entry, platform)] or entries:
-                if len(manifests) >= MAX_MANIFESTS_VISITED:
-                    raise DeferredToRegistryError(
-                        f"the image has more than {MAX_MANIFESTS_VISITED} manifests"
-                    )
-                manifests.append(await self._manifests.get(entry.descriptor.digest, may_lease=False))
+            return parse_manifest_untrusted(found.content)
+
+        def follow(index: Manifest) -> Sequence[IndexEntry]:
+            return [
+                entry for entry in index.manifests if _matches_platform(entry, platform)
+            ] or index.manifests
+
+        blobs: set[Digest] = set()
+        for visit in await walk(root.digest, read, follow):
+            if visit.manifest is None:
+                raise DeferredToRegistryError("the image has too many manifests, or nests them too deeply")
+            if not visit.manifest.manifests:
+                blobs.update(part.digest for part in visit.manifest.children)
         return blobs
 
     async def _require_blobs(self, pending: set[Digest]) -> None:
@@ -114,10 +120,6 @@ class StickyPulls:
                 nursery.start_soon(check)
         if failures:
             raise failures[0]
-
-
-def _entries(manifest: VerifiedManifest) -> Sequence[IndexEntry]:
-    return parse_manifest_untrusted(manifest.content).manifests
 
 
 def _matches_platform(entry: IndexEntry, platform: Platform | None) -> bool:

@@ -12,27 +12,23 @@ from spegel_gossip.diagnostics.cluster.reports import ReportedImage
 from spegel_gossip.interfaces.content import (
     ContentEvent,
     ContentStore,
-    ContentStoreError,
     ImageChanged,
     ImageRemoved,
-    local_manifest,
-    read_whole,
+    local_document,
+    walk_local,
 )
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import (
-    MAX_MANIFEST_BYTES,
     MAX_SIZE,
     Manifest,
     ManifestKind,
     Platform,
     parse_config_platform_untrusted,
 )
-from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
+from spegel_gossip.oci.walk import all_entries, image_entries
 
 READ_TIMEOUT: Final = 1.0
 """Seconds that `ImageInventory.images` may spend reading manifests. The next call reads the rest."""
@@ -120,22 +116,10 @@ class ImageInventory:
 
     async def _read(self, root: Digest) -> _Contents:
         contents = _Contents()
-        pending: list[tuple[Digest, Platform | None]] = [(root, None)]
-        for _ in range(MAX_MANIFESTS_VISITED):
-            if not pending:
-                break
-            digest, platform = pending.pop()
-            manifest = await local_manifest(self._store, digest) if digest in self._store.blobs() else None
-            if manifest is None:
-                contents.absent.append(digest)
-                continue
-            contents.present.append(digest)
-            entries = [entry for entry in manifest.manifests if entry.descriptor.media_type in MANIFESTS]
-            pending += [
-                (entry.descriptor.digest, entry.platform) for entry in entries if not entry.is_attestation
-            ]
-            if not entries:
-                await self._add_platform(contents, manifest, platform)
+        for visit in await walk_local(self._store, root, image_entries):
+            (contents.absent if visit.manifest is None else contents.present).append(visit.digest)
+            if visit.manifest is not None and not all_entries(visit.manifest):
+                await self._add_platform(contents, visit.manifest, visit.platform)
         return contents
 
     async def _add_platform(self, contents: _Contents, manifest: Manifest, platform: Platform | None) -> None:
@@ -155,15 +139,9 @@ class ImageInventory:
     async def _platform_in_config(self, manifest: Manifest) -> Platform | None:
         if manifest.kind is not ManifestKind.IMAGE or manifest.config is None:
             return None
-        try:
-            reader = await self._store.open(manifest.config.digest)
-            try:
-                is_small = reader.size <= MAX_MANIFEST_BYTES
-                return parse_config_platform_untrusted(await read_whole(reader)) if is_small else None
-            finally:
-                await reader.aclose()
-        except (ContentStoreError, InvalidManifestError):
-            return None
+        return parse_config_platform_untrusted(
+            await local_document(self._store, manifest.config.digest) or b""
+        )
 
 
 def _platform_name(platform: Platform) -> str:

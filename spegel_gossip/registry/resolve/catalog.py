@@ -18,17 +18,15 @@ from spegel_gossip.interfaces.content import (
     ContentStore,
     ContentStoreError,
     ImageChanged,
-    local_manifest,
-    read_whole,
+    local_document,
+    walk_local,
 )
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, ManifestKind, Platform
-from spegel_gossip.oci.media_type import MANIFESTS
+from spegel_gossip.oci.manifest import Manifest, ManifestKind, Platform
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.registry.resolve.decision import Origin
 from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
@@ -220,7 +218,8 @@ class Catalog:
 
         The image may lack layers, because containerd does not download a layer that it has already unpacked.
         """
-        manifests = await self._stored_manifests(image.digest)
+        visits = await walk_local(self.store, image.digest)
+        manifests = {visit.digest: visit.manifest for visit in visits if visit.manifest is not None}
         held = self.store.blobs()
         for digest in manifests.keys() & held.keys():
             self.scope.add(image.name, digest)
@@ -259,35 +258,18 @@ class Catalog:
         tag = image.name.tag_name
         return 0 if tag is None else int(1000 * (self.router.tag_observed_at(tag, image.digest) or 0))
 
-    async def _stored_manifests(self, root: Digest) -> dict[Digest, Manifest]:
-        manifests: dict[Digest, Manifest] = {}
-        waiting = [root]
-        while waiting and len(manifests) < MAX_MANIFESTS_VISITED:
-            digest = waiting.pop()
-            if digest in manifests or digest not in self.store.blobs():
-                continue
-            if (manifest := await local_manifest(self.store, digest)) is not None:
-                manifests[digest] = manifest
-                entries = (entry.descriptor for entry in manifest.manifests)
-                waiting += [entry.digest for entry in entries if entry.media_type in MANIFESTS]
-        return manifests
-
     async def _platform_of(self, manifest: Manifest) -> str:
         """Read an image's platform from its config. Non-image artifacts match every platform."""
         if manifest.kind is not ManifestKind.IMAGE or manifest.config is None:
             return _ANY_PLATFORM
         try:
-            reader = await self.store.open(manifest.config.digest)
-            try:
-                config = json.loads(await read_whole(reader) if reader.size <= MAX_MANIFEST_BYTES else b"")
-            finally:
-                await reader.aclose()
+            config = json.loads(await local_document(self.store, manifest.config.digest) or b"")
             if not config.get("architecture"):
                 return _ANY_PLATFORM
             return _platform_key(
                 Platform(config.get("os") or "linux", config["architecture"], config.get("variant") or "")
             )
-        except (ContentStoreError, ValueError, AttributeError, RecursionError):
+        except (ValueError, AttributeError, RecursionError):
             return "unknown/unknown"
 
 

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import trio
 
 from spegel_gossip.interfaces.content import ImageChanged
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest
-from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
-
-ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
-"""Loads a manifest from the local store, or returns None if it is unavailable."""
+from spegel_gossip.oci.walk import ReadManifest, walk
 
 
 class ImageIndexer:
@@ -60,15 +55,10 @@ class ImageIndexer:
             await self._woken.wait()
 
     async def _walk(self, registry: str, repository: str, root: Digest) -> None:
+        async def read(digest: Digest) -> Manifest | None:
+            if (manifest := await self._read(digest)) is not None:
+                self.reach.add(registry, repository, [child.digest for child in manifest.children])
+            return manifest
+
         self.reach.add(registry, repository, (root,))
-        waiting, visited = deque([root]), {root: None}
-        while waiting and len(visited) <= MAX_MANIFESTS_VISITED:
-            manifest = await self._read(waiting.popleft())
-            if manifest is None:
-                continue
-            children = [child.digest for child in manifest.children]
-            self.reach.add(registry, repository, children)
-            for child in manifest.children:
-                if child.media_type in MANIFESTS and child.digest not in visited:
-                    visited[child.digest] = None
-                    waiting.append(child.digest)
+        await walk(root, read)

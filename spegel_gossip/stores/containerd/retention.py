@@ -32,6 +32,7 @@ from spegel_gossip.interfaces.content import (
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Manifest
+from spegel_gossip.oci.walk import walk
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService, ManifestRecord
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -337,9 +338,8 @@ class LayerRetention:
                 is_allowed = self.filters.allows(name.registry, name.repository)
             else:
                 continue
-            index = await local_manifest(self.store, root)
-            platforms = [entry.descriptor.digest for entry in index.manifests] if index else []
-            (allowed if is_allowed else excluded).update([root, *platforms])
+            visits = await walk(root, partial(local_manifest, self.store))
+            (allowed if is_allowed else excluded).update(visit.digest for visit in visits)
         return excluded - allowed
 
     async def _release_excess(self) -> None:

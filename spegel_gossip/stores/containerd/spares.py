@@ -23,7 +23,7 @@ from spegel_gossip.interfaces.spares import Image, LocalImage, ReadChunk
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, ManifestKind
-from spegel_gossip.oci.wholeness import MAX_DEPTH, MAX_MANIFESTS_VISITED
+from spegel_gossip.oci.walk import image_entries, walk
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, SPARE_PREFIX, encode_spare
@@ -180,29 +180,19 @@ class ContainerdSpares:
 
     async def _platforms(self, record: ImageRecord) -> list[Image]:
         """Return one `Image` per platform of a containerd image, skipping those with no local manifest."""
-        images: list[Image] = []
-        paths: list[tuple[Descriptor, ...]] = [(record.target,)]
-        for _ in range(MAX_MANIFESTS_VISITED):
-            if not paths or record.reference is None:
-                break
-            path = paths.pop()
-            if (manifest := await self._manifest(path[-1].digest)) is None:
-                continue
-            if manifest.kind is ManifestKind.IMAGE:
-                images.append(
-                    Image(
-                        name=record.reference,
-                        manifests=path,
-                        parts=manifest.children,
-                        updated_at=record.updated_at,
-                    )
-                )
-            elif len(path) <= MAX_DEPTH:
-                paths += [
-                    (*path, entry.descriptor) for entry in manifest.manifests if not entry.is_attestation
-                ]
         await trio.lowlevel.checkpoint()
-        return images
+        if record.reference is None:
+            return []
+        return [
+            Image(
+                name=record.reference,
+                manifests=(record.target, *(entry.descriptor for entry in visit.path)),
+                parts=visit.manifest.children,
+                updated_at=record.updated_at,
+            )
+            for visit in await walk(record.target.digest, self._manifest, image_entries)
+            if visit.manifest is not None and visit.manifest.kind is ManifestKind.IMAGE
+        ]
 
     async def _manifest(self, digest: Digest) -> Manifest | None:
         if digest not in self._store.blobs():
