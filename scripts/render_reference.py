@@ -217,7 +217,7 @@ def json_keys() -> str:
                     values += [member.name.lower() for member in enums[word] if member.value]
                 else:
                     values.append(word)
-        return f"`{key}` ({'/'.join(dict.fromkeys(values))})" if len(values) > 1 else f"`{key}`"
+        return f"`{key}` ({'/'.join(dict.fromkeys(values))})" if len(set(values)) > 1 else f"`{key}`"
 
     rows = []
     for shape, hints in shapes.items():

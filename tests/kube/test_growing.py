@@ -1,4 +1,4 @@
-"""A k3s that grows from one node to three and loses the first, as docs/k3s.md describes it."""
+"""A k3s that grows from one node to three and loses the first (docs/installation.md#k3s)."""
 
 import shutil
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ def growing() -> Iterator[KubeCluster]:
 
 
 def exported(node: KubeNode, path: Path) -> Path:
-    """The images that a new node needs before its mirror runs, as docs/k3s.md exports them."""
+    """The images that a new node needs before its mirror runs (docs/installation.md#k3s)."""
     inside = Path("/var/lib/rancher/node-images.tar")
     node.ctr("images", "export", "--local", str(inside), PAUSE_IMAGE, IMAGE)
     shutil.copy(node.machine.path(inside), path)

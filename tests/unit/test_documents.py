@@ -45,7 +45,7 @@ def test_every_referenced_document_exists():
         found
         for file in files
         for found in re.findall(
-            r"\bdocs/([a-z0-9_-]+\.(?:md|svg))(#[a-z-]+)?", file.read_text(errors="ignore")
+            r"\bdocs/([a-z0-9_-]+\.(?:md|svg))(#[a-z0-9-]+)?", file.read_text(errors="ignore")
         )
     }
     pages = {name: ROOT / "docs" / name for name, _ in named}

@@ -15,7 +15,6 @@ from spegel_gossip.util.findings import format_names
 
 DOCS: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs"
 
-_CLUSTER_CHECKS: Final = ("responding", "joined", "versions")
 _SEVERITY: Final = {"ok": 0, "warn": 1, "fail": 2}
 _QUANTITY = re.compile(r"(?<![^\s(])\d+(?:\.\d+)?(?= )")
 
@@ -110,7 +109,6 @@ def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
     nodes = sorted(group, key=natural_order)
     first = group[nodes[0]]
     where = f"{len(nodes):,} of {total:,} {'node' if total == 1 else 'nodes'}: {format_names(nodes)}"
-    page = "cluster.md" if first.check in _CLUSTER_CHECKS else "operations.md"
     return {
         "check": first.check,
         "level": first.level,
@@ -118,7 +116,7 @@ def _problem(group: Mapping[str, ReportedFinding], total: int) -> ProblemShape:
         "nodes": nodes,
         "summary": first.summary,
         "remedy": first.remedy,
-        "link": f"{DOCS}/{page}#{first.check}",
+        "link": f"{DOCS}/operations.md#{first.check}",
     }
 
 

@@ -1,4 +1,4 @@
-"""The JSON types of the cluster-wide reports. Keys are added but never renamed; see docs/cluster.md."""
+"""The JSON types of the cluster-wide reports. Keys are added but never renamed."""
 
 from __future__ import annotations
 
@@ -31,10 +31,18 @@ class HealthShape(TypedDict):
 
     cluster: str
     node: str
+    """The node that was asked."""
+
     level: str
+    """`ok`, `warn` or `fail`."""
+
     members: int
+    """Number of live members."""
+
     responded: int
     versions: dict[str, int]
+    """Number of members by release."""
+
     checks: list[CheckShape]
     findings: list[ProblemShape]
 
@@ -43,12 +51,19 @@ class ClusterImageShape(TypedDict):
     name: str
     digest: str
     size: int
+    """The compressed size of the largest platform."""
+
     platforms: dict[str, int]
+    """Number of complete copies by platform."""
+
     copies: int
     wanted: int
     zones: list[str]
     holders: list[str]
+    """Some of the nodes that hold the image."""
+
     risk: str
+    """Why the image is at risk, or empty."""
 
 
 class CatalogShape(TypedDict):
@@ -59,6 +74,8 @@ class CatalogShape(TypedDict):
     at_risk: int
     members: int
     missing: dict[str, str]
+    """For each member that is not counted, the reason."""
+
     truncated: bool
 
 
@@ -74,8 +91,12 @@ class TreeNodeShape(TypedDict):
     """One node in an image's distribution tree. `links` lists its download sources, its tree parent first."""
 
     name: str
+    """Empty for the registry."""
+
     depth: int
     state: str
+    """`source`, `pulling`, `stalled` or `done`."""
+
     received: int
     total: int
     links: list[LinkShape]

@@ -1,4 +1,4 @@
-"""A running node serves the routes and reads the files of earlier releases (docs/compatibility.md)."""
+"""A running node serves the routes and reads the files of earlier releases (docs/reference.md)."""
 
 import http.client
 import json
