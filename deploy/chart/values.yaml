@@ -89,7 +89,8 @@ spegelGossip:
   containerdRegistryConfigPath: /etc/containerd/certs.d
   # -- containerd's root; only its content store is mounted, read-only.
   containerdRoot: /var/lib/containerd
-  # -- Add the mirror to hosts.toml, and restore the entry if another program removes it.
+  # -- Add the mirror to hosts.toml, and restore the entry if another program removes it. Turning this off
+  # in an upgrade removes the entries.
   containerdMirrorAdd: true
   # -- Make containerd 2.2 and later read hosts.toml with their default config_path, through a symbolic link. Mounts the
   # parent of the hosts directory read-write in the init container (docs/installation.md#which-configuration-containerd-reads).
@@ -136,7 +137,10 @@ cleanup:
   removeState: false
   # -- Also delete the generated key. By default it is kept for the next installation.
   removeKey: false
+  # -- How long to wait for all nodes. Those that have not finished by then are named in the hook's log.
   timeoutSeconds: 120
+  # -- The nodes to clean. Empty means all Linux nodes, because any of them may have run the mirror earlier.
+  nodeSelector: {}
 
 resources:
   requests:
@@ -158,6 +162,7 @@ priorityClassName: system-node-critical
 # -- Create a ResourceQuota for the priority class. GKE admits system-critical pods only in namespaces that have one.
 # If null, the quota is created only when the API server's version indicates GKE.
 priorityClassQuota: null
+# -- The nodes that run the mirror. Add a label for a canary. EKS Fargate and virtual-kubelet nodes are always excluded.
 nodeSelector:
   kubernetes.io/os: linux
 tolerations:

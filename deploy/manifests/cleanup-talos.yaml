@@ -138,18 +138,28 @@ spec:
       nodeSelector:
         kubernetes.io/os: linux
       tolerations:
-        - key: CriticalAddonsOnly
-          operator: Exists
-        - effect: NoExecute
-          operator: Exists
-        - effect: NoSchedule
-          operator: Exists
+        - operator: Exists
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
+# When a hook fails, Helm can leave the hooks before it behind. So the only hook that is meant to fail comes first: it
+# checks that the image can be pulled. The last one reports unfinished nodes in its log, and succeeds.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: "spegel-gossip-cleanup-wait"
+  name: "spegel-gossip-cleanup-pull"
   namespace: "spegel-gossip"
   labels:
     app.kubernetes.io/component: cleanup
@@ -160,29 +170,26 @@ metadata:
     helm.sh/chart: spegel-gossip-0.4.0
   annotations:
     helm.sh/hook: post-delete
-    helm.sh/hook-weight: "1"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-weight: "-2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
 spec:
-  backoffLimit: 0
+  activeDeadlineSeconds: 60
   template:
     metadata:
       labels:
         app.kubernetes.io/name: "spegel-gossip-cleanup"
         app.kubernetes.io/instance: "spegel-gossip"
-        app.kubernetes.io/component: wait
+        app.kubernetes.io/component: pull
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       restartPolicy: Never
       containers:
-        - name: wait
+        - name: pull
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
           imagePullPolicy: "IfNotPresent"
           args:
-            - cleanup
-            - wait
-            - "--nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:29503"
-            - --timeout=120
+            - --version
           resources:
             limits:
               memory: 256Mi
@@ -203,9 +210,116 @@ spec:
       nodeSelector:
         kubernetes.io/os: linux
       tolerations:
+        - key: node-role.kubernetes.io/control-plane
+          operator: Exists
         - key: CriticalAddonsOnly
           operator: Exists
-        - effect: NoExecute
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - preference:
+              matchExpressions:
+              - key: kubernetes.io/os
+                operator: In
+                values:
+                - linux
+            weight: 100
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet
+---
+# Source: spegel-gossip/templates/cleanup.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: "spegel-gossip-cleanup-wait"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
+spec:
+  activeDeadlineSeconds: 180
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: "spegel-gossip-cleanup"
+        app.kubernetes.io/instance: "spegel-gossip"
+        app.kubernetes.io/component: wait
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      restartPolicy: Never
+      containers:
+        - name: wait
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          imagePullPolicy: "IfNotPresent"
+          args:
+            - cleanup
+            - wait
+            - --nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:29503
+            - --timeout=120
+          env:
+            - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
+              value: "true"
+          resources:
+            limits:
+              memory: 256Mi
+            requests:
+              cpu: 20m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+        - key: node-role.kubernetes.io/control-plane
           operator: Exists
-        - effect: NoSchedule
+        - key: CriticalAddonsOnly
           operator: Exists
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - preference:
+              matchExpressions:
+              - key: kubernetes.io/os
+                operator: In
+                values:
+                - linux
+            weight: 100
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet

@@ -102,6 +102,8 @@ metadata:
     app.kubernetes.io/name: spegel-gossip
     app.kubernetes.io/version: 0.4.0
     helm.sh/chart: spegel-gossip-0.4.0
+  annotations:
+    spegel-gossip/hosts-history: '{}'
 spec:
   revisionHistoryLimit: 10
   updateStrategy:
@@ -121,6 +123,8 @@ spec:
         app.kubernetes.io/name: spegel-gossip
         app.kubernetes.io/version: 0.4.0
         helm.sh/chart: spegel-gossip-0.4.0
+      annotations:
+        kubectl.kubernetes.io/default-container: mirror
     spec:
       hostNetwork: true
       # Otherwise a hostNetwork pod uses the node's resolver, which does not know the Service.
@@ -203,6 +207,9 @@ spec:
               value: 127.0.0.1:29500
             # For `kubectl port-forward`.
             - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
+              value: "true"
+            # A node that is no longer selected gets no new pod that could remove the entries.
+            - name: SPEGEL_GOSSIP_REMOVE_HOSTS_ON_EXIT
               value: "true"
             - name: NODE_NAME
               valueFrom:
@@ -314,3 +321,16 @@ spec:
           operator: Exists
         - effect: NoSchedule
           operator: Exists
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet

@@ -1,3 +1,4 @@
+import json
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -21,6 +22,7 @@ NODES = [
     {"NODE_NAME": "node-a", "ADDRESS": "10.0.0.1", "ZONE": "eu-1a"},
     {"NODE_NAME": "node-b.example", "ADDRESS": "fd00::2", "ZONE": ""},
 ]
+HELM_TIMEOUT = 300
 CLUSTERWIDE = {"Namespace", "CiliumClusterwideNetworkPolicy", "ClusterRole", "ClusterRoleBinding"}
 CLUSTERWIDE |= {"ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"}
 
@@ -253,13 +255,73 @@ def test_a_value_reaches_its_setting(render: Render, value: str, setting: str) -
     assert getattr(config, setting) != default_of(setting)
 
 
-def test_the_test_pod_tolerates_no_unreachable_node(render: Render) -> None:
-    tolerations = named(render(), "Pod", "mirror-spegel-gossip-test")["spec"]["tolerations"]
+def test_pods_that_run_once_tolerate_no_unreachable_node(render: Render) -> None:
+    once = [resource for resource in render() if resource["kind"] in {"Pod", "Job"}]
 
-    assert [toleration["key"] for toleration in tolerations] == [
-        "node-role.kubernetes.io/control-plane",
-        "CriticalAddonsOnly",
+    assert [[toleration["key"] for toleration in spec["tolerations"]] for spec in pod_specs(once)] == [
+        ["node-role.kubernetes.io/control-plane", "CriticalAddonsOnly"]
+    ] * 3
+
+
+@pytest.mark.parametrize("pools", [[], ["a", "b"]])
+def test_no_pod_goes_to_fargate_whatever_the_affinity(render: Render, pools: list[str]) -> None:
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    fargate = {"key": "eks.amazonaws.com/compute-type", "operator": "NotIn", "values": ["fargate"]}
+    terms = [{"matchExpressions": [{"key": pool, "operator": "Exists"}]} for pool in pools]
+    affinity = {"nodeAffinity": {required: {"nodeSelectorTerms": terms}}} if pools else {}
+    objects = render("--set-json", f"affinity={json.dumps(affinity)}")
+
+    def expressions(spec):
+        return [
+            one["matchExpressions"] for one in spec["affinity"]["nodeAffinity"][required]["nodeSelectorTerms"]
+        ]
+
+    assert all(one.count(fargate) == 1 for spec in pod_specs(objects) for one in expressions(spec))
+    mirror = expressions(named(objects, "DaemonSet")["spec"]["template"]["spec"])
+    assert [one[0]["key"] for one in mirror] == (pools or [fargate["key"]])
+
+
+@pytest.mark.parametrize(
+    ("values", "mirror", "cleanup", "may_preempt"),
+    [
+        ("nodeSelector.canary=true", {"canary": "true"}, {}, False),
+        ("nodeSelector.canary=null", {}, {}, True),
+        ("tolerations=null", {}, {}, False),
+        ("nodeSelector.pool=a,cleanup.nodeSelector.pool=a", {"pool": "a"}, {"pool": "a"}, True),
+    ],
+)
+def test_the_uninstall_cleans_nodes_that_are_no_longer_selected(render, values, mirror, cleanup, may_preempt):
+    objects = render("--set", values)
+    mirror_pod, cleanup_pod = (
+        named(objects, "DaemonSet", f"mirror-spegel-gossip{suffix}")["spec"]["template"]["spec"]
+        for suffix in ("", "-cleanup")
+    )
+
+    assert mirror_pod["nodeSelector"] == {"kubernetes.io/os": "linux", **mirror}
+    assert cleanup_pod["nodeSelector"] == {"kubernetes.io/os": "linux", **cleanup}
+    assert cleanup_pod["tolerations"] == [{"operator": "Exists"}]
+    assert ("priorityClassName" in cleanup_pod) == may_preempt
+
+
+def test_an_uninstall_that_cannot_pull_the_image_fails_before_it_creates_anything_else(
+    render: Render,
+) -> None:
+    hooks = [
+        (int(annotations["helm.sh/hook-weight"]), annotations["helm.sh/hook-delete-policy"], resource)
+        for resource in render("--values=deploy/platforms/gke.yaml")
+        if (annotations := resource["metadata"].get("annotations", {})).get("helm.sh/hook") == "post-delete"
     ]
+    (weight, policy, first), second, *_ = sorted(hooks, key=lambda hook: hook[0])
+
+    assert weight < second[0]
+    assert "hook-failed" in policy
+    assert first["spec"]["activeDeadlineSeconds"] < HELM_TIMEOUT
+
+
+def test_kubectl_exec_goes_to_the_mirror(render: Render) -> None:
+    pod = named(render("--set", "podAnnotations.a=b"), "DaemonSet")["spec"]["template"]
+
+    assert pod["metadata"]["annotations"] == {"a": "b", "kubectl.kubernetes.io/default-container": "mirror"}
 
 
 def test_the_seed_dns_name_matches_a_service(objects: Objects) -> None:
@@ -338,6 +400,7 @@ def test_no_key_is_generated_without_cluster_access(render: Render) -> None:
         ("terminationGracePeriodSeconds=10", "terminationGracePeriodSeconds"),
         ("spegelGossip.containerdSock=run/containerd.sock", "containerdSock"),
         ("image.digest=latest", "digest"),
+        ("spegelGossip.registryFilters[0]=*.corp.example/*", "not a regular expression"),
     ],
 )
 def test_an_invalid_value_is_rejected(render: Render, setting: str, message: str) -> None:

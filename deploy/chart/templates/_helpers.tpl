@@ -124,24 +124,6 @@ UDP{{ if eq (int .Values.service.router.port) 29501 }} TCP{{ end }}
 {{- merge (dict "runAsUser" 65532 "runAsGroup" 65532 "runAsNonRoot" true) .Values.securityContext | toYaml }}
 {{- end }}
 
-{{/* The nodes on which the mirror runs. Hook pods must run on the same ones. */}}
-{{- define "spegel-gossip.placement" -}}
-{{- $tolerations := .Values.tolerations | default list }}
-{{- with include "spegel-gossip.startupTaint" . }}
-{{- $tolerations = append $tolerations (dict "key" . "operator" "Exists") }}
-{{- end -}}
-nodeSelector:
-  {{- toYaml .Values.nodeSelector | nindent 2 }}
-{{- with $tolerations }}
-tolerations:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
-{{- with .Values.affinity }}
-affinity:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
-{{- end }}
-
 {{- define "spegel-gossip.securityContext" -}}
 {{- $context := deepCopy .Values.securityContext }}
 {{- with .Values.seLinuxOptions }}{{ $_ := set $context "seLinuxOptions" . }}{{ end }}
@@ -182,22 +164,23 @@ affinity:
 
 {{/*
 The parent of the first hosts directory holds containerd's configuration. It is mounted under /host, where it hides
-nothing in the image. A top-level directory such as /etc is never mounted.
+nothing in the image. A top-level directory such as /etc is never mounted. Takes a config_path.
 */}}
 {{- define "spegel-gossip.configDirectory" -}}
-{{- $directory := splitList ":" .Values.spegelGossip.containerdRegistryConfigPath | first | dir }}
+{{- $directory := splitList ":" . | first | dir }}
 {{- if regexMatch "^/[^/]+/." $directory }}{{ $directory }}{{ end }}
 {{- end }}
 
 {{/* Mounts for containerd's socket and configuration. Takes (list ROOT CONFIG_IS_WRITABLE). */}}
 {{- define "spegel-gossip.containerdMounts" -}}
-{{- $root := index . 0 -}}
+{{- $root := index . 0 }}
+{{- $directory := include "spegel-gossip.configDirectory" $root.Values.spegelGossip.containerdRegistryConfigPath -}}
 # Mount the directory, because containerd recreates its socket on restart.
 - name: containerd
   mountPath: {{ dir $root.Values.spegelGossip.containerdSock | quote }}
-{{- if and $root.Values.spegelGossip.containerdMirrorAdd (include "spegel-gossip.configDirectory" $root) }}
+{{- if and $root.Values.spegelGossip.containerdMirrorAdd $directory }}
 - name: containerd-config
-  mountPath: {{ printf "/host%s" (include "spegel-gossip.configDirectory" $root) | quote }}
+  mountPath: {{ printf "/host%s" $directory | quote }}
   readOnly: {{ not (index . 1) }}
 {{- end }}
 {{- end }}
@@ -216,7 +199,7 @@ nothing in the image. A top-level directory such as /etc is never mounted.
     path: {{ $directory | quote }}
     type: DirectoryOrCreate
 {{- end }}
-{{- with include "spegel-gossip.configDirectory" . }}
+{{- with include "spegel-gossip.configDirectory" $settings.containerdRegistryConfigPath }}
 - name: containerd-config
   hostPath:
     path: {{ . | quote }}

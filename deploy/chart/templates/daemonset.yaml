@@ -4,6 +4,14 @@
 {{- if ne (len (uniq $ports)) 3 }}
 {{- fail "service.registry.port, service.router.port and service.metrics.port must differ: two services cannot listen on one port." }}
 {{- end }}
+{{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) }}
+{{- /* Go and Python accept different regular expressions, so only scripts/install can check them fully. */}}
+{{- if regexMatch "^[*+?]" . }}
+{{- fail (printf "spegelGossip: %q is not a regular expression: write .* for any text, and [.] for a dot." .) }}
+{{- end }}
+{{- end }}
+{{- $history := include "spegel-gossip.hostsHistory" . }}
+{{- $undo := include "spegel-gossip.undoHistory" (list . $history) | fromYaml }}
 {{- $content := printf "%s/io.containerd.content.v1.content" $settings.containerdRoot }}
 apiVersion: apps/v1
 kind: DaemonSet
@@ -12,10 +20,8 @@ metadata:
   namespace: {{ include "spegel-gossip.namespace" . | quote }}
   labels:
     {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
-  {{- with .Values.daemonsetAnnotations }}
   annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
+    {{- merge (dict "spegel-gossip/hosts-history" $history) (.Values.daemonsetAnnotations | default dict) | toYaml | nindent 4 }}
 spec:
   revisionHistoryLimit: {{ .Values.revisionHistoryLimit }}
   {{- with .Values.minReadySeconds }}
@@ -30,10 +36,8 @@ spec:
     metadata:
       labels:
         {{- include "spegel-gossip.labels" (list . dict .Values.podLabels) | nindent 8 }}
-      {{- with .Values.podAnnotations }}
       annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- merge dict (.Values.podAnnotations | default dict) (dict "kubectl.kubernetes.io/default-container" "mirror") | toYaml | nindent 8 }}
     spec:
       {{- if .Values.hostNetwork }}
       hostNetwork: true
@@ -53,8 +57,11 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- if or $settings.containerdMirrorAdd .Values.extraInitContainers }}
+      {{- if or $settings.containerdMirrorAdd .Values.extraInitContainers $undo.initContainers }}
       initContainers:
+        {{- with $undo.initContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         {{- with .Values.extraInitContainers }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -181,6 +188,9 @@ spec:
             # For `kubectl port-forward`.
             - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
               value: "true"
+            # A node that is no longer selected gets no new pod that could remove the entries.
+            - name: SPEGEL_GOSSIP_REMOVE_HOSTS_ON_EXIT
+              value: "true"
             {{- include "spegel-gossip.nodeEnv" . | nindent 12 }}
             {{- if not .Values.zone }}
             - name: ZONE
@@ -292,7 +302,7 @@ spec:
               - key: {{ .Values.cluster.key.secretKey | quote }}
                 path: {{ .Values.cluster.key.secretKey | quote }}
         {{- end }}
-        {{- with .Values.extraVolumes }}
+        {{- with concat $undo.volumes (.Values.extraVolumes | default list) }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      {{- include "spegel-gossip.placement" . | nindent 6 }}
+      {{- include "spegel-gossip.mirrorPlacement" . | nindent 6 }}

@@ -42,10 +42,4 @@ spec:
       hostPath:
         path: {{ $stateDir | quote }}
         type: DirectoryOrCreate
-  {{- /* Tolerations without a key would let this pod land on an unreachable node, where it never starts. */}}
-  {{- $tolerations := list (dict "key" "node-role.kubernetes.io/control-plane" "operator" "Exists") }}
-  {{- range .Values.tolerations }}
-  {{- if .key }}{{ $tolerations = append $tolerations . }}{{ end }}
-  {{- end }}
-  {{- $placement := set (pick .Values "nodeSelector" "affinity") "tolerations" $tolerations }}
-  {{- include "spegel-gossip.placement" (dict "Values" $placement) | nindent 2 }}
+  {{- include "spegel-gossip.liveNodePlacement" (list . .Values.nodeSelector .Values.affinity) | nindent 2 }}

@@ -1,0 +1,325 @@
+# Rendered from deploy/chart by scripts/render-manifests. Reverts the mirror's changes on every node (docs/installation.md#uninstall).
+---
+# Source: spegel-gossip/templates/cleanup.yaml
+# These hooks run after the release is deleted, so that no mirror restores its entries. Helm waits for the Job, and the
+# Job waits for the DaemonSet's pods through this Service, without API access.
+apiVersion: v1
+kind: Service
+metadata:
+  name: "spegel-gossip-cleanup"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "0"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: "spegel-gossip-cleanup"
+    app.kubernetes.io/instance: "spegel-gossip"
+    app.kubernetes.io/component: node
+  ports:
+    - name: done
+      port: 29503
+      protocol: TCP
+---
+# Source: spegel-gossip/templates/cleanup.yaml
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: "spegel-gossip-cleanup"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "0"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  updateStrategy:
+    rollingUpdate:
+      maxUnavailable: 100%
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: "spegel-gossip-cleanup"
+      app.kubernetes.io/instance: "spegel-gossip"
+      app.kubernetes.io/component: node
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: "spegel-gossip-cleanup"
+        app.kubernetes.io/instance: "spegel-gossip"
+        app.kubernetes.io/component: node
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      priorityClassName: "system-node-critical"
+      terminationGracePeriodSeconds: 5
+      containers:
+        - name: cleanup
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          imagePullPolicy: "IfNotPresent"
+          args:
+            - cleanup
+            - node
+            - --answer=[$(ADDRESS)]:29503
+            - "--hosts-dir=/etc/k0s/containerd.d/certs.d"
+            - --registry-listen=127.0.0.1:29500
+            - "--state-dir=/var/lib/spegel-gossip"
+          env:
+            # Set by environment, because older images reject flags that they do not know.
+            - name: SPEGEL_GOSSIP_REMOVE_CONTENT
+              value: "true"
+            - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
+              value: "/run/k0s/containerd.sock"
+            - name: ADDRESS
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
+          resources:
+            limits:
+              memory: 256Mi
+            requests:
+              cpu: 20m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+            runAsGroup: 0
+            runAsUser: 0
+            seccompProfile:
+              type: RuntimeDefault
+          volumeMounts:
+            
+            - name: hosts
+              mountPath: "/etc/k0s/containerd.d/certs.d"
+            # Mount the directory, because containerd recreates its socket on restart.
+            - name: containerd
+              mountPath: "/run/k0s"
+            - name: containerd-config
+              mountPath: "/host/etc/k0s/containerd.d"
+              readOnly: true
+            - name: state
+              mountPath: "/var/lib/spegel-gossip"
+      volumes:
+        - name: state
+          hostPath:
+            path: "/var/lib/spegel-gossip"
+            type: DirectoryOrCreate
+        - name: hosts
+          hostPath:
+            path: "/etc/k0s/containerd.d/certs.d"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/etc/k0s/containerd.d"
+            type: DirectoryOrCreate
+        - name: containerd
+          hostPath:
+            path: "/run/k0s"
+            # A release that was installed with the wrong socket path must still uninstall.
+            type: DirectoryOrCreate
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+        - operator: Exists
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet
+---
+# Source: spegel-gossip/templates/cleanup.yaml
+# When a hook fails, Helm can leave the hooks before it behind. So the only hook that is meant to fail comes first: it
+# checks that the image can be pulled. The last one reports unfinished nodes in its log, and succeeds.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: "spegel-gossip-cleanup-pull"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "-2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+spec:
+  activeDeadlineSeconds: 60
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: "spegel-gossip-cleanup"
+        app.kubernetes.io/instance: "spegel-gossip"
+        app.kubernetes.io/component: pull
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      restartPolicy: Never
+      containers:
+        - name: pull
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          imagePullPolicy: "IfNotPresent"
+          args:
+            - --version
+          resources:
+            limits:
+              memory: 256Mi
+            requests:
+              cpu: 20m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+        - key: node-role.kubernetes.io/control-plane
+          operator: Exists
+        - key: CriticalAddonsOnly
+          operator: Exists
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - preference:
+              matchExpressions:
+              - key: kubernetes.io/os
+                operator: In
+                values:
+                - linux
+            weight: 100
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet
+---
+# Source: spegel-gossip/templates/cleanup.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: "spegel-gossip-cleanup-wait"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: cleanup
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip-cleanup
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
+spec:
+  activeDeadlineSeconds: 180
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: "spegel-gossip-cleanup"
+        app.kubernetes.io/instance: "spegel-gossip"
+        app.kubernetes.io/component: wait
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      restartPolicy: Never
+      containers:
+        - name: wait
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          imagePullPolicy: "IfNotPresent"
+          args:
+            - cleanup
+            - wait
+            - --nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:29503
+            - --timeout=120
+          env:
+            - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
+              value: "true"
+          resources:
+            limits:
+              memory: 256Mi
+            requests:
+              cpu: 20m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+        - key: node-role.kubernetes.io/control-plane
+          operator: Exists
+        - key: CriticalAddonsOnly
+          operator: Exists
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - preference:
+              matchExpressions:
+              - key: kubernetes.io/os
+                operator: In
+                values:
+                - linux
+            weight: 100
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet

@@ -1,0 +1,336 @@
+# Rendered from deploy/chart by scripts/render-manifests. Replace the image with your own (docs/installation.md#without-helm),
+# and create the Secret first:
+#   kubectl create namespace spegel-gossip
+#   kubectl -n spegel-gossip create secret generic spegel-gossip-key --from-literal=key="$(openssl rand -base64 32)"
+---
+# Source: spegel-gossip/templates/namespace.yaml
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: mirror
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+    pod-security.kubernetes.io/enforce: privileged
+---
+# Source: spegel-gossip/templates/serviceaccount.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: "spegel-gossip"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: mirror
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+automountServiceAccountToken: false
+---
+# Source: spegel-gossip/templates/services.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  # This name resolves to all mirror pods, which are the seeds for a joining node.
+  name: "spegel-gossip-bootstrap"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: mirror
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+spec:
+  clusterIP: None
+  # A node must find its peers before it is ready.
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: "spegel-gossip"
+    app.kubernetes.io/instance: "spegel-gossip"
+  ports:
+    # Used only for SRV records. Peers connect to each other directly, over UDP and TCP.
+    - name: peers-udp
+      port: 29501
+      targetPort: peers-udp
+      protocol: UDP
+    - name: peers-tcp
+      port: 29501
+      targetPort: peers-tcp
+      protocol: TCP
+---
+# Source: spegel-gossip/templates/services.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: "spegel-gossip"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: mirror
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip
+    app.kubernetes.io/part-of: metrics
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: "spegel-gossip"
+    app.kubernetes.io/instance: "spegel-gossip"
+  ports:
+    - name: status
+      port: 29502
+      targetPort: status
+      protocol: TCP
+---
+# Source: spegel-gossip/templates/daemonset.yaml
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: "spegel-gossip"
+  namespace: "spegel-gossip"
+  labels:
+    app.kubernetes.io/component: mirror
+    app.kubernetes.io/instance: spegel-gossip
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: spegel-gossip
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: spegel-gossip-0.4.0
+  annotations:
+    spegel-gossip/hosts-history: '{}'
+spec:
+  revisionHistoryLimit: 10
+  updateStrategy:
+    rollingUpdate:
+      maxUnavailable: 10%
+    type: RollingUpdate
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: "spegel-gossip"
+      app.kubernetes.io/instance: "spegel-gossip"
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: mirror
+        app.kubernetes.io/instance: spegel-gossip
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: spegel-gossip
+        app.kubernetes.io/version: 0.4.0
+        helm.sh/chart: spegel-gossip-0.4.0
+      annotations:
+        kubectl.kubernetes.io/default-container: mirror
+    spec:
+      hostNetwork: true
+      # Otherwise a hostNetwork pod uses the node's resolver, which does not know the Service.
+      dnsPolicy: ClusterFirstWithHostNet
+      serviceAccountName: "spegel-gossip"
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      priorityClassName: "system-node-critical"
+      terminationGracePeriodSeconds: 40
+      initContainers:
+        - name: hosts
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          imagePullPolicy: "IfNotPresent"
+          # --lenient: one unreadable file must not disable the mirror for other registries.
+          args:
+            - hosts
+            - write
+            - --lenient
+            - "--hosts-dir=/etc/k0s/containerd.d/certs.d"
+            - --registry-listen=127.0.0.1:29500
+          env:
+            # Set by environment, because older images reject flags that they do not know.
+            - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
+              value: "/run/k0s/containerd.sock"
+          resources:
+            limits:
+              memory: 256Mi
+            requests:
+              cpu: 20m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+            runAsGroup: 0
+            runAsUser: 0
+            seccompProfile:
+              type: RuntimeDefault
+          volumeMounts:
+            
+            - name: hosts
+              mountPath: "/etc/k0s/containerd.d/certs.d"
+            # Mount the directory, because containerd recreates its socket on restart.
+            - name: containerd
+              mountPath: "/run/k0s"
+            - name: containerd-config
+              mountPath: "/host/etc/k0s/containerd.d"
+              readOnly: true
+      containers:
+        - name: mirror
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.4.0"
+          imagePullPolicy: "IfNotPresent"
+          args:
+            - run
+            - --node-name=$(NODE_NAME)
+            - --advertise-address=$(ADDRESS)
+            - "--hosts-dir=/etc/k0s/containerd.d/certs.d"
+            - --registry-listen=127.0.0.1:29500
+            - --peer-listen=[$(ADDRESS)]:29501
+            - --status-listen=[$(ADDRESS)]:29502
+            - "--state-dir=/var/lib/spegel-gossip"
+            - "--cluster-key-file=/etc/spegel-gossip/key"
+            - "--discovery=dns"
+            - "--seed-dns=spegel-gossip-bootstrap.spegel-gossip.svc.cluster.local."
+            - "--zone=$(ZONE)"
+            - "--containerd-address=/run/k0s/containerd.sock"
+            - "--containerd-root=/var/lib/k0s/containerd"
+            - --write-hosts
+          env:
+            # These let commands run by `kubectl exec` find the mirror and its files.
+            - name: SPEGEL_GOSSIP_STATE_DIR
+              value: "/var/lib/spegel-gossip"
+            - name: SPEGEL_GOSSIP_HOSTS_DIR
+              value: "/etc/k0s/containerd.d/certs.d"
+            - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
+              value: "/run/k0s/containerd.sock"
+            - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
+              value: 127.0.0.1:29500
+            # For `kubectl port-forward`.
+            - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
+              value: "true"
+            # A node that is no longer selected gets no new pod that could remove the entries.
+            - name: SPEGEL_GOSSIP_REMOVE_HOSTS_ON_EXIT
+              value: "true"
+            - name: NODE_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
+            - name: ADDRESS
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.hostIP
+            - name: ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+          ports:
+            - name: peers-udp
+              containerPort: 29501
+              protocol: UDP
+            - name: peers-tcp
+              containerPort: 29501
+              protocol: TCP
+            - name: status
+              containerPort: 29502
+              protocol: TCP
+          readinessProbe:
+            httpGet:
+              path: /readyz
+              port: status
+            periodSeconds: 5
+            timeoutSeconds: 3
+          livenessProbe:
+            httpGet:
+              path: /livez
+              port: status
+            # Allow two minutes, so that a busy mirror is not restarted.
+            initialDelaySeconds: 15
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 6
+          resources:
+            limits:
+              memory: 256Mi
+            requests:
+              cpu: 20m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+            runAsGroup: 0
+            runAsUser: 0
+            seccompProfile:
+              type: RuntimeDefault
+          volumeMounts:
+            - name: state
+              mountPath: "/var/lib/spegel-gossip"
+            # Mount the directory, because containerd recreates its socket on restart.
+            - name: containerd
+              mountPath: "/run/k0s"
+            - name: containerd-config
+              mountPath: "/host/etc/k0s/containerd.d"
+              readOnly: true
+            - name: content
+              mountPath: "/var/lib/k0s/containerd/io.containerd.content.v1.content"
+              readOnly: true
+            
+            - name: hosts
+              mountPath: "/etc/k0s/containerd.d/certs.d"
+            # Mount the directory, because the kubelet does not update single-file mounts.
+            - name: key
+              mountPath: /etc/spegel-gossip
+              readOnly: true
+      volumes:
+        - name: state
+          hostPath:
+            path: "/var/lib/spegel-gossip"
+            type: DirectoryOrCreate
+        - name: hosts
+          hostPath:
+            path: "/etc/k0s/containerd.d/certs.d"
+            type: DirectoryOrCreate
+        - name: containerd-config
+          hostPath:
+            path: "/etc/k0s/containerd.d"
+            type: DirectoryOrCreate
+        - name: containerd
+          hostPath:
+            path: "/run/k0s"
+            type: Directory
+        - name: content
+          hostPath:
+            path: "/var/lib/k0s/containerd/io.containerd.content.v1.content"
+            # A new node may not have pulled anything yet.
+            type: DirectoryOrCreate
+        - name: key
+          secret:
+            secretName: "spegel-gossip-key"
+            defaultMode: 0400
+            items:
+              - key: "key"
+                path: "key"
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations:
+        - key: CriticalAddonsOnly
+          operator: Exists
+        - effect: NoExecute
+          operator: Exists
+        - effect: NoSchedule
+          operator: Exists
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet

@@ -1,0 +1,7 @@
+# Azure Kubernetes Service.
+#
+# With startupTaint.enabled, set the taint with `az aks update --node-init-taints`. AKS does not let anyone remove a taint
+# that was set with --node-taints, so the nodes would stay unschedulable.
+spegelGossip:
+  containerdRegistryConfigPath: /etc/containerd/certs.d
+  containerdConfigPathLink: true
