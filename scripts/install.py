@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import click
+import yaml
 
 from spegel_gossip.cli.output import Duration, print_line
-from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.cli.run import run as run_command
+from spegel_gossip.cli.settings import CONFIG_ENVVAR, load_settings
+from spegel_gossip.config import NodeConfig
+from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.version import __version__
 
@@ -30,6 +36,16 @@ ARCHITECTURES = {"amd64", "arm64"}
 IMAGE_SOURCES = ("spegel_gossip/**/*", "pyproject.toml", "deploy/Dockerfile", "scripts/image")
 INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 POD_SECURITY = "pod-security.kubernetes.io/enforce"
+MIRROR_SELECTOR = (
+    f"--selector=app.kubernetes.io/instance={RELEASE},"
+    "app.kubernetes.io/component notin (cleanup,node,pull,wait,test)"
+)
+
+CONNECT_TIMEOUT = 15
+"""Seconds to wait for the API server's first response."""
+
+POLL_INTERVAL = 2.0
+LOG_LINES = 10
 
 CHECK_TIMEOUT = 45.0
 """Seconds to keep retrying a failed `helm test`.
@@ -44,6 +60,8 @@ PLATFORM_MARKERS = {
     "rke2": "+rke2",
     "eks": "-eks-",
     "gke": "-gke.",
+    "k0s": "+k0s",
+    "aks": "kubernetes.azure.com/cluster",
     "microk8s": "microk8s.io/cluster",
 }
 """Substrings of a Node's OS image, kubelet version or label names that identify its platform.
@@ -51,7 +69,17 @@ PLATFORM_MARKERS = {
 The first match wins.
 """
 
+VIRTUAL_NODE_LABELS = {"eks.amazonaws.com/compute-type": "fargate", "type": "virtual-kubelet"}
+"""The chart excludes nodes that have one of these labels."""
+
+STARTING_REASONS = {"ContainerCreating", "PodInitializing"}
+"""Any other reason for which a container waits is an error."""
+
+EXAMPLE_FIELDS = {"spec.nodeName": "node", "status.hostIP": "192.0.2.1", "status.podIP": "192.0.2.1"}
+"""Stand-ins for the pod fields that the kubelet puts into the environment."""
+
 Node = Mapping[str, Any]
+Pod = Mapping[str, Any]
 
 
 def step(text: str) -> None:
@@ -67,6 +95,44 @@ def run(*argv: str | Path, remedy: str, capture: bool = False) -> str:
     return done.stdout or ""
 
 
+def query(*argv: str) -> dict[str, Any]:
+    """Run a command that prints JSON. If it fails, raise only its last line, without kubectl's log lines."""
+    done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
+    if done.returncode:
+        raise click.ClickException(done.stderr.strip().rpartition("\n")[2].removeprefix("error: "))
+    return dict(json.loads(done.stdout))
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A container that cannot start, or that has exited with an error."""
+
+    pod: str
+    node: str
+    container: str
+    reason: str
+    has_log: bool
+
+
+def failures(pods: Sequence[Pod]) -> Iterator[Failure]:
+    for pod in pods:
+        status = pod.get("status", {})
+        for container in [*status.get("initContainerStatuses", []), *status.get("containerStatuses", [])]:
+            state = container.get("state", {})
+            waiting = state.get("waiting", {})
+            ended = state.get("terminated") or container.get("lastState", {}).get("terminated", {})
+            if "running" in state:
+                continue
+            if ended.get("exitCode"):
+                reason = f"exited with {ended['exitCode']}: {ended.get('message') or ended.get('reason')}"
+            elif "reason" in waiting and waiting["reason"] not in STARTING_REASONS:
+                reason = f"cannot start: {waiting['reason']}: {waiting.get('message', '')}"
+            else:
+                continue
+            node = pod["spec"].get("nodeName", "")
+            yield Failure(pod["metadata"]["name"], node, container["name"], reason, has_log=bool(ended))
+
+
 @dataclass(frozen=True)
 class Cluster:
     """Runs kubectl and helm in one namespace and kubeconfig context.
@@ -75,11 +141,43 @@ class Cluster:
     """
 
     context: str
+    server: str
     namespace: str
 
+    @classmethod
+    def from_kubeconfig(cls, context: str | None, namespace: str) -> Cluster:
+        try:
+            config = query(
+                "kubectl", "config", "view", "--minify", "--output=json", f"--context={context or ''}"
+            )
+        except click.ClickException as exc:
+            raise click.ClickException(
+                f"cannot choose a cluster ({exc.message}): set KUBECONFIG, or give --context with a name "
+                "from `kubectl config get-contexts`"
+            ) from exc
+        return cls(config["contexts"][0]["name"], config["clusters"][0]["cluster"]["server"], namespace)
+
+    def __str__(self) -> str:
+        return f"context {self.context} (cluster {self.server})"
+
+    def nodes(self) -> list[Node]:
+        try:
+            query(*self._kubectl("get", "--raw=/version", f"--request-timeout={CONNECT_TIMEOUT}s"))
+            return self._items("nodes")
+        except click.ClickException as exc:
+            raise click.ClickException(
+                f"cannot list the nodes of {self}: {exc.message}\n"
+                "Nothing was changed. To use another cluster, give --context."
+            ) from exc
+
+    def _items(self, *arguments: str) -> list[Any]:
+        return list(query(*self._kubectl("get", *arguments, "--output=json"))["items"])
+
+    def _kubectl(self, *arguments: str) -> list[str]:
+        return ["kubectl", *arguments, f"--context={self.context}", f"--namespace={self.namespace}"]
+
     def kubectl(self, *arguments: str, remedy: str = "check your kubeconfig", capture: bool = True) -> str:
-        target = (f"--context={self.context}", f"--namespace={self.namespace}")
-        return run("kubectl", *arguments, *target, remedy=remedy, capture=capture)
+        return run(*self._kubectl(*arguments), remedy=remedy, capture=capture)
 
     def helm(self, *arguments: str, remedy: str = "check your kubeconfig", capture: bool = True) -> str:
         target = (f"--kube-context={self.context}", f"--namespace={self.namespace}")
@@ -103,24 +201,69 @@ class Cluster:
             return
         self.kubectl("label", "namespace", self.namespace, f"{POD_SECURITY}=privileged", capture=False)
 
-    def wait_for_rollout(self, timeout: float) -> None:
-        """Wait for the mirror on every node. On a timeout, show the pods and Kubernetes' warnings."""
-        selector = f"--selector=app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component!=cleanup"
-        remedy = "fix the warnings above and run this again (docs/installation.md#troubleshooting)"
-        try:
-            self.kubectl(
-                "rollout",
-                "status",
-                "daemonset",
-                selector,
-                f"--timeout={timeout:.0f}s",
-                remedy=remedy,
-                capture=False,
+    def render_mirror(self, chart: Sequence[str]) -> Pod:
+        """Return the mirror's pod template."""
+        only = ("--show-only=templates/daemonset.yaml", "--set=cluster.key.existingSecret=any")
+        rendered = self.helm("template", *chart, *only, remedy="correct the values; nothing was changed")
+        return dict(yaml.safe_load(rendered)["spec"]["template"])
+
+    def upgrade(self, chart: Sequence[str], timeout: float) -> None:
+        """Install or upgrade the chart, and wait until the mirror runs on every node."""
+        old = self._items("pods", MIRROR_SELECTOR)
+        self.helm("upgrade", "--install", *chart, remedy="fix the error above and run this again")
+        # The cause may have been fixed, but the kubelet waits up to five minutes before it tries again.
+        if failed := {failure.pod for failure in failures(old)}:
+            self.kubectl("delete", "pod", *failed, "--ignore-not-found", "--wait=false")
+        old_names = {pod["metadata"]["name"] for pod in old}
+        warned: set[str] = set()
+        argv = self._kubectl("rollout", "status", "daemonset", MIRROR_SELECTOR, f"--timeout={timeout:.0f}s")
+        with subprocess.Popen(argv) as rollout:  # noqa: S603
+            try:
+                while not has_ended(rollout, POLL_INTERVAL):
+                    self._inspect_rollout(old_names, warned)
+            finally:
+                rollout.terminate()
+        if rollout.returncode:
+            self.kubectl("get", "pods", MIRROR_SELECTOR, "--output=wide", capture=False)
+            raise click.ClickException(
+                "the rollout did not finish: check the pods above that are not ready, and run this again "
+                "(docs/installation.md#troubleshooting)"
             )
+
+    def _inspect_rollout(self, old_names: set[str], warned: set[str]) -> None:
+        """Raise the error of a new pod that fails, and print once why a pod is not created or started."""
+        try:
+            pods = self._items("pods", MIRROR_SELECTOR)
+            owners = self._items("daemonsets", MIRROR_SELECTOR)
+            events = self._items("events", "--field-selector=type=Warning")
         except click.ClickException:
-            self.kubectl("get", "pods", selector, "--output=wide", capture=False)
-            self.kubectl("get", "events", "--field-selector=type=Warning", capture=False)
-            raise
+            return  # `kubectl rollout status` reports a lasting outage.
+        new = [pod for pod in pods if pod["metadata"]["name"] not in old_names]
+        watched = {one["metadata"]["uid"] for one in [*new, *owners]}
+        for event in events:
+            reason = event.get("reason", "")
+            is_about_rollout = event["involvedObject"].get("uid") in watched
+            if is_about_rollout and reason.startswith("Failed") and reason not in warned:
+                warned.add(reason)
+                print_line(f"warning: {event['involvedObject']['name']}: {event.get('message')}", err=True)
+        if found := list(failures(new)):
+            raise click.ClickException(self._explain(found))
+
+    def _explain(self, found: Sequence[Failure]) -> str:
+        first = found[0]
+        others = len({failure.pod for failure in found}) - 1
+        where = first.node + (f" (failures on other nodes: {others})" if others else "")
+        lines = [f"container {first.container} on {where} {first.reason}"]
+        if first.has_log:
+            argv = self._kubectl("logs", first.pod, f"--container={first.container}", f"--tail={LOG_LINES}")
+            lines += subprocess.run(argv, capture_output=True, text=True, check=False).stdout.splitlines()  # noqa: S603
+        uninstall = f"helm uninstall {RELEASE} --kube-context {self.context} --namespace {self.namespace}"
+        lines.append(f"Fix this and run the installer again, or back out with: {uninstall}")
+        if not first.has_log:
+            lines.append(
+                "If the mirror has never run in this cluster, add --no-hooks: there is nothing to undo."
+            )
+        return "\n".join(lines)
 
     def check(self) -> None:
         """Run `helm test` until it passes or the timeout expires, and print the last report."""
@@ -138,6 +281,56 @@ class Cluster:
             raise click.ClickException(
                 "the chart is installed, but a check failed: fix it and run this again"
             )
+
+
+def has_ended(process: subprocess.Popen[bytes], timeout: float) -> bool:
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(timeout)
+    return process.returncode is not None
+
+
+def check_settings(pod: Pod) -> None:
+    """Parse the mirror's arguments and environment as the mirror will, and refuse what it would refuse.
+
+    Settings that come from a file, a Secret or a ConfigMap cannot be checked here, and nor can the rest.
+    """
+    mirror = pod["spec"]["containers"][0]
+    environment, unknown = {}, set()
+    for variable in mirror["env"]:
+        source = variable.get("valueFrom", {})
+        if "fieldRef" in source:
+            environment[variable["name"]] = EXAMPLE_FIELDS.get(source["fieldRef"]["fieldPath"], "example")
+        elif source:
+            unknown.add(variable["name"])
+        else:
+            environment[variable["name"]] = _expand(str(variable.get("value", "")), environment)
+    arguments = [_expand(str(argument), environment) for argument in mirror["args"][1:]]
+    texts = " ".join([*arguments, *environment.values()])
+    if any(name.startswith("SPEGEL_GOSSIP_") or f"$({name})" in texts for name in unknown):
+        return
+    try:
+        flags = run_command.make_context("run", arguments).params
+        if not (flags["config"] or environment.get(CONFIG_ENVVAR)):
+            NodeConfig(**load_settings(flags, environment))
+    except (ConfigError, click.UsageError) as exc:
+        reason = exc.format_message() if isinstance(exc, click.UsageError) else exc
+        raise click.UsageError(
+            f"the mirror would refuse these values, so nothing was changed: {reason}"
+        ) from exc
+
+
+def _expand(text: str, environment: Mapping[str, str]) -> str:
+    """Replace `$(NAME)` and `$$` as the kubelet does."""
+    return re.sub(r"\$\$|\$\((\w+)\)", lambda ref: environment.get(ref[1], ref[0]) if ref[1] else "$", text)
+
+
+def selected_nodes(nodes: Sequence[Node], selector: Mapping[str, str]) -> list[Node]:
+    return [
+        node
+        for node in nodes
+        if selector.items() <= (labels := node["metadata"].get("labels", {}).items())
+        and labels.isdisjoint(VIRTUAL_NODE_LABELS.items())
+    ]
 
 
 def supported_nodes(nodes: Sequence[Node]) -> list[Node]:
@@ -260,84 +453,72 @@ def parse_repository(text: str) -> str:
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("repository", type=parse_repository)
-@click.option("--context", metavar="NAME", help="The kubeconfig context. Defaults to the current one.")
-@click.option("-n", "--namespace", metavar="NAME", default=RELEASE, show_default=True)
-@click.option(
-    "--platform",
-    type=click.Choice(list(PLATFORMS)),
-    help="The platform whose chart values to use. Detected from the nodes by default.",
-)
-@click.option(
-    "--arch",
-    type=click.Choice(sorted(ARCHITECTURES)),
-    multiple=True,
-    help="Also build for an architecture that no node has yet.",
-)
-@click.option(
-    "-f",
-    "--values",
-    type=click.Path(exists=True, dir_okay=False),
-    multiple=True,
-    help="A file of chart values, as in Helm.",
-)
-@click.option("--set", "settings", metavar="KEY=VALUE", multiple=True, help="A chart value, as in Helm.")
-@click.option("--plain-http", is_flag=True, help="Push without TLS.")
-@click.option(
-    "--timeout",
-    type=Duration(min=1),
-    default="10m",
-    metavar="DURATION",
-    show_default=True,
-    help="How long to wait for the rollout.",
-)
+@click.option("--dry-run", is_flag=True)
+@click.option("--context")
+@click.option("-n", "--namespace", default=RELEASE)
+@click.option("-f", "--values", type=click.Path(exists=True, dir_okay=False), multiple=True)
+@click.option("--set", "settings", multiple=True)
+@click.option("--platform", type=click.Choice(list(PLATFORMS)))
+@click.option("--arch", type=click.Choice(sorted(ARCHITECTURES)), multiple=True)
+@click.option("--plain-http", is_flag=True)
+@click.option("--timeout", type=Duration(min=1), default="10m")
 def install(
     *,
     repository: str,
+    dry_run: bool,
     context: str | None,
     namespace: str,
-    platform: str | None,
-    arch: Sequence[str],
     values: Sequence[str],
     settings: Sequence[str],
+    platform: str | None,
+    arch: Sequence[str],
     plain_http: bool,
     timeout: float,
 ) -> None:
-    """Build the image, push it to REPOSITORY, install the chart, and check the cluster.
-
-    The push uses the credentials of `docker login` or `podman login`. Run the command again
-    to upgrade: the release keeps its values.
-    """
+    """Install or upgrade spegel-gossip. scripts/install has the help for the options."""
     if missing := [name for name in ("kubectl", "helm") if not shutil.which(name)]:
         raise click.ClickException(f"not found in PATH: install {' and '.join(missing)}")
-    context = context or run("kubectl", "config", "current-context", remedy="set KUBECONFIG", capture=True)
-    cluster = Cluster(context.strip(), namespace)
-    nodes = supported_nodes(json.loads(cluster.kubectl("get", "nodes", "--output=json"))["items"])
-    architectures = sorted({*arch, *(node["status"]["nodeInfo"]["architecture"] for node in nodes)})
-    detected = platform or detect_platform(nodes)
-    step(
-        f"context {cluster.context}: platform {detected}, {' and '.join(architectures)}, nodes: {len(nodes)}"
-    )
+    cluster = Cluster.from_kubeconfig(context, namespace)
+    step(str(cluster))
+    all_nodes = cluster.nodes()
+    kept_values = cluster.installed_values()
 
     with tempfile.NamedTemporaryFile("w", suffix=".yaml") as installed:
-        Path(installed.name).write_text(cluster.installed_values())
+        Path(installed.name).write_text(kept_values)
+
+        def chart_with(*base: str | Path) -> list[str]:
+            files = (f"--values={file}" for file in [*base, *values])
+            return [RELEASE, str(CHART), *files, *(f"--set={setting}" for setting in settings)]
+
+        selector = cluster.render_mirror(chart_with(installed.name))["spec"]["nodeSelector"]
+        selected = selected_nodes(all_nodes, selector)
+        if not selected:
+            print_line(f"warning: no node has the labels {json.dumps(selector)}: label some", err=True)
+        nodes = supported_nodes(selected or all_nodes)
+        detected = platform or detect_platform(nodes)
         # Later files win: the release's values override a detected platform, but not a chosen one.
         base = [installed.name, PLATFORMS[platform]] if platform else [PLATFORMS[detected], installed.name]
-        chart = [RELEASE, str(CHART), *(f"--values={file}" for file in [*base, *values])]
-        chart += [f"--set={setting}" for setting in settings]
-        cluster.helm("template", *chart, "--set=cluster.key.existingSecret=any", remedy="correct the values")
+        chart = chart_with(*base)
+        check_settings(cluster.render_mirror(chart))
+        # The uninstall hook also runs on nodes that are not selected.
+        present = {node["status"]["nodeInfo"]["architecture"] for node in all_nodes}
+        architectures = sorted({*arch, *present} & ARCHITECTURES)
+        step(f"platform {detected}, {' and '.join(architectures)}, {len(selected)} of {len(all_nodes)} nodes")
+        if dry_run:
+            action = "upgrade" if kept_values else "install"
+            step(f"dry run: would push {repository}, and {action} the chart in namespace {namespace}")
+            return
 
-        tag = push_image(
-            {name: build_image(name) for name in architectures}, repository, plain_http=plain_http
-        )
-
+        archives = {name: build_image(name) for name in architectures}
+        tag = push_image(archives, repository, plain_http=plain_http)
         step(f"installing the chart in namespace {namespace}")
         cluster.prepare_namespace()
         image = f"--set-string=image.repository={repository},image.tag={tag},image.digest="
-        cluster.helm("upgrade", "--install", *chart, image, remedy="fix the error above and run this again")
-    cluster.wait_for_rollout(timeout)
+        cluster.upgrade([*chart, image], timeout)
 
-    step("checking the cluster")
-    cluster.check()
+    if selected:
+        step("checking the cluster")
+        cluster.check()
     step("spegel-gossip is installed")
 
 

@@ -1,7 +1,10 @@
 """The installer's decisions. tests/kube/test_quick_start.py runs it against a cluster."""
 
 import json
+import re
 import runpy
+import shutil
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,6 +12,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from deploy.test_chart import named
+from deploy.variants import VARIANTS
 from kubelab.archives import program_image, write_archive
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -44,6 +49,8 @@ def node(version="v1.35.1", image="Ubuntu 24.04", metadata=None, ready="True", *
         ("eks", node("v1.34.2-eks-0a1b2c3", "Amazon Linux 2023")),
         ("bottlerocket", node("v1.34.2-eks-0a1b2c3", "Bottlerocket OS 1.50.0 (aws-k8s-1.34)")),
         ("gke", node("v1.34.1-gke.100")),
+        ("k0s", node("v1.35.1+k0s")),
+        ("aks", node(metadata={"labels": {"kubernetes.azure.com/cluster": "MC_shop"}})),
         ("talos", node(image="Talos (v1.12.0)")),
         ("microk8s", node(metadata={"labels": {"microk8s.io/cluster": "true"}})),
     ],
@@ -116,3 +123,106 @@ def test_two_architectures_become_one_complete_image(tmp_path):
         *images["amd64"].digests,
         *images["arm64"].digests,
     }
+
+
+def test_the_help_needs_no_environment_and_lists_every_option(tmp_path):
+    script = shutil.copy(ROOT / "scripts" / "install", tmp_path)
+
+    printed = subprocess.run([script, "a", "--help"], capture_output=True, text=True, check=True).stdout
+
+    options = {name for option in installer.install.params for name in option.opts if name.startswith("-")}
+    assert set(re.findall(r"(?<= )--?[a-z][a-z-]*", printed)) == options | {"-h", "--help"}
+
+
+def test_only_selected_real_nodes_get_a_mirror():
+    canary, other, fargate = (
+        node(metadata={"labels": labels})
+        for labels in ({"a": "b"}, {"a": "c"}, {"a": "b", "eks.amazonaws.com/compute-type": "fargate"})
+    )
+
+    assert installer.selected_nodes([canary, other, fargate], {"a": "b"}) == [canary]
+
+
+def check_settings(render, *arguments):
+    installer.check_settings(named(render(*arguments), "DaemonSet")["spec"]["template"])
+
+
+UNKNOWN_LEVEL = "extraEnv[0].name=LEVEL,extraEnv[0].valueFrom.secretKeyRef.name=a"
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        VARIANTS["everything"],
+        VARIANTS["pod network"],
+        ["--set=spegelGossip.registryFilters[0]=^(?!corp).*$"],
+        ["--set=spegelGossip.extraArgs[0]=--config=/only/in/the/pod.toml"],
+        [f"--set={UNKNOWN_LEVEL},spegelGossip.extraArgs[0]=--log-level=$(LEVEL)"],
+    ],
+)
+def test_settings_that_the_mirror_may_accept_are_not_refused(render, arguments):
+    check_settings(render, *arguments)
+
+
+@pytest.mark.parametrize(
+    ("values", "named_in_error"),
+    [
+        ("spegelGossip.registryFilters[0]=corp(", "--registry-filter"),
+        (f"{UNKNOWN_LEVEL},spegelGossip.extraArgs[0]=--no-such-flag", "--no-such-flag"),
+        ("extraEnv[0].name=SPEGEL_GOSSIP_MAX_UPLOADS,extraEnv[0].value=many", "--max-uploads"),
+    ],
+)
+def test_settings_that_the_mirror_would_refuse_are_refused_first(render, values, named_in_error):
+    with pytest.raises(click.UsageError, match=named_in_error):
+        check_settings(render, "--set", values)
+
+
+CRASHED = {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}
+
+
+@pytest.mark.parametrize(
+    ("status", "reasons"),
+    [
+        ({"state": {"waiting": {"reason": "PodInitializing"}}}, []),
+        ({"state": {"terminated": {"exitCode": 0, "reason": "Completed"}}}, []),
+        ({"state": {"running": {}}, "lastState": CRASHED}, []),
+        (
+            {"state": {"waiting": {"reason": "ErrImagePull", "message": "401"}}},
+            ["cannot start: ErrImagePull: 401"],
+        ),
+        (
+            {"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": CRASHED},
+            ["exited with 137: OOMKilled"],
+        ),
+    ],
+)
+def test_a_failing_container_is_told_from_a_starting_one(status, reasons):
+    pod = {
+        "metadata": {"name": "p"},
+        "spec": {},
+        "status": {"initContainerStatuses": [{"name": "c", **status}]},
+    }
+
+    assert [failure.reason for failure in installer.failures([pod])] == reasons
+
+
+UNREACHABLE_KUBECTL = """#!/bin/sh
+if [ "$1" = config ]; then
+    echo '{"contexts": [{"name": "staging"}], "clusters": [{"cluster": {"server": "https://old.example"}}]}'
+else
+    printf 'E1226 memcache.go:265] Unhandled Error\\nUnable to connect to the server\\n' >&2
+    exit 1
+fi
+"""
+
+
+def test_a_cluster_that_does_not_respond_is_named_without_kubectls_log(tmp_path):
+    for name in ("kubectl", "helm"):
+        (tmp_path / name).write_text(UNREACHABLE_KUBECTL)
+        (tmp_path / name).chmod(0o755)
+
+    result = CliRunner().invoke(installer.install, ["registry.lab/mirror"], env={"PATH": str(tmp_path)})
+
+    assert result.exit_code == 1
+    assert "context staging (cluster https://old.example): Unable to connect" in result.stderr
+    assert "memcache" not in result.output

@@ -55,6 +55,7 @@ def test_pulls_bypass_a_program_that_took_the_port_and_the_mirror_returns(cluste
         listener = socket.create_server(("127.0.0.1", MIRROR_PORT))
     with listener:
         release.begin_upgrade(r"nodeSelector.kubernetes\.io/os=linux")
+        wait_until(lambda: release.restarts() > 0, what="the mirror to find its port taken")
         wait_until(lambda: not names_port(node, MIRROR_PORT), what="the mirror to leave hosts.toml")
         node.pull(reference)
 

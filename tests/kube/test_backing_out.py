@@ -1,0 +1,95 @@
+"""A canary, ordinary mistakes and a dead node. After each, the uninstall ends and restores the nodes."""
+
+from pathlib import Path
+
+import pytest
+
+from kube.documents import command
+from kube.release import IMAGE, NAME, NAMESPACE, Release
+from kubelab.cluster import LOOPBACK_REGISTRY
+from lab.process import CommandError, wait_until
+
+pytestmark = pytest.mark.matrix
+
+STATE_DIR = Path("/var/lib/spegel-gossip")
+ALL_AT_ONCE = "updateStrategy.rollingUpdate.maxUnavailable=100%"
+
+
+@pytest.fixture
+def release(cluster):
+    """A release that is not installed yet."""
+    release = Release(cluster, IMAGE)
+    release.remember_hosts()
+    yield release
+    release.wait_gone()
+    assert cluster.helm("list", "--all", "--short", "-n", NAMESPACE).strip() == ""
+    assert release.changed_nodes() == []
+
+
+def install(cluster, options):
+    return cluster.shell(f"{command('README.md', 'scripts/install')} {options}")
+
+
+def wait_changed(release, *nodes):
+    names = [node.name for node in nodes]
+    wait_until(lambda: release.changed_nodes() == names, what=f"the mirror to be configured on {names}")
+
+
+def test_a_dry_run_changes_nothing(cluster, release):
+    assert "platform k3s" in install(cluster, "--dry-run --namespace=untouched")
+    assert "untouched" not in cluster.kubectl("get", "namespaces")
+
+
+def test_a_canary_is_widened_and_narrowed(cluster, release):
+    first, second, third = cluster.nodes
+    cluster.kubectl("label", "node", second.name, "canary=true")
+    install(cluster, "--set nodeSelector.canary=true,cleanup.removeState=true")
+    assert release.changed_nodes() == [second.name]
+
+    cluster.kubectl("label", "node", third.name, "canary=true")
+    wait_changed(release, second, third)
+    cluster.kubectl("label", "node", second.name, "canary-")
+    wait_changed(release, third)
+    install(cluster, "--set nodeSelector.canary=null")
+    wait_changed(release, first, second, third)
+    install(cluster, "--set nodeSelector.canary=true")
+    wait_changed(release, third)
+
+    release.uninstall()
+    assert not any(list(node.machine.path(STATE_DIR).iterdir()) for node in cluster.nodes)
+
+
+def test_a_crash_is_explained_and_its_entries_go_when_the_mirror_is_no_longer_added(cluster, release):
+    missing_file = "spegelGossip.extraArgs[0]=--config=/missing.toml"
+    with pytest.raises(CommandError, match=r"cannot read /missing\.toml"):
+        install(cluster, f"--set '{missing_file},{ALL_AT_ONCE}'")
+    wait_changed(release, *cluster.nodes)
+
+    release.begin_upgrade("spegelGossip.containerdMirrorAdd=false", ALL_AT_ONCE)
+    release.wait_upgraded()
+
+    assert release.changed_nodes() == []
+    release.uninstall()
+
+
+def test_an_image_that_nodes_cannot_pull_is_reported_and_leaves_nothing(cluster, release):
+    # The workstation can push to this name, but the nodes have no plain-HTTP setting for it.
+    elsewhere = cluster.registry.url.removeprefix("http://")
+    script = command("README.md", "scripts/install").replace(LOOPBACK_REGISTRY, elsewhere)
+    with pytest.raises(CommandError, match=r"ErrImagePull|ImagePullBackOff"):
+        cluster.shell(f"{script} --plain-http")
+
+    with pytest.raises(CommandError, match=f"{NAME}-cleanup-pull"):
+        release.uninstall()
+
+
+def test_the_uninstall_ends_although_a_node_is_dead(cluster, release):
+    release.install()
+    dead = cluster.nodes[-1]
+    dead.machine.power_off()
+    cluster.wait_node(dead, is_ready=False)
+
+    release.uninstall()
+
+    cluster.remove_node(dead)
+    cluster.add_nodes()
