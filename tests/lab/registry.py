@@ -35,7 +35,7 @@ http: {{addr: '{address}:{port}', secret: lab, relativeurls: true}}
 
 USER, PASSWORD = LOGIN
 
-_HTPASSWD = f"{USER}:$2b$04$abcdefghijklmnopqrstuuBma4em9AU5Wse0h3BzRWqUYtwFfWqNy\n"
+HTPASSWD = f"{USER}:$2b$04$abcdefghijklmnopqrstuuBma4em9AU5Wse0h3BzRWqUYtwFfWqNy\n"
 _AUTH = "auth: {{htpasswd: {{realm: lab, path: {path}}}}}\n"
 
 
@@ -113,7 +113,7 @@ class Registry:
         text = _CONFIG.format(storage=self._storage, address=self.namespace.address, port=REGISTRY_PORT)
         if is_private:
             passwords = self._config.with_name("registry.htpasswd")
-            passwords.write_text(_HTPASSWD)
+            passwords.write_text(HTPASSWD)
             text += _AUTH.format(path=passwords)
         if tokens is not None:
             text += tokens.registry_config
