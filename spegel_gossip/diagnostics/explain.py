@@ -41,7 +41,8 @@ from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse
 from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.walk import walk
-from spegel_gossip.registry.manifests import Observation, Tags
+from spegel_gossip.registry.manifests import Tags
+from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.resolve.decision import RegistryState
 from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.responses import TagPolicyError
@@ -191,12 +192,12 @@ class Explainer:
         decision, known = await self._decide_tag(name, view, bypass)
         # Show the last known digest even if the cluster would not resolve the tag to it.
         if known is None and view.digest:
-            known = Observation(Digest.parse(view.digest), view.observed_at)
+            known = Candidate.of_tag_record(Digest.parse(view.digest), view.observed_at)
         tag: ExplainedTagShape = {
             "name": str(name),
             "policy": str(parts.config.tag_policies.policy_of(name)),
             "digest": "" if known is None else str(known.digest),
-            "observed_at": 0.0 if known is None else known.observed_at,
+            "observed_at": 0.0 if known is None else known.confirmed_at,
             "purged_at": view.purged_at,
             "namings": _tag_versions(view),
             "owners": self._owners(view),
@@ -207,7 +208,7 @@ class Explainer:
 
     async def _decide_tag(
         self, name: TagName, view: KeyView, bypass: DecisionShape | None
-    ) -> tuple[DecisionShape, Observation | None]:
+    ) -> tuple[DecisionShape, Candidate | None]:
         """Predict whether the upstream registry or the cluster would resolve a tag.
 
         Also return the digest to which the cluster could resolve the tag, or None.
@@ -233,18 +234,17 @@ class Explainer:
         except RoutingError as exc:
             return self._not_found(exc, view), None
         source = "local" if known.digest in self._parts.store.blobs() else "peer"
-        return {"source": source, "members": [], "why": policy.reason(known.observed_at, now)}, known
+        return {"source": source, "members": [], "why": policy.reason(known.confirmed_at, now)}, known
 
     def _has_resolver(self, name: Reference) -> bool:
         return self._parts.config.store is Store.CONTAINERD and self._parts.resolver.handles(name)
 
-    async def _resolve(self, name: Reference) -> tuple[DecisionShape, Observation | None]:
+    async def _resolve(self, name: Reference) -> tuple[DecisionShape, Candidate | None]:
         candidate, is_served, why = await self._parts.resolver.preview(name)
         if candidate is None:
             return from_registry(why), None
         holder = "local" if candidate.digest in self._parts.store.blobs() else "peer"
-        known = Observation(candidate.digest, candidate.confirmed_at_ms / 1000)
-        return {"source": holder if is_served else "upstream", "members": [], "why": why}, known
+        return {"source": holder if is_served else "upstream", "members": [], "why": why}, candidate
 
     def _not_found(self, failure: RoutingError, view: KeyView) -> DecisionShape:
         """Explain why no peer can serve the content, so that a pull would use the registry."""

@@ -23,6 +23,7 @@ from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrus
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import TagPolicy
 from spegel_gossip.registry import metrics
+from spegel_gossip.registry.resolve.candidates import Candidate, choose
 from spegel_gossip.registry.responses import (
     LOCAL,
     PEER,
@@ -134,15 +135,6 @@ class Manifests:
             self._cached_bytes -= len(dropped.content)
 
 
-@dataclass(frozen=True, slots=True)
-class Observation:
-    """The digest that the upstream registry returned for a tag, and the time of that response."""
-
-    digest: Digest
-    observed_at: float
-    """Unix time of the registry's response; 0 if unknown."""
-
-
 class Tags:
     """Resolves tags to digests, using the local store and the cluster's directory."""
 
@@ -150,7 +142,7 @@ class Tags:
         self._store = store
         self._router = router
 
-    async def acceptable(self, name: TagName, policy: TagPolicy, now: float) -> list[Observation]:
+    async def acceptable(self, name: TagName, policy: TagPolicy, now: float) -> list[Candidate]:
         """Return the tag's known digests that are recent enough for `policy`, newest first.
 
         `now` is the current Unix time. The result is never empty.
@@ -161,48 +153,36 @@ class Tags:
         """
         if policy.is_never:
             raise TagPolicyError(name, "the policy for this tag is `never`")
-        known = await self.observations(name)
-        accepted = [observation for observation in known if policy.accepts(observation.observed_at, now)]
-        if not accepted:
-            raise TagPolicyError(
-                name,
-                "the digest that the cluster has for the tag is too old "
-                f"({policy.reason(known[0].observed_at, now)})",
-            )
-        return accepted
+        known = await self._candidates(name)
+        if accepted := choose(known, policy, now):
+            return accepted
+        reason = policy.reason(choose(known)[0].confirmed_at, now)
+        raise TagPolicyError(name, f"the digest that the cluster has for the tag is too old ({reason})")
 
-    async def observations(self, name: TagName) -> list[Observation]:
-        """Return the digests that this node and the cluster have for a tag, newest first.
+    def report(self, name: TagName, served: Candidate | None) -> None:
+        """Record how a tag request was resolved, to track when the registry last confirmed the tag.
 
-        Raises:
-            RoutingError: no node knows the tag.
+        `served` is None if the mirror left the request to the registry, which then confirms the tag now.
         """
-        local = await self._local_observation(name)
+        self._router.tag_answered(name, None if served is None else served.confirmed_at)
+
+    async def _candidates(self, name: TagName) -> list[Candidate]:
+        local = await self._local_candidates(name)
         try:
             found = await self._router.lookup_tag(name)
         except RoutingError:
-            if local is None:
+            if not local:
                 raise
-            return [local]
-        cluster = Observation(found.digest, found.observed_at)
-        if local is None or local.digest == cluster.digest:
-            # The directory includes this node's record, with its inherited timestamp.
-            return [cluster]
-        return sorted([cluster, local], key=lambda seen: seen.observed_at, reverse=True)
+            return local
+        # The directory includes this node's record, with its inherited timestamp.
+        others = [candidate for candidate in local if candidate.digest != found.digest]
+        return [Candidate.of_tag_record(found.digest, found.observed_at), *others]
 
-    def report(self, name: TagName, observation: Observation | None) -> None:
-        """Record how a tag request was resolved, to track when the registry last confirmed the tag.
-
-        `observation` holds the served digest and its confirmation time. It is None if the mirror left the
-        request to the registry, which then confirms the tag now.
-        """
-        self._router.tag_answered(name, None if observation is None else observation.observed_at)
-
-    async def _local_observation(self, name: TagName) -> Observation | None:
+    async def _local_candidates(self, name: TagName) -> list[Candidate]:
         try:
-            held = await self._store.resolve(name)
+            digest = (await self._store.resolve(name)).target.digest
         except ContentStoreError as exc:
             metrics.count_store_failure(exc)
-            return None
-        observed_at = self._router.tag_observed_at(name, held.target.digest)
-        return None if observed_at is None else Observation(held.target.digest, observed_at)
+            return []
+        observed_at = self._router.tag_observed_at(name, digest)
+        return [] if observed_at is None else [Candidate.of_tag_record(digest, observed_at)]

@@ -250,19 +250,19 @@ class Mirror:
         """
         policy, now = self._config.tag_policies.policy_of(name), self._wall_clock()
         try:
-            observations = await self._tags.acceptable(name, policy, now)
+            candidates = await self._tags.acceptable(name, policy, now)
         except TagPolicyError:
             metrics.TAGS_REFUSED.labels(policy.kind).inc()
             raise
         failures: list[RoutingError] = []
-        for observation in observations:
+        for candidate in candidates:
             try:
-                manifest = await self._manifests.get(observation.digest, may_lease=False)
+                manifest = await self._manifests.get(candidate.digest, may_lease=False)
             except RoutingError as exc:
                 failures.append(exc)
             else:
-                self._tags.report(name, observation)
-                return manifest, policy.reason(observation.observed_at, now)
+                self._tags.report(name, candidate)
+                return manifest, policy.reason(candidate.confirmed_at, now)
         raise failures[-1]
 
     async def _report_unserved_manifests(self) -> None:

@@ -1,8 +1,5 @@
 """The content stores, which hold this node's blobs and images.
 
-content       the `ContentStore` interface and its events
-pulling       the `ImagePuller` interface
-interface     the `SpareStore` interface, used by replication
 containerd    the store backed by the node's containerd
 layout        the store backed by an OCI image layout
 content_root  file paths, which are the same in both stores

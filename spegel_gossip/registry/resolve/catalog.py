@@ -27,6 +27,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, ManifestKind, Platform
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.registry.resolve.candidates import PULLED_RANK, RETAGGED_RANK, Candidate, choose
 from spegel_gossip.registry.resolve.decision import Origin
 from spegel_gossip.registry.resolve.pulls import pinned
 from spegel_gossip.registry.resolve.scope import ManifestScope
@@ -34,35 +35,9 @@ from spegel_gossip.registry.resolve.scope import ManifestScope
 PullSources = Callable[[Digest], Awaitable[Collection[str]]]
 """A callback that returns the `host/repository` names (without ports) that a manifest was pulled from."""
 
-# Ranks order the images that the registry has not confirmed; the highest rank wins. The rank of an imported
-# image is its import time in Unix milliseconds, so it exceeds both of these.
-_RETAGGED: Final = 1
-_PULLED: Final = 2
-
 _ANY_PLATFORM: Final = ""
 _ARM_VARIANTS: Final = ("v5", "v6", "v7")
 _PORT: Final = re.compile(r":[0-9]+$")
-
-
-@dataclass(frozen=True, slots=True)
-class Candidate:
-    """An image in the cluster that a requested name could resolve to."""
-
-    digest: Digest
-    confirmed_at_ms: int = 0
-    rank: int = _PULLED
-
-    is_presumed: bool = False
-    """Whether `confirmed_at_ms` is an estimate, because the mirror did not see the image being pulled."""
-
-    is_contested: bool = False
-    """Whether this imported image shares its tag with an older image that was probably pulled."""
-
-    @property
-    def origin(self) -> Origin:
-        if self.is_contested:
-            return Origin.RETAGGED
-        return {_PULLED: Origin.PULLED, _RETAGGED: Origin.RETAGGED}.get(self.rank, Origin.IMPORTED)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -84,21 +59,15 @@ class Catalog:
         found: list[Candidate] = []
 
         async def look_up(kind: FactKind, platform: str = _ANY_PLATFORM) -> None:
-            if (fact := await self.facts.lookup(FactKey(kind, str(name), platform))) is None:
-                return
-            if kind in {FactKind.HELD, FactKind.LOCAL}:
-                found.append(Candidate(fact.digest, rank=fact.version))
-            elif fact.version:
-                found.append(Candidate(fact.digest, fact.version, is_presumed=kind is FactKind.PRESUMED))
+            fact = await self.facts.lookup(FactKey(kind, str(name), platform))
+            if fact is not None and (candidate := Candidate.of_fact(kind, fact)) is not None:
+                found.append(candidate)
 
         async def look_up_legacy(tag: TagName) -> None:
             with suppress(RoutingError):
                 record = await self.router.lookup_tag(tag)
                 if any(self.is_legacy(peer.name) for peer in record.holders):
-                    at_ms = int(record.observed_at * 1000)
-                    found.append(
-                        Candidate(record.digest, at_ms, _PULLED if at_ms else _RETAGGED, is_presumed=True)
-                    )
+                    found.append(Candidate.of_tag_record(record.digest, record.observed_at))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(look_up, FactKind.CONFIRMED)
@@ -111,7 +80,8 @@ class Catalog:
                 nursery.start_soon(look_up_legacy, name.tag_name)
         if not found:
             return None if name.digest is None else Candidate(name.digest)
-        return _choose(found)
+        # Responses arrive in any order, and every node must break a tie in the same way.
+        return choose(sorted(found, key=lambda candidate: candidate.digest, reverse=True))[0]
 
     def adopt(self, name: Reference, candidate: Candidate) -> None:
         """Publish this node's own record of how and when an image entered the cluster.
@@ -228,7 +198,7 @@ class Catalog:
         rank = self._record_origin(image, origin)
         if image.name.tag is None:
             return {}
-        if rank == _PULLED:
+        if rank == PULLED_RANK:
             return {FactKey(FactKind.HELD, str(image.name)): Fact(rank, image.digest)}
         facts = {}
         for manifest in manifests.values():
@@ -237,7 +207,7 @@ class Catalog:
                 # tag.
                 is_complete = all(child.digest in held for child in manifest.children)
                 key = FactKey(FactKind.HELD, str(image.name), await self._platform_of(manifest))
-                facts[key] = Fact(rank if is_complete else min(rank, _PULLED), image.digest)
+                facts[key] = Fact(rank if is_complete else min(rank, PULLED_RANK), image.digest)
         has_platforms = any(key.platform for key in facts)
         return {key: fact for key, fact in facts.items() if key.platform or not has_platforms}
 
@@ -248,11 +218,11 @@ class Catalog:
         """
         key = _local_key(image.name, image.digest)
         if origin is Origin.IMPORTED:
-            self.facts.publish(key, Fact(max(int(image.updated_at * 1000), _PULLED + 1), image.digest))
+            self.facts.publish(key, Fact(max(int(image.updated_at * 1000), PULLED_RANK + 1), image.digest))
         elif origin is Origin.RETAGGED and self.facts.own(key) is None:
-            self.facts.publish(key, Fact(_RETAGGED, image.digest))
+            self.facts.publish(key, Fact(RETAGGED_RANK, image.digest))
         local = self.facts.own(key)
-        return _PULLED if local is None else local.version
+        return PULLED_RANK if local is None else local.version
 
     def _observed_at_ms(self, image: ImageChanged) -> int:
         tag = image.name.tag_name
@@ -271,26 +241,6 @@ class Catalog:
             )
         except (ValueError, AttributeError, RecursionError):
             return "unknown/unknown"
-
-
-def _choose(found: Collection[Candidate]) -> Candidate:
-    """Choose the image that a name resolves to when the cluster has several candidates.
-
-    Normally the most recently pulled image wins. However, a copy of an imported image can be mistaken for a
-    pulled image. So if no node saw the registry resolve the name, the latest import wins in two cases:
-
-    - Both images have the same digest.
-    - The import is newer than the pull. Such an import is served only while the registry is down or lacks the
-      tag.
-    """
-    pulled = max(found, key=lambda image: (image.confirmed_at_ms, image.rank, str(image.digest)))
-    imported = max(found, key=lambda image: (image.rank, str(image.digest)))
-    is_confirmed = any(image.confirmed_at_ms and not image.is_presumed for image in found)
-    if is_confirmed or imported.origin is not Origin.IMPORTED:
-        return pulled
-    if imported.digest == pulled.digest:
-        return imported
-    return replace(imported, is_contested=True) if imported.rank > pulled.confirmed_at_ms else pulled
 
 
 def _runnable_on(platform: Platform) -> set[str]:

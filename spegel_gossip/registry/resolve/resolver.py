@@ -29,7 +29,8 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.manifests import Manifests, VerifiedManifest
-from spegel_gossip.registry.resolve.catalog import Candidate, Catalog, PullSources
+from spegel_gossip.registry.resolve.candidates import Candidate
+from spegel_gossip.registry.resolve.catalog import Catalog, PullSources
 from spegel_gossip.registry.resolve.decision import (
     Action,
     Origin,

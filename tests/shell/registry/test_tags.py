@@ -14,13 +14,14 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import CLUSTER, NEVER, TagPolicy
-from spegel_gossip.registry.manifests import Observation, Tags
+from spegel_gossip.registry.manifests import Tags
 from spegel_gossip.registry.mirror import MAX_MISSING
+from spegel_gossip.registry.resolve.candidates import Candidate
 from spegel_gossip.registry.responses import TagPolicyError
 from spegel_gossip.registry.rules import RegistryConfig
 
 INDEX = json.dumps({"schemaVersion": 2, "manifests": []}).encode()
-PULLED = Observation(Digest.of(INDEX), 1000.0)
+PULLED = Candidate.of_tag_record(Digest.of(INDEX), 1000.0)
 
 
 def name(number: int) -> TagName:
@@ -36,12 +37,12 @@ async def test_a_local_tag_is_dated_by_the_registry_response_not_by_the_store(
     store: MemoryStore, router: MemoryRouter
 ) -> None:
     tags = Tags(store=store, router=router)
-    router.observed[name(1), PULLED.digest] = PULLED.observed_at
+    router.observed[name(1), PULLED.digest] = PULLED.confirmed_at
     for number in (1, 2):
         pull(store, name(number), at=5000.0)
 
-    assert await tags.observations(name(1)) == [PULLED]
-    assert await tags.observations(name(2)) == [Observation(PULLED.digest, 0.0)]
+    assert await tags.acceptable(name(1), CLUSTER, 5000.0) == [PULLED]
+    assert await tags.acceptable(name(2), CLUSTER, 5000.0) == [Candidate.of_tag_record(PULLED.digest, 0.0)]
 
 
 async def test_a_purged_local_tag_is_not_resolved(store: MemoryStore, router: MemoryRouter) -> None:
@@ -50,7 +51,7 @@ async def test_a_purged_local_tag_is_not_resolved(store: MemoryStore, router: Me
     pull(store, name(1), at=5000.0)
 
     with pytest.raises(NoHolderError):
-        await tags.observations(name(1))
+        await tags.acceptable(name(1), CLUSTER, 5000.0)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +67,7 @@ async def test_a_tag_left_to_the_registry_says_why(
     store: MemoryStore, router: MemoryRouter, policy: TagPolicy, why: str | None
 ) -> None:
     tags = Tags(store=store, router=router)
-    router.observed[name(1), PULLED.digest] = PULLED.observed_at
+    router.observed[name(1), PULLED.digest] = PULLED.confirmed_at
     pull(store, name(1), at=5000.0)
 
     if why is None:
