@@ -7,6 +7,7 @@ top          shows active transfers, live
 explain      shows where a pull would get each blob
 doctor       diagnoses problems
 cluster      `images`, and the output of `doctor --cluster`
+declarations `pause`, `resume` and `outage`
 prefetch     makes nodes pull an image
 keyring      generates and rotates cluster keys
 hosts        edits containerd's hosts.toml

@@ -56,6 +56,15 @@ COMMANDS: Final = {
         "doctor --bundle report.tar.gz",
     ),
     "status": Command("inspect", "Show this node's state and problems.", "status", "status --json"),
+    "pause": Command("declarations", "Take the mirror out of every node's pulls.", "pause"),
+    "resume": Command("declarations", "Put the mirror back after `pause`.", "resume"),
+    "outage": Command(
+        "declarations",
+        "Declare that a registry is down, so that the cluster resolves its images.",
+        "outage start ghcr.io --for 1h",
+        "outage list",
+        "outage stop ghcr.io",
+    ),
     "top": Command("top", "Show this node's active transfers, live.", "top"),
     "members": Command(
         "inspect", "Show the members of the cluster as this node sees them.", "members", "members --json"

@@ -19,7 +19,7 @@ from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.hosts.values import RegistryUrl
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
+from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry, without_transport
 from spegel_gossip.oci.tag_policy import parse_duration
 from spegel_gossip.stores.containerd.space import FreeSpaceFloor
 from spegel_gossip.swim.address import MAX_PORT, Address
@@ -28,6 +28,9 @@ T = TypeVar("T")
 
 MAX_SOCKET_PATH = 107
 """Maximum length of a Unix socket path in bytes. `sun_path` holds 108, including the terminating NUL."""
+
+MAX_OUTAGE_DAYS = 7
+"""The longest declared outage. Logins go unchecked during one, so a forgotten declaration must end."""
 
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 _LABEL = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
@@ -208,6 +211,21 @@ def parse_default_registry(text: str) -> str:
         raise ConfigError(
             f"{redact_url(text)!r} is not a registry: use a host name such as {DOCKER_HUB}"
         ) from exc
+
+
+def parse_outage_registry(text: str) -> str:
+    """Parse the registry of `outage start` or `outage stop`, given as a name or as the URL of its API."""
+    return parse_default_registry(without_transport(text).rstrip("/").removesuffix("/v2"))
+
+
+def parse_outage_duration(text: str) -> float:
+    """Parse the duration of a declared outage into seconds."""
+    seconds = parse_duration(f"{text}s" if text.isdecimal() else text)
+    if not seconds or seconds > MAX_OUTAGE_DAYS * 86_400:
+        raise ConfigError(
+            f"{text[:80]!r} is not a duration from 1s to {MAX_OUTAGE_DAYS}d: write it as 30m or 2h"
+        )
+    return seconds
 
 
 def parse_path(text: str) -> Path:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
 from spegel_gossip.interfaces.content import ContentStore
+from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.reach import Reach
@@ -24,6 +25,7 @@ class InspectedParts:
     config: NodeConfig
     store: ContentStore
     gossip: Gossip
+    declarations: Declarations
     lookup: Lookup
     pump: Pump
     registry: RegistryServer

@@ -1,5 +1,6 @@
 """Cluster membership.
 
 `discovery` finds seed addresses in the settings, DNS or the Kubernetes API. `gossip` joins the cluster
-through them, and runs the SWIM protocol over the network.
+through them, and runs the SWIM protocol over the network. `declarations` shares operators' commands that hold
+on every member.
 """

@@ -25,6 +25,7 @@ from spegel_gossip.interfaces.content import (
     local_manifest,
 )
 from spegel_gossip.interfaces.pulling import ImagePuller
+from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.discovery.seeds import NamedSeeds, Seeds, SeedSource
 from spegel_gossip.membership.discovery.srv import SrvSeeds
 from spegel_gossip.membership.gossip.driver import Gossip
@@ -54,6 +55,7 @@ from spegel_gossip.stores.layout.store import LayoutStore
 from spegel_gossip.stores.layout.writer import LayoutWriter
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.config import SwimConfig
+from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord
 from spegel_gossip.transfer.arrivals import Reports
 from spegel_gossip.transfer.config import TransferConfig
@@ -148,6 +150,11 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
             can_yield=config.store is Store.CONTAINERD,
         ),
     )
+
+    def on_membership(event: MembershipEvent) -> None:
+        lookup.on_membership(event)
+        declarations.on_membership(event)
+
     gossip: Gossip = Gossip(
         record,
         SwimConfig(),
@@ -158,8 +165,18 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         client=peer_client,
         member_cache=member_cache,
         find_seeds=selector.find_seeds,
-        on_event=lookup.on_membership,
+        on_event=on_membership,
         clock=time.time,
+    )
+    declarations = Declarations(
+        node=config.node_name,
+        cluster=config.cluster_name,
+        state_dir=config.state_dir,
+        client=peer_client,
+        server=peer_server,
+        members=gossip.details,
+        clock=time.time,
+        rng=rng,
     )
     registry_config = RegistryConfig(
         default_registry=config.default_registry,
@@ -221,6 +238,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         resolver=resolver,
         pump=pump,
         reach=reach if needs_reach else None,
+        is_paused=declarations.is_paused,
     )
     diagnosis = Diagnosis()
     diagnosis.add(gossip.findings)
@@ -239,6 +257,7 @@ async def build(config: NodeConfig, stack: ExitStack) -> Parts:
         peer_client=peer_client,
         peer_tls=tls,
         gossip=gossip,
+        declarations=declarations,
         lookup=lookup,
         pump=pump,
         registry=registry,

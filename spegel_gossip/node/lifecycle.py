@@ -33,6 +33,7 @@ from spegel_gossip.node.advertising import with_zone
 from spegel_gossip.node.assembly import Parts, build
 from spegel_gossip.node.cluster_view import Reporter, make_cluster_view
 from spegel_gossip.node.commands import KeyringControl, PrefetchControl, purge
+from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.node.diagnosis import follow_configuration, make_pull_log
 from spegel_gossip.node.listeners import raise_open_file_limit
 from spegel_gossip.node.spares import start_spares
@@ -97,6 +98,8 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     snapshots |= {"cluster": cluster.page_overview, "cluster-images": cluster.page_images}
     keyring = KeyringControl(config.cluster_key_file, parts.credentials)
     prefetching = PrefetchControl(parts)
+    declaring = DeclarationControl(parts.declarations)
+    parts.diagnosis.add(declaring.findings)
     admin = AdminServer(
         config.admin_socket_path,
         {f"/{name}": snapshot for name, snapshot in snapshots.items()}
@@ -107,9 +110,11 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
             "/settings": views.settings,
             "/keyring": keyring.show,
             "/log": show_log,
+            "/outages": declaring.outages,
             "/prefetch": prefetching.show,
         },
         keyring.commands()
+        | declaring.commands()
         | {
             "/prefetch": prefetching.begin,
             "/prefetch/stop": prefetching.stop,
@@ -152,6 +157,7 @@ async def _start(parts: Parts, stopping: trio.Event, nursery: trio.Nursery) -> l
     await nursery.start(parts.peer_server.run)
     await nursery.start(parts.lookup.run)
     await nursery.start(parts.gossip.run)
+    nursery.start_soon(parts.declarations.run)
     if config.cluster_key_file is not None:
         nursery.start_soon(run_keyring_reload, config.cluster_key_file, parts.credentials)
     quart = QuartHandler(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 
 import structlog
 import trio
@@ -36,6 +37,7 @@ from spegel_gossip.oci.request import (
 from spegel_gossip.registry import metrics
 from spegel_gossip.registry.clients import Client, identify, is_lazy_probe, split_location
 from spegel_gossip.registry.mirror import Mirror
+from spegel_gossip.registry.pause import PauseGate
 from spegel_gossip.registry.resolve.resolver import Resolver
 from spegel_gossip.registry.responses import (
     BlobBody,
@@ -73,6 +75,7 @@ class RegistryServer:
         reach: Reach | None = None,
         resolver: Resolver | None = None,
         tags_of: TagsOf | None = None,
+        is_paused: Callable[[], bool] = lambda: False,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         """Create a server on the socket `listener`, which is closed when the server stops.
@@ -104,6 +107,7 @@ class RegistryServer:
         add_probes(probes, health)
         self._quart = QuartHandler(probes)
         self._pump = pump
+        self._gate = PauseGate(is_paused)
         self._is_mirror = resolver is not None
         self._default_registry = config.default_registry
         self._tags_of = tags_of
@@ -118,18 +122,22 @@ class RegistryServer:
         await self._server.drain()
 
     async def _serve(self, exchange: Exchange) -> None:
+        with ExitStack() as until_sent:
+            await self._handle(exchange, until_sent)
+
+    async def _handle(self, exchange: Exchange, until_sent: ExitStack) -> None:
         """Respond to one HTTP request and record its metrics. Stop early if the client disconnects."""
         request, started_at = exchange.request, trio.current_time()
         method = request.method if request.method in METHODS else "other"
         client = identify(request.headers.get("user-agent", ""))
-        is_cacheable = method != "other" and client is Client.OTHER
+        is_cacheable = method != "other" and client is Client.OTHER and not self._gate.is_paused()
         response = self._mirror.cached_response(request.target) if is_cacheable else None
         if response is None:
             if method != "other" and request.path in QUART_PATHS:
                 await self._quart(exchange)
                 return
             with exchange.cancel_on_disconnect():
-                response = await self._respond(request, client)
+                response = await self._respond(request, client, until_sent)
             if response is None:
                 raise trio.BrokenResourceError("the client disconnected before the response was ready")
         counts = metrics.counts(response.kind.value, method, response.outcome.value)
@@ -169,7 +177,7 @@ class RegistryServer:
             )
         return delivery.moved
 
-    async def _respond(self, request: Request, client: Client) -> RegistryResponse:
+    async def _respond(self, request: Request, client: Client, until_sent: ExitStack) -> RegistryResponse:
         """Return the response to any request. An unexpected exception is logged and becomes a 500."""
         kind = Kind.OTHER
         try:
@@ -187,6 +195,8 @@ class RegistryServer:
                 _refuse_lazy_probe(request)
             if client is Client.RUNTIME:
                 self.on_runtime_request(parsed, request.method)
+            self._gate.admit(parsed, client, is_head=request.method == "HEAD")
+            until_sent.enter_context(self._gate.serving(parsed))
             if client is Client.RUNTIME and isinstance(parsed, BlobRequest) and self.before_blob is not None:
                 await self.before_blob(parsed.digest)
             response = await self._mirror.respond(
@@ -200,6 +210,7 @@ class RegistryServer:
             if response.status == 500:
                 log.exception("unhandled exception in request handler", path=request.path)
         else:
+            self._gate.served(parsed, client, is_head=request.method == "HEAD")
             if client is Client.OTHER:
                 self._mirror.cache_response(request.target, parsed, response)
         return response

@@ -32,6 +32,9 @@ class Check(StrEnum):
     NODE = "node"
     """Checks that the node's process is running and has not stalled."""
 
+    PAUSE = "pause"
+    """Warns while an operator has paused the mirror."""
+
     CONTAINERD = "containerd"
     """Checks that containerd's socket, namespace and content directory are usable."""
 
@@ -82,6 +85,9 @@ class Check(StrEnum):
 
     REGISTRY = "registry"
     """Checks that upstream registries respond. A registry is probed when an image is pulled from it."""
+
+    OUTAGE = "outage"
+    """Warns while an operator has declared that a registry is down."""
 
     IMAGE = "image"
     """Checks that image pulls complete. `doctor IMAGE` also reports its results under this check."""

@@ -14,6 +14,7 @@ CORE = [
     "ring",
     "routing/directory",
     "routing/swarm",
+    "membership/declarations/table.py",
     "replication/spares/placement.py",
     "util/health.py",
     "util/findings.py",

@@ -448,6 +448,42 @@ class PurgeShape(TypedDict):
     """Number of members that acknowledged the purge, including this node. The remaining ones are retried."""
 
 
+class DeclaredShape(TypedDict):
+    """The response to `POST /pause`, `/resume`, `/outages/start` and `/outages/stop`."""
+
+    registry: str
+    """The normalised name of the registry. Empty for `pause` and `resume`."""
+
+    was_in_effect: bool
+    """Whether the pause or outage was in effect on this node before the command."""
+
+    paused: bool
+    members: int
+    told: int
+    """Number of members that acknowledged the command, including this node."""
+
+    unreachable: list[str]
+    """The members that did not respond. They follow once they reach another member."""
+
+    too_old: list[str]
+    """The members whose release ignores the command."""
+
+
+class OutageShape(TypedDict):
+    registry: str
+    declared_on: str
+    """The node on which the command ran."""
+
+    age_s: float
+    remaining_s: float
+
+
+class OutagesShape(TypedDict):
+    """The response to `GET /outages`: the declared outages that are in effect."""
+
+    outages: list[OutageShape]
+
+
 class NamingShape(TypedDict):
     """One of the digests that nodes advertise for a tag."""
 

@@ -1,0 +1,114 @@
+"""The commands `pause`, `resume` and `outage`, which hold on every node of the cluster."""
+
+from __future__ import annotations
+
+import click
+
+from spegel_gossip.cli.inspect import admin_options, node_get, node_post
+from spegel_gossip.cli.output import human_seconds, print_json, print_line, print_table
+from spegel_gossip.config.values import named, parse_outage_duration, parse_outage_registry
+from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape
+from spegel_gossip.util.findings import format_names
+
+
+@click.command("pause")
+@admin_options
+def pause(as_json: bool, **flags: object) -> None:
+    """Take the mirror out of every node's pulls, until `resume`.
+
+    New pulls go to the registry, so images that exist only on nodes cannot be pulled. Pulls in flight finish,
+    and background copying stops. The pause also holds for nodes that join or restart.
+    """
+    response: DeclaredShape = node_post(flags, "/pause", {})
+    _report(response, "the mirror is paused until `spegel-gossip resume`", as_json=as_json)
+
+
+@click.command("resume")
+@admin_options
+def resume(as_json: bool, **flags: object) -> None:
+    """Put the mirror back into every node's pulls after `pause`."""
+    response: DeclaredShape = node_post(flags, "/resume", {})
+    outcome = "the mirror is resumed" if response["was_in_effect"] else "the mirror was not paused"
+    _report(response, outcome, as_json=as_json)
+
+
+@click.group("outage")
+def outage() -> None:
+    """Declare that a registry is down, if the mirror cannot see that itself.
+
+    During an outage the cluster resolves the names of the images that it holds. The registry checks neither
+    tags nor logins for them. `--resolve-policy ...=registry` still applies.
+    """
+
+
+@outage.command("start")
+@click.argument("registry")
+@click.option(
+    "--for", "duration", metavar="DURATION", default="1h", show_default=True, help="Time until it expires."
+)
+@admin_options
+def start(registry: str, duration: str, as_json: bool, **flags: object) -> None:
+    """Declare an outage of REGISTRY on every node, or change when it expires."""
+    seconds = named("--for", parse_outage_duration, duration)
+    arguments = {"registry": parse_outage_registry(registry), "for": duration}
+    response: DeclaredShape = node_post(flags, "/outages/start", arguments)
+    outcome = f"an outage of {response['registry']} is declared for {human_seconds(seconds)}"
+    _report(response, outcome, as_json=as_json)
+    if response["paused"]:
+        print_line(
+            "warning: this has no effect while the mirror is paused: run `spegel-gossip resume`", err=True
+        )
+
+
+@outage.command("stop")
+@click.argument("registry")
+@admin_options
+def stop(registry: str, as_json: bool, **flags: object) -> None:
+    """End the declared outage of REGISTRY on every node."""
+    response: DeclaredShape = node_post(flags, "/outages/stop", {"registry": parse_outage_registry(registry)})
+    name = response["registry"]
+    outcome = (
+        f"the outage of {name} is over" if response["was_in_effect"] else f"{name} had no declared outage"
+    )
+    _report(response, outcome, as_json=as_json)
+
+
+@outage.command("list")
+@admin_options
+def list_outages(as_json: bool, **flags: object) -> None:
+    """List the declared outages."""
+    response: OutagesShape = node_get(flags, "/outages")
+    if as_json:
+        print_json(response)
+    elif response["outages"]:
+        print_table(
+            ("REGISTRY", "EXPIRES IN", "AGE", "DECLARED ON"),
+            [
+                (
+                    one["registry"],
+                    human_seconds(one["remaining_s"]),
+                    human_seconds(one["age_s"]),
+                    one["declared_on"],
+                )
+                for one in response["outages"]
+            ],
+        )
+    else:
+        print_line("no outage is declared")
+
+
+def _report(response: DeclaredShape, outcome: str, *, as_json: bool) -> None:
+    if as_json:
+        print_json(response)
+        return
+    print_line(f"{outcome}: {response['told']} of {response['members']} members acknowledged")
+    if names := response["unreachable"]:
+        print_line(
+            f"warning: no response from {format_names(names)}; a node follows once it reaches another over "
+            "TCP, or if you run this command on it",
+            err=True,
+        )
+    if names := response["too_old"]:
+        print_line(
+            f"warning: releases before 0.4.0 ignore this command: upgrade {format_names(names)}", err=True
+        )

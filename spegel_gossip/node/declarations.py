@@ -1,0 +1,93 @@
+"""The admin commands `pause`, `resume` and `outage`, and the findings that show their effect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from spegel_gossip.config.values import parse_outage_duration, parse_outage_registry
+from spegel_gossip.diagnostics.admin.server import ArgumentError, Command
+from spegel_gossip.diagnostics.admin.shapes import DeclaredShape, OutagesShape
+from spegel_gossip.errors import ConfigError
+from spegel_gossip.membership.declarations.driver import Declarations
+from spegel_gossip.membership.declarations.table import OUTAGE, PAUSE, Topic, outage_of
+from spegel_gossip.util.findings import Check, Finding, format_names
+
+
+class DeclarationControl:
+    def __init__(self, declarations: Declarations) -> None:
+        self._declarations = declarations
+
+    def commands(self) -> dict[str, Command]:
+        """Return the POST handlers by path."""
+        return {
+            "/pause": lambda _arguments: self._declare(PAUSE, None),
+            "/resume": lambda _arguments: self._declare(PAUSE, 0),
+            "/outages/start": self._start_outage,
+            "/outages/stop": lambda arguments: self._declare(_outage_in(arguments), 0),
+        }
+
+    async def outages(self, _query: Mapping[str, str]) -> OutagesShape:
+        return self._outages()
+
+    def findings(self) -> Iterator[Finding]:
+        if (pause := self._declarations.get(PAUSE)) is not None:
+            yield Check.PAUSE.warn(
+                f"the mirror is paused, so pulls go to the registry (declared on {pause.issuer})",
+                f"run `spegel-gossip resume` to use the mirror again{self._exceptions()}",
+                age=pause.age,
+                cause="the mirror is paused",
+            )
+        for outage in self._outages()["outages"]:
+            registry, minutes = outage["registry"], max(1, round(outage["remaining_s"] / 60))
+            yield Check.OUTAGE.warn(
+                f"an outage of {registry} is declared for another {minutes} min, so the cluster resolves the "
+                f"images that it holds, without checking logins (declared on {outage['declared_on']})",
+                f"run `spegel-gossip outage stop {registry}` once the registry works{self._exceptions()}",
+                age=outage["age_s"],
+                cause=f"an outage of {registry} is declared",
+            )
+
+    def _exceptions(self) -> str:
+        names = self._declarations.too_old()
+        return f"; releases before 0.4.0 ignore this, so upgrade {format_names(names)}" if names else ""
+
+    def _outages(self) -> OutagesShape:
+        return {
+            "outages": [
+                {
+                    "registry": outage.topic.subject,
+                    "declared_on": outage.issuer,
+                    "age_s": round(outage.age, 1),
+                    "remaining_s": round(outage.duration - outage.age, 1),
+                }
+                for outage in self._declarations.in_effect()
+                if outage.topic.kind == OUTAGE and outage.duration is not None
+            ]
+        }
+
+    async def _start_outage(self, arguments: Mapping[str, str]) -> DeclaredShape:
+        try:
+            duration = parse_outage_duration(arguments.get("for", ""))
+        except ConfigError as exc:
+            raise ArgumentError(str(exc)) from exc
+        return await self._declare(_outage_in(arguments), duration)
+
+    async def _declare(self, topic: Topic, duration: float | None) -> DeclaredShape:
+        was_in_effect = self._declarations.get(topic) is not None
+        receipt = await self._declarations.declare(topic, duration)
+        return {
+            "registry": topic.subject,
+            "was_in_effect": was_in_effect,
+            "paused": self._declarations.is_paused(),
+            "members": len(receipt.told) + len(receipt.unreachable) + len(receipt.too_old),
+            "told": len(receipt.told),
+            "unreachable": receipt.unreachable,
+            "too_old": receipt.too_old,
+        }
+
+
+def _outage_in(arguments: Mapping[str, str]) -> Topic:
+    try:
+        return outage_of(parse_outage_registry(arguments.get("registry", "")))
+    except ConfigError as exc:
+        raise ArgumentError(str(exc)) from exc

@@ -1,0 +1,96 @@
+"""The table of declarations converges, whatever the nodes' clocks say."""
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spegel_gossip.errors import DecodeError
+from spegel_gossip.membership.declarations.table import (
+    MAX_TOPICS,
+    PAUSE,
+    Declaration,
+    DeclarationTable,
+    TooManyDeclarationsError,
+    decode_untrusted,
+    encode,
+    outage_of,
+)
+
+GHCR = outage_of("ghcr.io")
+NODES = st.integers(0, 2)
+COMMANDS = st.tuples(NODES, st.sampled_from([PAUSE, GHCR]), st.sampled_from([None, 0, 5]), st.integers(0, 9))
+
+
+def exchange(one: DeclarationTable, other: DeclarationTable, now: float) -> None:
+    other.merge(decode_untrusted(encode(one.snapshot(now))), now)
+    one.merge(decode_untrusted(encode(other.snapshot(now))), now)
+
+
+@given(st.lists(COMMANDS | st.tuples(NODES, NODES), max_size=30))
+def test_nodes_agree_after_a_partition_and_a_command_always_takes_effect_on_its_node(steps):
+    tables = [DeclarationTable() for _ in range(3)]
+    for now, step in enumerate(steps):
+        match step:
+            case (node, topic, duration, unix_ms):
+                tables[node].declare(topic, duration, issuer=str(node), unix_ms=unix_ms, now=now)
+                assert (tables[node].get(topic, now) is None) == (duration == 0)
+            case (one, other):
+                exchange(tables[one], tables[other], now)
+    now = len(steps)
+    for other in (1, 2, 1):
+        exchange(tables[0], tables[other], now)
+
+    assert tables[0].snapshot(now) == tables[1].snapshot(now) == tables[2].snapshot(now)
+
+
+def test_an_outage_ends_at_the_same_moment_on_a_node_that_learned_of_it_late():
+    first, late = DeclarationTable(), DeclarationTable()
+    first.declare(GHCR, 60, issuer="a", unix_ms=1, now=0)
+
+    late.merge(first.snapshot(50), now=9_000)
+
+    assert late.get(GHCR, 9_009) is not None
+    assert late.get(GHCR, 9_010) is None
+
+
+@pytest.mark.parametrize("downtime", [-86_400, 86_400])
+def test_a_peer_corrects_the_age_after_a_restart_with_a_wrong_clock(downtime):
+    peer, restarted = DeclarationTable(), DeclarationTable()
+    peer.declare(GHCR, 60, issuer="a", unix_ms=1, now=0)
+    restarted.restore(peer.snapshot(0), downtime=downtime, now=30)
+
+    exchange(restarted, peer, 30)
+
+    assert peer.get(GHCR, 40).age == restarted.get(GHCR, 40).age == 40
+
+
+def test_a_full_table_forgets_ended_outages_and_refuses_to_forget_others():
+    table = DeclarationTable()
+    table.declare(PAUSE, 0, issuer="a", unix_ms=1, now=0)
+    table.declare(GHCR, 0, issuer="a", unix_ms=9, now=0)
+    for number in range(MAX_TOPICS - 1):
+        table.declare(outage_of(f"r{number}.test"), 60, issuer="a", unix_ms=2, now=0)
+
+    with pytest.raises(TooManyDeclarationsError):
+        table.declare(GHCR, 60, issuer="a", unix_ms=3, now=0)
+
+    assert [one.topic for one in table.snapshot(0) if not one.is_in_effect] == [PAUSE]
+    assert len(table) == MAX_TOPICS
+
+
+def test_the_wire_format_is_pinned_and_open_to_new_fields_and_kinds():
+    paused = Declaration(PAUSE, 7, "a", None, 1.5)
+
+    assert encode([paused]).hex() == "919592a57061757365a007a161c0cb3ff8000000000000"
+    assert decode_untrusted(msgpack.packb([[["pause", ""], 7, "a", None, 1.5, "new"]])) == [paused]
+    assert decode_untrusted(msgpack.packb([[["new", "x"], 7, "a", None, 1.5]]))[0].topic.kind == "new"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [{}, [[]], [[["pause", ""], -1, "a", None, 0]], [[["outage", "x"], 1, "a", float("nan"), 0]]],
+)
+def test_a_malformed_table_is_rejected(value):
+    with pytest.raises(DecodeError):
+        decode_untrusted(msgpack.packb(value))
