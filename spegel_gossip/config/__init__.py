@@ -236,9 +236,10 @@ class NodeConfig:
         "min-free-space",
         values.parse_free_space,
         "PERCENT|SIZE",
-        "Minimum free space on containerd's disk. Below this minimum, the mirror lets containerd delete "
-        "content that is kept only for `--keep-layers` or `--min-copies`.",
-        default=FreeSpaceFloor(percent=25),
+        "Minimum free space on containerd's disk. The mirror deletes kept layers and spare copies to stay "
+        "above it, and before a pull that would cross it. Keep it above the kubelet's eviction threshold "
+        "(15% free) and below the level at which its image garbage collection stops (20% free).",
+        default=FreeSpaceFloor(percent=16),
     )
     min_copies: int = setting.define(
         "min-copies",

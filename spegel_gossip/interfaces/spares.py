@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -69,10 +69,11 @@ class SpareStore(Protocol):
     def images(self) -> dict[str, LocalImage]:
         """The locally stored images by `Image.key`, as of the last `refresh`."""
 
-    def headroom(self, *added: Image) -> int:
+    def headroom(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> int:
         """Return how many bytes would remain for extra image copies after storing the `added` images.
 
-        The result is negative if a disk limit would be exceeded.
+        The spares in `without` count as deleted, and `reserved` bytes as written by a pull. The result is
+        negative if a disk limit would be exceeded.
         """
 
     async def refresh(self) -> None:

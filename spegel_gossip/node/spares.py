@@ -19,6 +19,7 @@ from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import OFFER_PATH, Reply, encode_offer
 from spegel_gossip.replication.spares.receiver import Receiver
 from spegel_gossip.replication.spares.replicator import Replicator
+from spegel_gossip.replication.spares.room import Room
 from spegel_gossip.ring.ring import MAX_MEMBERS
 from spegel_gossip.routing.lookup.sessions import HolderSessions
 from spegel_gossip.stores.containerd.retention import LayerRetention
@@ -45,11 +46,18 @@ def start_spares(
         return []
     cluster = _Cluster(parts)
     spares = ContainerdSpares(
-        store,
+        retention,
         SpaceLimits(config.min_free_space, config.spare_budget),
-        kept_layers=retention.kept,
-        on_evicted=lambda image: receiver.refuse(image),
+        on_evicted=lambda image: room.refuse(image),
     )
+    room: Room = Room(spares)
+    census = Census(
+        facts=parts.lookup.facts, advertisers=parts.lookup.facts.advertisers, wall_clock=time.time
+    )
+
+    async def is_used(image: Image) -> bool:
+        return bool((await census.count(image, cluster.is_passive)).users)
+
     inventory.other_versions = lambda: [
         (local.image.name, local.image.root.digest) for local in spares.images.values()
     ]
@@ -57,8 +65,10 @@ def start_spares(
     fetcher = PeerBlobFetcher(
         HolderSessions(parts.lookup), parts.peer_client, BACKGROUND_CONFIG, zone=config.zone
     )
-    receiver: Receiver = Receiver(
+    receiver = Receiver(
         store=spares,
+        room=room,
+        is_used=is_used,
         fetcher=fetcher,
         copies_wanted=config.copies_wanted,
         retry_interval=config.spare_delay,
@@ -68,9 +78,8 @@ def start_spares(
     replicator = Replicator(
         node=config.node_name,
         store=spares,
-        census=Census(
-            facts=parts.lookup.facts, advertisers=parts.lookup.facts.advertisers, wall_clock=time.time
-        ),
+        census=census,
+        room=room,
         receiver=receiver,
         copies_wanted=config.copies_wanted,
         delay=config.spare_delay,
@@ -81,6 +90,7 @@ def start_spares(
         is_registry_up=cluster.is_registry_up,
         adopt_name=cluster.adopt_name,
     )
+    retention.release_spares = receiver.give_way
     parts.peer_server.route(OFFER_PATH, receiver.serve)
     parts.diagnosis.add(replicator.findings)
     nursery.start_soon(receiver.run)

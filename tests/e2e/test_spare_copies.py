@@ -130,6 +130,39 @@ def test_spares_stay_within_the_pattern_and_the_budget_and_leave_nothing_behind(
 
 
 @pytest.mark.matrix
+def test_a_spare_that_has_a_tag_is_renamed(lab, nodes):
+    a, b, _ = nodes
+    image = images.image(3622)
+    lab.start_nodes(*FLAGS, nodes=[a, b])
+    assert kubelet.pull(a, lab.registry.push(image, "team/app")).image_id
+    (name,) = spares(*wait_spares([b], 1))
+    b.stop()
+    b.containerd.ctr("images", "tag", *lab.build.locally, name, ":".join(name.rsplit("/", 1)))
+    b.containerd.remove(name)
+    a.stop()
+
+    b.start(*FLAGS)
+
+    wait_until(lambda: spares(b) == [name], what="the new name", logs=[b.log])
+    assert not b.containerd.wrong_digests(image.digests)
+    wait_until(lambda: kubelet.names(b, image.blobs[0].digest) == [], what="CRI to report no name")
+
+
+@pytest.mark.matrix
+def test_the_spare_of_a_deleted_release_makes_room_for_the_running_one(lab, nodes):
+    a, b, _ = nodes
+    old, new = (lab.registry.push(images.image(n, [2 * MIB]), f"team/{n}") for n in (3623, 3624))
+    lab.start_nodes(*FLAGS, "--spare-budget=3MiB", nodes=[a, b])
+    assert kubelet.pull(a, old).image_id
+    wait_spares([b], 1)
+
+    kubelet.remove(a, old)
+    assert kubelet.pull(a, new).image_id
+
+    wait_until(lambda: ["3624" in one for one in spares(b)] == [True], what="the new spare", logs=[b.log])
+
+
+@pytest.mark.matrix
 def test_a_corrupt_copy_is_not_stored(lab, nodes):
     a, b, _ = nodes
     image = images.image(3613, [MIB])
@@ -210,7 +243,8 @@ def test_a_tag_pulled_before_the_mirror_was_installed_does_not_roll_back_when_it
 @pytest.mark.matrix
 def test_a_spare_goes_to_another_zone_and_a_missing_zone_raises_no_alarm(lab, nodes):
     a, b, c = nodes
-    name = lab.registry.push(images.image(3619), "team/zoned")
+    image = images.image(3619)
+    name = lab.registry.push(image, "team/zoned")
     lab.start_nodes(*FLAGS, "--zone=east", nodes=[a, b])
     assert kubelet.pull(a, name).image_id
     wait_spares([b], 1)
@@ -230,6 +264,6 @@ def test_a_spare_goes_to_another_zone_and_a_missing_zone_raises_no_alarm(lab, no
     wait_spares([b], 0)
     wait_two_copies_in("east", "west")
 
-    remove(c, spares(c)[0])
+    remove(c, image.blobs[0].digest)
     wait_spares([b], 1)
     wait_two_copies_in("east")

@@ -258,6 +258,35 @@ def test_kept_layers_are_released_when_other_data_or_a_spare_needs_the_space(lab
         run("umount", "--lazy", str(content))
 
 
+@pytest.mark.parametrize("held", ["kept layers", pytest.param("spares", marks=pytest.mark.matrix)])
+def test_a_pull_that_fits_only_without_the_content_held_for_others_succeeds(lab, nodes, held):
+    a, b = nodes
+    a.boot(discards=held == "kept layers")
+    a.containerd.delete()
+    disk = a.containerd.root
+    disk.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=100m", "none", str(disk))
+    try:
+        kubelet.enable_cri([a.node])
+        flags = ["--write-hosts", f"--hosts-dir={CERTS}", "--min-copies-match=:old$", "--spare-delay=1s"]
+        old_name, old = push(lab, "old", layers=[20 * MIB] * 4)
+        if held == "spares":
+            b.boot(discards=False)
+            lab.start_nodes(*flags, "--min-copies=2", nodes=[a.node, b.node])
+            b.pull(old_name)
+            a.node.wait_holders(old_name, "a", "b")
+        else:
+            lab.start_nodes(*flags, nodes=[a.node])
+            a.pull(old_name)
+        assert a.layers_of(old) == 4
+        assert shutil.disk_usage(disk).free < 20 * MIB
+        lab.registry.push(images.image(next(SEEDS), [25 * MIB], compressed=True), "team/large")
+
+        a.pull(f"127.0.0.1:{REGISTRY_PORT}/team/large:latest")
+    finally:
+        run("umount", "--lazy", str(disk))
+
+
 @pytest.mark.matrix
 def test_a_spare_keeps_its_layers_when_a_discarding_node_pulls_the_image(lab, nodes):
     a, b = nodes
@@ -271,5 +300,6 @@ def test_a_spare_keeps_its_layers_when_a_discarding_node_pulls_the_image(lab, no
     b.pull(name)
 
     assert (b.layers_of(image), b.registry_blobs()) == (2, [])
+    assert kubelet.names(b.node, name) == [name, name.replace(":v1", f"@{image.root.digest}")]
     b.remove(name)
     assert not b.containerd.digests()

@@ -32,7 +32,7 @@ def spares(node):
     """Return the names of a node's spares of the test's images, by the last part of the repository."""
     prefix = "spare.invalid/team/"
     names = [name for name in node.ctr("images", "ls", "-q").split() if name.startswith(prefix)]
-    return {name.removeprefix(prefix).partition(":")[0]: name for name in names}
+    return {name.removeprefix(prefix).partition("/")[0]: name for name in names}
 
 
 def wait_spares(node, *names, timeout=150):
@@ -61,7 +61,7 @@ def test_spares_cross_zones_yield_to_the_kubelet_and_are_uninstalled():
         assert not spares(east)
         print(release.command(east, "images"))  # noqa: T201
 
-        west.remove_image(spares(west)["job"])
+        west.remove_image(job.blobs[0].digest)
         wait_spares(east, "job")
         assert spares(west).keys() == {"app"}
 

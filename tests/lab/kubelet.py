@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 
 import grpc
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.unknown_fields import UnknownFieldSet
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from lab.process import WAIT_TIMEOUT, wait_until
@@ -60,3 +62,15 @@ def pull(node, reference, login=None):
 def remove(node, reference):
     """Remove an image under all of its names, as the kubelet's garbage collection does."""
     _call(node.containerd, "RemoveImage", _field(1, _field(1, reference.encode())))
+
+
+def _values(message, number):
+    return [one.data for one in UnknownFieldSet(Empty.FromString(message)) if one.field_number == number]
+
+
+def names(node, reference):
+    """Return the tags and then the digests that CRI reports for an image, or None if it has no such image."""
+    response = _call(node.containerd, "ImageStatus", _field(1, _field(1, reference.encode())))
+    for image in _values(response, 1):
+        return [name.decode() for name in (*_values(image, 2), *_values(image, 3))]
+    return None

@@ -7,4 +7,5 @@ census      publishes this node's copies in the directory, and looks up the othe
 replicator  reviews this node's images, and offers the missing copies to peers
 offer       the message that asks a peer to keep a spare
 receiver    accepts offers, and copies the blobs from peers
+room        decides which spares give way when disk space is short
 """

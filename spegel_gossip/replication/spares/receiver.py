@@ -30,7 +30,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted
-from spegel_gossip.util.bounded import BoundedTable
+from spegel_gossip.replication.spares.room import Priority, Room
 
 log = structlog.get_logger(__name__)
 
@@ -56,19 +56,22 @@ QUIET_INTERVAL: Final = 1.0
 OFFER_LIFETIME: Final = 30.0
 """Seconds after which a queued request to copy an image is dropped, unless the sender repeats it."""
 
-REMOVAL_BACKOFF: Final = 1_800.0
-"""Seconds for which this node declines to replicate an image that the mirror or the kubelet has evicted."""
-
 READ_BYTES: Final = 512 * 1024
 MAX_QUEUED: Final = 256
-MAX_REFUSALS: Final = 4_096
+
+_NO_ROOM: Final = "this node has no room for the image: raise --spare-budget, or lower --min-free-space"
 
 
 @dataclass(eq=False, kw_only=True)
 class Receiver:
     store: SpareStore
+    room: Room
     fetcher: BlobFetcher
     copies_wanted: Callable[[Reference], int]
+
+    is_used: Callable[[Image], Awaitable[bool]]
+    """Returns whether any node holds the image for its own use."""
+
     retry_interval: float
     """Seconds for which requests to replicate an image are declined after an attempt to copy it failed."""
 
@@ -82,28 +85,36 @@ class Receiver:
     on_wrong_blob: Callable[[Digest], None]
 
     def __post_init__(self) -> None:
-        self._queue: dict[str, tuple[Image, float]] = {}
+        self._queue: dict[str, tuple[Image, Priority, float]] = {}
         """The images to copy, each with its request's expiry time. The first image is being copied."""
         self._has_offers = trio.Event()
-        self._refused_until: BoundedTable[Digest, float] = BoundedTable(MAX_REFUSALS)
+        self._copying: tuple[Image, trio.CancelScope] | None = None
+        self._copy_ended = trio.Event()
+        self._turn = trio.StrictFIFOLock()
         self._pulled_at = -math.inf
 
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
-        await exchange.respond(self.consider(decode_offer_untrusted(request.body)).value, sealed=True)
+        reply = await self.consider(decode_offer_untrusted(request.body))
+        await exchange.respond(reply.value, sealed=True)
 
-    def consider(self, image: Image) -> Reply:
-        if self._is_stored(image):
-            return Reply.ACCEPTED if self.copies_wanted(image.name) > 1 else Reply.DECLINED
-        if image.key not in self._queue and not self._can_take(image):
+    async def consider(self, image: Image) -> Reply:
+        if self.copies_wanted(image.name) <= 1:
             return Reply.DECLINED
-        self._queue[image.key] = image, trio.current_time() + OFFER_LIFETIME
+        if self._is_stored(image):
+            return Reply.ACCEPTED
+        priority = Priority.USED if await self.is_used(image) else Priority.UNUSED
+        if image.key not in self._queue and not self._can_take(image, priority):
+            return Reply.DECLINED
+        self._queue[image.key] = image, priority, trio.current_time() + OFFER_LIFETIME
         self._has_offers.set()
         return Reply.ACCEPTED
 
-    def refuse(self, image: Image, seconds: float = REMOVAL_BACKOFF) -> None:
-        """Decline requests to store a copy of this image, under any of its names, for the next `seconds`."""
-        digest, until = image.manifest.digest, trio.current_time() + seconds
-        self._refused_until[digest] = max(until, self._refused_until.get(digest, until))
+    async def give_way(self, size: int) -> None:
+        """Abandon the current copy and delete spares, as far as a pull of `size` bytes needs their space."""
+        if self._copying is not None and self.store.headroom(self._copying[0], reserved=size) < 0:
+            self._copying[1].cancel()
+            await self._copy_ended.wait()
+        await self.room.enforce_limits(size)
 
     async def on_content(self, event: ContentEvent) -> None:
         if isinstance(event, PartialChanged):
@@ -114,37 +125,27 @@ class Receiver:
             await self._has_offers.wait()
             self._has_offers = trio.Event()
             while self._queue:
-                image, expires_at = next(iter(self._queue.values()))
+                image, priority, expires_at = next(iter(self._queue.values()))
                 if trio.current_time() < expires_at and not self._is_stored(image):
-                    await self._copy(image)
+                    await self._copy(image, priority)
                 del self._queue[image.key]
 
     def _is_stored(self, image: Image) -> bool:
         local = self.store.images.get(image.key)
         return local is not None and local.is_complete
 
-    def _can_take(self, image: Image) -> bool:
+    def _can_take(self, image: Image, priority: Priority) -> bool:
         return (
-            self.copies_wanted(image.name) > 1
-            and len(self._queue) < MAX_QUEUED
-            and self._refused_until.get(image.manifest.digest, -math.inf) <= trio.current_time()
-            and self.store.headroom(image, *(queued for queued, _ in self._queue.values())) >= 0
+            len(self._queue) < MAX_QUEUED
+            and not self.room.is_refused(image.manifest.digest)
+            and self.room.fits([image, *(queued for queued, *_ in self._queue.values())], priority)
         )
 
-    async def _copy(self, image: Image) -> None:
+    async def _copy(self, image: Image, priority: Priority) -> None:
         try:
-            await self.prepare(image)
-            await self.store.add(image, self._read)
-            if not self._is_stored(image):
-                await self.store.remove(image)
-                raise ContentStoreError(
-                    "the copied image was deleted right after it was stored, or differs from the image "
-                    "that the peer described"
-                )
+            await self.copy(image, priority)
         except SpegelGossipError as exc:
-            if isinstance(exc, ContentMismatchError):
-                self.on_wrong_blob(exc.digest)
-            self.refuse(image, self.retry_interval)
+            self.room.refuse(image, self.retry_interval)
             COPIES.labels("failed").inc()
             log.warning(
                 "cannot replicate an image to this node for --min-copies",
@@ -155,27 +156,61 @@ class Receiver:
             COPIES.labels("stored").inc()
             log.info("replicated an image to this node for --min-copies", image=str(image.name))
 
-    async def _read(self, blob: Descriptor, offset: int) -> bytes:
+    async def copy(self, image: Image, priority: Priority) -> None:
+        """Store an image as a spare, after any other copy has ended.
+
+        Raises:
+            SpegelGossipError: there is no room, no peer sends a blob, or the store fails.
+        """
+        async with self._turn:
+            if not self.room.fits([image], priority):
+                raise ContentStoreError(_NO_ROOM)
+            try:
+                with trio.CancelScope() as scope:
+                    self._copying, self._copy_ended = (image, scope), trio.Event()
+                    await self.prepare(image)
+                    await self.room.make_for(image, priority)
+                    await self.store.add(image, self.read)
+            except ContentMismatchError as exc:
+                self.on_wrong_blob(exc.digest)
+                raise
+            finally:
+                self._copying = None
+                self._copy_ended.set()
+        if scope.cancelled_caught:
+            raise ContentStoreError("a pull needs the disk space")
+        if not self._is_stored(image):
+            await self.store.remove(image)
+            raise ContentStoreError(
+                "the copied image was deleted right after it was stored, or differs from the image "
+                "that the peer described"
+            )
+
+    async def read(self, blob: Descriptor, offset: int) -> bytes:
+        """Read a chunk of a blob from peers, after a pause if this node is pulling. This is a `ReadChunk`."""
         with trio.move_on_after(MAX_BACKGROUND_PAUSE):
             while trio.current_time() < self._pulled_at + QUIET_INTERVAL:  # noqa: ASYNC110 - the deadline moves
                 await trio.sleep_until(self._pulled_at + QUIET_INTERVAL)
         if self.store.headroom() < 0:
-            raise ContentStoreError(
-                "this node has no room for image copies under its --min-free-space and --spare-budget limits"
-            )
-        data = bytearray()
-        stream = await self.fetcher.open(blob.digest, start=offset, stop=min(offset + CHUNK_BYTES, blob.size))
-        try:
-            if stream.size != blob.size:
-                raise ContentMismatchError(
-                    blob.digest, f"the blob on {stream.source} has {stream.size} bytes instead of {blob.size}"
-                )
-            while offset + len(data) < stream.stop:
-                data += await _read_segment(await stream.next_segment(offset + len(data)))
-        finally:
-            await stream.aclose(delivered=len(data))
+            raise ContentStoreError(_NO_ROOM)
+        data = await _read_from_peers(self.fetcher, blob, offset)
         COPIED_BYTES.inc(len(data))
-        return bytes(data)
+        return data
+
+
+async def _read_from_peers(fetcher: BlobFetcher, blob: Descriptor, offset: int) -> bytes:
+    data = bytearray()
+    stream = await fetcher.open(blob.digest, start=offset, stop=min(offset + CHUNK_BYTES, blob.size))
+    try:
+        if stream.size != blob.size:
+            raise ContentMismatchError(
+                blob.digest, f"the blob on {stream.source} has {stream.size} bytes instead of {blob.size}"
+            )
+        while offset + len(data) < stream.stop:
+            data += await _read_segment(await stream.next_segment(offset + len(data)))
+    finally:
+        await stream.aclose(delivered=len(data))
+    return bytes(data)
 
 
 async def _read_segment(segment: Segment) -> bytearray:

@@ -8,9 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-import structlog
 import trio
-from prometheus_client import Counter, Gauge
+from prometheus_client import Gauge
 
 from spegel_gossip.interfaces.content import ContentEvent, ContentStoreError, PartialChanged
 from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore
@@ -19,18 +18,12 @@ from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import Reply
 from spegel_gossip.replication.spares.placement import Placement, Zones
 from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.room import Priority, Room
 from spegel_gossip.util.findings import Check, Finding, format_names
-
-log = structlog.get_logger(__name__)
 
 UNDER_REPLICATED = Gauge(
     "spegel_gossip_under_replicated_images",
     "Images with fewer complete copies than --min-copies. Each image is counted by only one node.",
-)
-DROPPED = Counter(
-    "spegel_gossip_spares_dropped",
-    "Spare image copies (--min-copies) that this node deleted, by reason.",
-    ["reason"],
 )
 
 TICK_INTERVAL: Final = 1.0
@@ -65,6 +58,7 @@ class Replicator:
     store: SpareStore
     census: Census
     receiver: Receiver
+    room: Room
     copies_wanted: Callable[[Reference], int]
     delay: float
     ttl: float
@@ -98,7 +92,7 @@ class Replicator:
         while True:
             with suppress(ContentStoreError):  # The store reports its own outages.
                 await self._track_images()
-                await self._enforce_limits()
+                await self.room.enforce_limits()
                 await self._review_due()
             UNDER_REPLICATED.set(len(self._under_replicated()))
             await trio.sleep(TICK_INTERVAL)
@@ -141,20 +135,8 @@ class Replicator:
                 )
                 self._tracked[key] = _Tracked(local, placement)
             elif local.is_spare:
-                await self._drop(local.image, "not_wanted")
+                await self.room.drop(local.image, "not_wanted")
         self.census.publish(tracked.local for tracked in self._tracked.values())
-
-    async def _enforce_limits(self) -> None:
-        """Delete copies made for `--min-copies` until this node is within its disk limits.
-
-        The images with the most copies in the cluster are deleted first.
-        """
-        spares = [tracked for tracked in self._tracked.values() if tracked.local.is_spare]
-        for tracked in sorted(spares, key=lambda tracked: -len(tracked.placement.copies.complete)):
-            if self.store.headroom() >= 0:
-                return
-            self.receiver.refuse(tracked.local.image)
-            await self._drop(tracked.local.image, "disk_space")
 
     async def _review_due(self) -> None:
         now, live = trio.current_time(), self.zones().keys()
@@ -162,7 +144,8 @@ class Replicator:
             [
                 tracked
                 for tracked in self._tracked.values()
-                if now >= tracked.review_at or not live >= tracked.placement.copies.complete
+                if tracked.local.image.key in self.store.images
+                and (now >= tracked.review_at or not live >= tracked.placement.copies.complete)
             ]
         )
 
@@ -183,9 +166,14 @@ class Replicator:
         tracked.review_at = now + (self._idle_interval if placement.is_settled(now) else self._busy_interval)
         if tracked.local.is_spare:
             if placement.is_surplus(now):
-                return await self._drop(image, "surplus")
-            if await self.census.unused_for(image, copies) >= self.ttl and await self._may_expire(tracked):
-                return await self._drop(image, "expired")
+                return await self.room.drop(image, "surplus")
+            unused_for = await self.census.unused_for(image, copies)
+            if unused_for >= self.ttl and await self._may_expire(tracked):
+                return await self.room.drop(image, "expired")
+            if copies.users:
+                self.room.rank(image, Priority.USED, dispensability=len(copies.complete))
+            else:
+                self.room.rank(image, Priority.UNUSED, dispensability=unused_for)
             await self.adopt_name(image)
         return await self._offer(tracked)
 
@@ -210,7 +198,9 @@ class Replicator:
                 continue
             tracked.review_at = now
             tracked.pending.add(name)
-            reply = self.receiver.consider(image) if name == self.node else await self.send_offer(name, image)
+            reply = await (
+                self.receiver.consider(image) if name == self.node else self.send_offer(name, image)
+            )
             if reply is not Reply.ACCEPTED:
                 tracked.pending.remove(name)
                 # Each refusal lasts longer, so that the search gets past many full nodes.
@@ -226,9 +216,3 @@ class Replicator:
         if not (is_up := await self.is_registry_up(name)):
             self._down_at[name.registry] = trio.current_time()
         return is_up
-
-    async def _drop(self, image: Image, reason: str) -> None:
-        await self.store.remove(image)
-        self._tracked.pop(image.key, None)
-        DROPPED.labels(reason).inc()
-        log.info("deleted an image copy that was kept for --min-copies", image=str(image.name), reason=reason)

@@ -3,6 +3,9 @@
 With that setting containerd omits the labels by which a manifest references its layers, and its garbage
 collector deletes them when the pull ends. We add equivalent labels of our own. They are part of the manifest,
 so they survive restarts and disappear when the kubelet removes the image. There is no other state.
+
+Content that the mirror holds for others gives way to pulls. This module sees each pull begin, so it also
+frees the space that the pull will need: kept layers first, then spares.
 """
 
 from __future__ import annotations
@@ -29,12 +32,13 @@ from spegel_gossip.interfaces.content import (
     TagChanged,
     local_manifest,
 )
+from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.walk import walk
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService, ManifestRecord
-from spegel_gossip.stores.containerd.space import SpaceLimits
+from spegel_gossip.stores.containerd.space import SpaceLimits, unpacked_size
 from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding
@@ -57,12 +61,9 @@ Each label's name ends with the layer's position in the manifest.
 """
 
 PROTECT_TIMEOUT: Final = 2.0
-"""Seconds that a blob request waits for the image's layers to be protected from garbage collection.
+"""Seconds that a blob request waits for labels and disk space. The work then continues in the background."""
 
-After the timeout the request proceeds, and the protecting labels are set in the background.
-"""
-
-REVIEW_INTERVAL: Final = 2.0
+REVIEW_INTERVAL: Final = 1.0
 """Seconds between checks of free disk space.
 
 The kubelet checks every 10 s, and the mirror must delete retained layers before the kubelet sees a full disk.
@@ -71,7 +72,7 @@ The kubelet checks every 10 s, and the mirror must delete retained layers before
 REFRESH_INTERVAL: Final = 60.0
 """Seconds between reloads of containerd's labels and image names, which can change without an event."""
 
-HOLDERS_TIMEOUT: Final = 3.0
+HOLDERS_TIMEOUT: Final = 0.5
 """Timeout in seconds for looking up which of this node's retained layers are also stored on peers.
 
 Those layers are deleted first when disk space runs low. After the timeout, layers not yet looked up are
@@ -124,6 +125,20 @@ def choose_releases(
     return chosen
 
 
+def remaining_layers(manifests: Sequence[Manifest], active: Collection[Digest]) -> list[Descriptor]:
+    """Return the layers that the pulls of the `active` blobs fetch. `manifests` are ordered newest first.
+
+    containerd skips the layers that are already unpacked, and fetches all from the first one that is not.
+    A layer that several manifests list is attributed to the newest.
+    """
+    layers: dict[Digest, Descriptor] = {}
+    for manifest in manifests:
+        for position, layer in enumerate(manifest.layers):
+            if layer.digest in active and layer.digest not in layers:
+                layers |= {later.digest: later for later in manifest.layers[position:]}
+    return list(layers.values())
+
+
 def release(service: ContainerdService, is_released: Callable[[Digest, str], bool]) -> int:
     """Let containerd delete selected layers that the mirror has kept on disk. This call blocks.
 
@@ -165,27 +180,28 @@ class LayerRetention:
     find_holders: Callable[[Digest], Awaitable[Collection[str]]]
     """Returns the names of the other nodes that hold a blob."""
 
+    release_spares: Callable[[int], Awaitable[None]] | None = None
+    """Deletes spares until a pull can write this many bytes. None if the node holds no spares."""
+
     def __post_init__(self) -> None:
         self._manifests: dict[Digest, Manifest | None] = {}
+        self._has_discarding = False
         self._kept: list[KeptLayer] = []
         self._is_stale = True
         self._refresh_at = 0.0
         self._requested: set[Digest] = set()
         self._handled: BoundedTable[Digest, None] = BoundedTable(MAX_HANDLED)
-        """The digests of layers that `protect` has already processed, and skips from now on.
-
-        An image's config blob is never added, so `protect` still runs when the image is pulled again.
-        """
+        """The layers that `protect` skips. A request for their image's config starts a new pull."""
+        self._releasing = trio.Lock()
         self._has_requests = trio.Event()
         self._labelled = trio.Event()
         self._is_running = False
 
     async def protect(self, digest: Digest) -> None:
-        """Protect the layers of the image that contains this blob from garbage collection.
+        """Protect the layers of the image that contains this blob, and free the space that its pull needs.
 
-        Layers are protected by labels on the image's manifest. Call this before responding to containerd's
-        request for the blob. At that point the manifest is stored, and the layers cannot have been collected
-        yet because the pull is still running.
+        Call this before responding to containerd's request for the blob. At that point the manifest is
+        stored, and the layers cannot have been collected yet because the pull is still running.
         """
         if self._request(digest):
             with trio.move_on_after(PROTECT_TIMEOUT):
@@ -217,13 +233,19 @@ class LayerRetention:
         finally:
             self._is_running = False
 
+    async def make_room(self, size: int, needed: Collection[Digest] = ()) -> None:
+        """Release kept layers, other than the `needed` ones, until `size` bytes fit above the floor."""
+        if self._headroom(size) < 0:
+            async with self._releasing:
+                await self._release_excess([one for one in self._kept if one.digest not in needed], size)
+
     def kept(self) -> dict[Digest, int]:
         """Return the size in bytes of each layer that is on disk only because the mirror retains it."""
         return {layer.digest: layer.size for layer in self._kept}
 
     def findings(self) -> Iterator[Finding]:
         """Yield a warning if layers cannot be retained because free disk space is low or unknown."""
-        if not (self.is_enabled and self._manifests and self.may_discard()):
+        if not (self.is_enabled and self._has_discarding and self.may_discard()):
             return
         disk = self.store.disk_space()
         if disk is None:
@@ -240,7 +262,8 @@ class LayerRetention:
             )
 
     def _request(self, digest: Digest) -> bool:
-        if digest in self._handled or not (self._is_running and self.is_enabled and self.may_discard()):
+        has_work = (self.is_enabled and self.may_discard()) or self.release_spares is not None
+        if digest in self._handled or not (self._is_running and has_work):
             return False
         self._requested.add(digest)
         self._has_requests.set()
@@ -252,42 +275,59 @@ class LayerRetention:
             requested, labelled = self._requested, self._labelled
             self._requested, self._has_requests, self._labelled = set(), trio.Event(), trio.Event()
             with suppress(ContentStoreUnavailableError):  # The pull's next request retries.
-                await self._label(requested)
+                await self._prepare(requested)
             labelled.set()
 
-    async def _label(self, requested: set[Digest]) -> None:
-        for record in await self._refresh():
+    async def _prepare(self, requested: set[Digest]) -> None:
+        pulled: list[tuple[ManifestRecord, Manifest]] = []
+        active = requested | self.store.partials().keys()
+        for record in sorted(await self._refresh(), key=lambda record: -record.created_at):
             manifest = self._manifests.get(record.digest)
-            if manifest is None or requested.isdisjoint(part.digest for part in manifest.children):
-                continue
-            labels = {f"{KEEP_LABEL}{n}": str(layer.digest) for n, layer in enumerate(manifest.layers)}
-            if labels != _retention_labels(record) and self._has_room_for(manifest):
-                await self.store.link.call(
-                    partial(ContainerdService.set_labels, digest=record.digest, labels=labels)
-                )
-                self._is_stale = True
-            for layer in manifest.layers:
-                self._handled[layer.digest] = None
+            if manifest is not None and not active.isdisjoint(part.digest for part in manifest.children):
+                pulled.append((record, manifest))
+        manifests = [manifest for _, manifest in pulled]
+        for record, manifest in pulled:
+            if not requested.isdisjoint(part.digest for part in manifest.children):
+                await self._label(record, manifest)
+            if manifest.config is not None and manifest.config.digest in requested:
+                for layer in manifest.layers:
+                    self._handled.pop(layer.digest, None)
+        stored, partials = self.store.blobs(), self.store.partials()
+        layers = remaining_layers(manifests, active)
+        size = sum(unpacked_size(layer) + layer.size * (layer.digest not in stored) for layer in layers)
+        size -= sum(partials[layer.digest].offset for layer in layers if layer.digest in partials)
+        if size > 0:
+            await self.make_room(size, {layer.digest for layer in layers})
+            if self.release_spares is not None:
+                await self.release_spares(size)
+        for layer in remaining_layers(manifests, requested):
+            self._handled[layer.digest] = None
+
+    async def _label(self, record: ManifestRecord, manifest: Manifest) -> None:
+        labels = {f"{KEEP_LABEL}{n}": str(layer.digest) for n, layer in enumerate(manifest.layers)}
+        is_wanted = self.is_enabled and self.may_discard() and _discards(record)
+        if is_wanted and labels != _retention_labels(record) and self._has_room_for(manifest):
+            await self.store.link.call(
+                partial(ContainerdService.set_labels, digest=record.digest, labels=labels)
+            )
+            self._is_stale = True
 
     async def _refresh(self) -> list[ManifestRecord]:
-        """Reload the list of retained layers from containerd.
-
-        Returns the manifests that lack containerd's own garbage collection labels for their layers. Those
-        layers are deleted unless the mirror retains them.
-        """
+        """Reload the list of retained layers from containerd, and return all manifests."""
         records = await self.store.link.call(ContainerdService.manifests)
-        discarding = [record for record in records if f"{GC_REFERENCE}l.0" not in record.labels]
         self._manifests = {
             record.digest: self._manifests.get(record.digest)
             or await local_manifest(self.store, record.digest)
-            for record in discarding
+            for record in records
         }
+        self._has_discarding = any(map(_discards, records))
         self._kept = _kept_layers(records, self.store.blobs())
         KEPT_BYTES.set(sum(layer.size for layer in self._kept))
-        return discarding
+        return records
 
-    def _headroom(self) -> int:
-        return self.limits.headroom(self.store.disk_space(), used=sum(layer.size for layer in self._kept))
+    def _headroom(self, reserved: int = 0) -> int:
+        used = sum(layer.size for layer in self._kept)
+        return self.limits.headroom(self.store.disk_space(), used=used, reserved=reserved)
 
     def _has_room_for(self, manifest: Manifest) -> bool:
         """Return whether an image's layers can be retained without exceeding the disk limits.
@@ -304,10 +344,10 @@ class LayerRetention:
         if self._is_stale or (self._kept and now >= self._refresh_at):
             self._is_stale, self._refresh_at = False, now + REFRESH_INTERVAL
             await self._release_unwanted(
-                [record for record in await self._refresh() if _retention_labels(record)]
+                [one for one in await self._refresh() if _discards(one) and _retention_labels(one)]
             )
-        if self._kept and self._headroom() < 0:
-            await self._release_excess()
+        if self._kept:
+            await self.make_room(0)
 
     async def _release_unwanted(self, labelled: Sequence[ManifestRecord]) -> None:
         unwanted = {record.digest for record in labelled}
@@ -342,9 +382,11 @@ class LayerRetention:
             (allowed if is_allowed else excluded).update(visit.digest for visit in visits)
         return excluded - allowed
 
-    async def _release_excess(self) -> None:
+    async def _release_excess(self, layers: Sequence[KeptLayer], reserved: int) -> None:
+        if not layers or self._headroom(reserved) >= 0:
+            return
         holders: dict[Digest, Collection[str]] = {}
-        pending = iter(self._kept)
+        pending = iter(layers)
 
         async def look_up() -> None:
             for layer in pending:
@@ -354,7 +396,7 @@ class LayerRetention:
             async with trio.open_nursery() as nursery:
                 for _ in range(MAX_LOOKUPS):
                     nursery.start_soon(look_up)
-        chosen = choose_releases(self._kept, -self._headroom(), node=self.node, holders=holders)
+        chosen = choose_releases(layers, -self._headroom(reserved), node=self.node, holders=holders)
         sizes = {str(layer.digest): layer.size for layer in chosen}
         await self._release(lambda _manifest, layer: layer in sizes)
         RELEASED_BYTES.inc(sum(sizes.values()))
@@ -363,6 +405,11 @@ class LayerRetention:
     async def _release(self, is_released: Callable[[Digest, str], bool]) -> None:
         await self.store.link.call(partial(release, is_released=is_released))
         await self._refresh()
+
+
+def _discards(record: ManifestRecord) -> bool:
+    """Return whether a manifest lacks containerd's own labels for its layers."""
+    return f"{GC_REFERENCE}l.0" not in record.labels
 
 
 def _retention_labels(record: ManifestRecord) -> dict[str, str]:

@@ -5,6 +5,12 @@ from __future__ import annotations
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
+
+from spegel_gossip.oci.descriptor import Descriptor
+
+EXPANSION: Final = 3
+"""The assumed ratio of a compressed layer's unpacked size to its size. Manifests give only the latter."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,14 +43,19 @@ class SpaceLimits:
     floor: FreeSpaceFloor
     budget: int | None = None
 
-    def headroom(self, disk: DiskSpace | None, *, used: int) -> int:
+    def headroom(self, disk: DiskSpace | None, *, used: int, reserved: int = 0) -> int:
         """Return how many more bytes the mirror may store, or a negative number if a limit is exceeded.
 
-        `used` is the number of bytes that the mirror already stores. `disk` is None if the free space could
-        not be measured. In that case nothing more may be stored, so the result is at most 0.
+        `used` is the number of bytes that the mirror already stores, and `reserved` the number that a pull is
+        about to write. `disk` is None if the free space could not be measured; the result is then at most 0.
         """
-        above_floor = 0 if disk is None else self.floor.headroom(disk)
+        above_floor = 0 if disk is None else self.floor.headroom(disk) - reserved
         return above_floor if self.budget is None else min(above_floor, self.budget - used)
+
+
+def unpacked_size(layer: Descriptor) -> int:
+    """Estimate the bytes that a layer takes once it is unpacked."""
+    return layer.size if layer.media_type.endswith(".tar") else EXPANSION * layer.size
 
 
 def measure(content_dir: Path) -> DiskSpace | None:

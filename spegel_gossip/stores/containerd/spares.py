@@ -4,13 +4,14 @@ Each spare is a containerd image named `spare.invalid/...`. Under its real name,
 pull, and so without the registry's access checks. The image's labels hold the real name and protect its blobs
 from garbage collection, so deleting the image frees the space.
 
-The kubelet sees a spare as an unused image and may remove it.
+The name has neither a tag nor a digest, because CRI reports an image's first tag and first digest in the
+status of every pod that uses the image. The kubelet sees a spare as an unused image and may remove it.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final
@@ -24,10 +25,10 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, ManifestKind
 from spegel_gossip.oci.walk import image_entries, walk
+from spegel_gossip.stores.containerd.retention import LayerRetention
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
 from spegel_gossip.stores.containerd.space import SpaceLimits
 from spegel_gossip.stores.containerd.spare_label import SPARE_LABEL, SPARE_PREFIX, encode_spare
-from spegel_gossip.stores.containerd.store import ContainerdStore
 from spegel_gossip.stores.inventory import ImageRecord
 
 SPARE_BYTES = Gauge(
@@ -63,39 +64,28 @@ class ContainerdSpares:
     """A `SpareStore` that keeps the extra image copies made for `--min-copies` in containerd."""
 
     def __init__(
-        self,
-        store: ContainerdStore,
-        limits: SpaceLimits,
-        *,
-        kept_layers: Callable[[], Mapping[Digest, int]],
-        on_evicted: Callable[[Image], None],
+        self, retention: LayerRetention, limits: SpaceLimits, *, on_evicted: Callable[[Image], None]
     ) -> None:
-        """Create the store for the extra image copies that `--min-copies` requires.
-
-        Args:
-            store: the containerd content store that holds the copies
-            limits: the disk limits for the copies
-            kept_layers: returns the size of each layer that the mirror keeps from being garbage-collected.
-                These layers may be deleted to make room for copies.
-            on_evicted: called for each image that another program, usually the kubelet, has removed
-        """
-        self._kept_layers = kept_layers
+        """`on_evicted` is called for each image that another program, usually the kubelet, has removed."""
+        self._retention = retention
         self._on_evicted = on_evicted
-        self._store = store
+        self._store = retention.store
         self._limits = limits
         self._manifests: dict[Digest, Manifest] = {}
         self._refreshing = trio.Lock()
         self.images: dict[str, LocalImage] = {}
 
-    def headroom(self, *added: Image) -> int:
-        spares = self._spares()
-        used = _size(spares)
+    def headroom(self, *added: Image, without: Collection[Image] = (), reserved: int = 0) -> int:
+        before = self._spares()
+        deleted = {image.key for image in without}
+        after = [*(image for image in before if image.key not in deleted), *added]
         if (disk := self._store.disk_space()) is not None:
             # Kept layers fill the disk up to the floor. They give way to spares, which may be last copies.
-            needed = {blob.digest for image in (*spares, *added) for blob in image.blobs}
-            releasable = sum(size for digest, size in self._kept_layers().items() if digest not in needed)
+            needed = {blob.digest for image in after for blob in image.blobs}
+            releasable = sum(size for digest, size in self._retention.kept().items() if digest not in needed)
             disk = replace(disk, free=disk.free + releasable)
-        return self._limits.headroom(disk, used=used) - (_size([*spares, *added]) - used)
+        used = _size(before)
+        return self._limits.headroom(disk, used=used, reserved=reserved) - (_size(after) - used)
 
     async def refresh(self) -> None:
         async with self._refreshing:
@@ -109,8 +99,7 @@ class ContainerdSpares:
                 for image in await self._platforms(record):
                     images[image.key] = self._local(image, is_spare=False, is_used=True)
             for record in (record for record in records if record.spare_of is not None):
-                image_of = {_record_name(image): image for image in await self._platforms(record)}
-                if (spare := image_of.get(record.name)) is None:
+                if (spare := await self._spare(record)) is None:
                     continue
                 if spare.key in images and await self._is_kept_by_containerd(spare):
                     await self._delete(spare)
@@ -128,15 +117,14 @@ class ContainerdSpares:
 
     async def add(self, image: Image, read: ReadChunk) -> None:
         link = self._store.link
-        labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate(image.blobs)}
-        labels |= _CRI_MANAGED | {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
+        missing = sum(blob.size for blob in image.blobs if blob.digest not in self._store.blobs())
+        await self._retention.make_room(missing, {blob.digest for blob in image.blobs})
         await link.call(lambda service: service.delete_lease(LEASE))
         try:
             await link.call(lambda service: service.create_lease(LEASE))
             for blob in reversed(image.blobs):
                 await self._write(blob, read)
-            # The target is the platform's manifest: CRI would not list an index for another architecture.
-            await link.call(lambda service: service.create_image(_record_name(image), image.manifest, labels))
+            await self._create(image)
         finally:
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
                 await link.call(lambda service: service.delete_lease(LEASE))
@@ -150,6 +138,25 @@ class ContainerdSpares:
             await self._delete(image)
             self.images = {key: local for key, local in self.images.items() if key != image.key}
         await self.refresh()
+
+    async def _create(self, image: Image) -> None:
+        labels = {f"{GC_REFERENCE}{n}": str(blob.digest) for n, blob in enumerate(image.blobs)}
+        labels |= _CRI_MANAGED | {SPARE_LABEL: encode_spare(image.name, image.root, image.updated_at)}
+        # The target is the platform's manifest: CRI would not list an index for another architecture.
+        await self._store.link.call(
+            lambda service: service.create_image(_record_name(image), image.manifest, labels)
+        )
+
+    async def _spare(self, record: ImageRecord) -> Image | None:
+        """Return the image of a spare's record. A record with a tag, as 0.3.0 made them, is renamed."""
+        for image in await self._platforms(record):
+            if record.name == _record_name(image, ":"):
+                await self._create(image)
+                await self._store.link.call(lambda service: service.delete_image(record.name))
+                return image
+            if record.name == _record_name(image):
+                return image
+        return None
 
     async def _delete(self, image: Image) -> None:
         await self._store.link.call(lambda service: service.delete_image(_record_name(image)))
@@ -215,14 +222,14 @@ def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
     return [record for record in records if record.reference not in aliases]
 
 
-def _record_name(image: Image) -> str:
+def _record_name(image: Image, separator: str = "/") -> str:
     """Return the containerd image name under which a `--min-copies` copy of `image` is stored.
 
-    The name includes the repository, so that operators recognize the copy in `crictl images`. A long
+    The name includes the repository, so that operators recognize the copy in `ctr images ls`. A long
     repository is truncated, because names are limited to 255 characters.
     """
     repository = image.name.repository[:200].rstrip("/._-")
-    return f"{SPARE_PREFIX}{repository}:{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
+    return f"{SPARE_PREFIX}{repository}{separator}{hashlib.sha256(image.key.encode()).hexdigest()[:32]}"
 
 
 def _size(images: Iterable[Image]) -> int:

@@ -8,6 +8,7 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply
 from spegel_gossip.replication.spares.placement import Copies
 from spegel_gossip.replication.spares.replicator import Replicator
+from spegel_gossip.replication.spares.room import Room
 
 DELAY, TTL = 30, 86_400
 MANIFEST, LAYER = Descriptor(Digest.of(b"m"), 1, "a/m"), Descriptor(Digest.of(b"l"), 9, "a/l")
@@ -24,7 +25,7 @@ class Cluster:
         self.probes = 0
         self.registry_is_up = False
 
-    def headroom(self):
+    def headroom(self, reserved):
         return 1
 
     async def refresh(self):
@@ -62,6 +63,7 @@ async def cluster(nursery):
         store=cluster,
         census=cluster,
         receiver=None,
+        room=Room(cluster),
         copies_wanted=lambda _name: 2,
         delay=DELAY,
         ttl=TTL,

@@ -10,12 +10,13 @@ from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError, DecodeError
 from spegel_gossip.interfaces.content import PartialChanged, PartialStatus
 from spegel_gossip.interfaces.routing import NoHolderError
-from spegel_gossip.interfaces.spares import Image
+from spegel_gossip.interfaces.spares import Image, LocalImage
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted, encode_offer
 from spegel_gossip.replication.spares.receiver import Receiver
+from spegel_gossip.replication.spares.room import Priority, Room
 from spegel_gossip.stores.containerd.spare_label import decode_spare, encode_spare
 
 MANIFEST, LAYER = Descriptor(Digest.of(b"m"), 1, "a/m"), Descriptor(Digest.of(b"l"), 9, "a/l")
@@ -55,9 +56,41 @@ def requests():
     return []
 
 
+def named(repository):
+    manifest = replace(MANIFEST, digest=Digest.of(repository.encode()))
+    return replace(IMAGE, name=Reference.parse(f"r.example/{repository}:v1"), manifests=(manifest,))
+
+
+class Store:
+    """Has room for `capacity` images. A reserved byte takes the room of one image."""
+
+    def __init__(self, capacity):
+        self.capacity = capacity
+        self.images = {}
+
+    def headroom(self, *added, without=(), reserved=0):
+        return self.capacity - len(self.images) - len(added) + len(without) - reserved
+
+    def put(self, image):
+        self.images[image.key] = LocalImage(image=image, is_complete=True, is_spare=True, is_used=False)
+
+    async def add(self, image, read):
+        if image == IMAGE:
+            await read(LAYER, 0)
+        if "endless" in image.key:
+            await trio.sleep_forever()
+        self.put(image)
+
+    async def remove(self, image):
+        del self.images[image.key]
+
+    def repositories(self):
+        return {local.image.name.repository for local in self.images.values()}
+
+
 @pytest.fixture
 def receiver(requests):
-    """Has room for one image, and finds no holder for it."""
+    """Has room for one image, and finds no holder for `IMAGE`."""
 
     async def open_blob(digest, **_):
         requests.append(digest)
@@ -66,10 +99,14 @@ def receiver(requests):
     async def prepare(image):
         pass
 
+    async def is_used(image):
+        return "unused" not in image.key
+
+    store = Store(1)
     return Receiver(
-        store=SimpleNamespace(
-            images={}, headroom=lambda *added: 1 - len(added), add=lambda _, read: read(LAYER, 0)
-        ),
+        store=store,
+        room=Room(store),
+        is_used=is_used,
         fetcher=SimpleNamespace(open=open_blob),
         copies_wanted=lambda _name: 2,
         retry_interval=30,
@@ -78,16 +115,54 @@ def receiver(requests):
     )
 
 
-async def test_queued_offers_count_against_the_budget(receiver):
-    other = replace(IMAGE, name=Reference.parse("r.example/other:v1"))
+def fill(receiver, **ranks):
+    receiver.store.capacity = len(ranks)
+    for repository, (priority, dispensability) in ranks.items():
+        receiver.store.put(named(repository))
+        receiver.room.rank(named(repository), priority, dispensability=dispensability)
 
-    assert list(map(receiver.consider, [IMAGE, IMAGE, other])) == [Reply.ACCEPTED] * 2 + [Reply.DECLINED]
+
+async def test_queued_offers_count_against_the_budget(receiver):
+    replies = [await receiver.consider(image) for image in (IMAGE, IMAGE, named("other"))]
+
+    assert replies == [Reply.ACCEPTED] * 2 + [Reply.DECLINED]
+
+
+async def test_only_an_image_in_use_displaces_spares_and_only_unused_ones(receiver, nursery, autojump_clock):
+    fill(receiver, recent=(Priority.UNUSED, 60), old=(Priority.UNUSED, 600), running=(Priority.USED, 900))
+    nursery.start_soon(receiver.run)
+
+    async def offer(repository):
+        await receiver.consider(named(repository))
+        await trio.sleep(1)
+        return receiver.store.repositories()
+
+    assert await offer("unused") == {"recent", "old", "running"}
+    assert await offer("first") == {"recent", "first", "running"}
+    assert await offer("second") == {"second", "first", "running"}
+    assert await offer("third") == {"second", "first", "running"}
+
+
+async def test_a_pull_takes_the_space_of_the_current_copy_and_then_of_spares(
+    receiver, nursery, autojump_clock
+):
+    fill(receiver, rare=(Priority.USED, 1), common=(Priority.USED, 5), old=(Priority.UNUSED, 0))
+    receiver.store.capacity += 1
+    nursery.start_soon(receiver.run)
+    await receiver.consider(named("endless"))
+    await trio.sleep(1)
+
+    await receiver.give_way(3)
+    await trio.sleep(1)
+
+    assert receiver.store.repositories() == {"rare"}
+    assert [await receiver.consider(named(one)) for one in ("endless", "common")] == [Reply.DECLINED] * 2
 
 
 async def test_a_copy_waits_for_a_pull_and_backs_off_after_a_failure(
     receiver, requests, nursery, autojump_clock
 ):
-    receiver.consider(IMAGE)
+    await receiver.consider(IMAGE)
     nursery.start_soon(receiver.run)
     for offset in range(6):
         await receiver.on_content(PartialChanged(Digest.of(b"pulled"), PartialStatus(offset, 10)))
@@ -96,6 +171,6 @@ async def test_a_copy_waits_for_a_pull_and_backs_off_after_a_failure(
 
     await trio.sleep(1)
     assert requests == [LAYER.digest]
-    assert receiver.consider(IMAGE) is Reply.DECLINED
+    assert await receiver.consider(IMAGE) is Reply.DECLINED
     await trio.sleep(30)
-    assert receiver.consider(IMAGE) is Reply.ACCEPTED
+    assert await receiver.consider(IMAGE) is Reply.ACCEPTED

@@ -1,0 +1,97 @@
+"""Decides which spares give way when disk space is short.
+
+Each spare has a priority. When a limit is exceeded, or a pull needs the space, spares are deleted from the
+lowest priority upwards. A new spare displaces only spares of a lower priority, so no two displace each other.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Final
+
+import structlog
+import trio
+from prometheus_client import Counter
+
+from spegel_gossip.interfaces.spares import Image, SpareStore
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.util.bounded import BoundedTable
+
+log = structlog.get_logger(__name__)
+
+DROPPED = Counter(
+    "spegel_gossip_spares_dropped",
+    "Spare image copies (--min-copies) that this node deleted, by reason.",
+    ["reason"],
+)
+
+REMOVAL_BACKOFF: Final = 1_800.0
+"""Seconds for which this node declines to store an image that the mirror or the kubelet has evicted."""
+
+MAX_REFUSALS: Final = 4_096
+MAX_RANKED: Final = 16_384
+
+
+class Priority(IntEnum):
+    UNUSED = 0
+    """No node holds the image for its own use."""
+
+    USED = 1
+
+
+class Room:
+    def __init__(self, store: SpareStore) -> None:
+        self._store = store
+        self._ranks: BoundedTable[str, tuple[Priority, float]] = BoundedTable(MAX_RANKED)
+        self._refused_until: BoundedTable[Digest, float] = BoundedTable(MAX_REFUSALS)
+        self._dropping = trio.Lock()
+
+    def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
+        """Set a spare's priority. Within a priority, the highest `dispensability` goes first."""
+        self._ranks[image.key] = priority, -dispensability
+
+    def refuse(self, image: Image, seconds: float = REMOVAL_BACKOFF) -> None:
+        """Decline to store this image, under any of its names, for the next `seconds`."""
+        digest, until = image.manifest.digest, trio.current_time() + seconds
+        self._refused_until[digest] = max(until, self._refused_until.get(digest, until))
+
+    def is_refused(self, manifest: Digest) -> bool:
+        return trio.current_time() < self._refused_until.get(manifest, -math.inf)
+
+    def fits(self, images: Sequence[Image], priority: Priority) -> bool:
+        """Return whether the images fit, if the spares of a lower priority are deleted."""
+        return self._store.headroom(*images, without=self._spares(below=priority)) >= 0
+
+    async def make_for(self, image: Image, priority: Priority) -> None:
+        """Delete spares of a lower priority until the image fits."""
+        await self._drop_until_fits(self._spares(below=priority), [image], 0)
+        self.rank(image, priority)
+
+    async def enforce_limits(self, reserved: int = 0) -> None:
+        """Delete spares until this node would be within its limits after a pull wrote `reserved` bytes."""
+        await self._drop_until_fits(self._spares(), [], reserved)
+
+    async def drop(self, image: Image, reason: str) -> None:
+        await self._store.remove(image)
+        self._ranks.pop(image.key, None)
+        DROPPED.labels(reason).inc()
+        log.info("deleted a spare image copy", image=str(image.name), reason=reason)
+
+    async def _drop_until_fits(self, spares: Sequence[Image], added: Sequence[Image], reserved: int) -> None:
+        async with self._dropping:
+            for image in spares:
+                if self._store.headroom(*added, reserved=reserved) >= 0:
+                    return
+                if image.key in self._store.images:
+                    self.refuse(image)
+                    await self.drop(image, "disk_space")
+
+    def _spares(self, below: float = math.inf) -> list[Image]:
+        """Return the spares whose priority is below the given one, in the order in which they give way."""
+        spares = (local.image for local in self._store.images.values() if local.is_spare)
+        return sorted((image for image in spares if self._rank(image)[0] < below), key=self._rank)
+
+    def _rank(self, image: Image) -> tuple[Priority, float]:
+        return self._ranks.get(image.key, (Priority.USED, 0))
