@@ -1,4 +1,3 @@
-import pytest
 import trio
 
 from spegel_gossip.oci.digest import Digest
