@@ -92,7 +92,7 @@ class Explainer:
         shape: ExplainShape = {"image": text, "node": self._parts.config.node_name, "parts": []}
         key = parse_key(text)
         name = _name_of(text, key)
-        bypass = None if name is None else await self._bypass(name.registry)
+        bypass = await self._bypass(name)
         attempt = None if name is None else self._pulls.attempt(name)
         root = key if isinstance(key, Digest) else None
         if isinstance(key, TagName):
@@ -116,8 +116,12 @@ class Explainer:
         shape["summary"] = summarize(shape)
         return shape
 
-    async def _bypass(self, registry: str) -> DecisionShape | None:
-        bypass_cause = None if self._use is None else await self._use.bypass_cause(registry)
+    async def _bypass(self, name: Reference | None) -> DecisionShape | None:
+        if self._parts.declarations.is_paused():
+            return from_registry("the mirror is paused", "run `spegel-gossip resume`")
+        if name is None or self._use is None:
+            return None
+        bypass_cause = await self._use.bypass_cause(name.registry)
         return None if bypass_cause is None else from_registry(bypass_cause.summary, bypass_cause.remedy)
 
     def _last_pull(
@@ -314,10 +318,9 @@ class Explainer:
         self, digest: Digest, view: KeyView, reference: Reference | None, bypass: DecisionShape | None
     ) -> DecisionShape:
         parts = self._parts
-        if reference is not None:
-            excluded = self._exclusion(reference.registry, reference.repository, digest) or bypass
-            if excluded is not None:
-                return excluded
+        excluded = reference and self._exclusion(reference.registry, reference.repository, digest)
+        if (decision := excluded or bypass) is not None:
+            return decision
         if digest in parts.store.blobs():
             return {"source": "local", "members": [], "why": "stored on this node"}
         advice = view.advice if parts.config.swarm else None
