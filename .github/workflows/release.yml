@@ -1,7 +1,7 @@
 # A release: images for amd64 and arm64, their SBOMs, the chart and the wheel, signed with cosign (keyless).
 #
-# This file has not run yet. scripts/test-image covers scripts/image and scripts/sbom for amd64. The arm64
-# image is built the same way and has never been run.
+# This file has not run on GitHub yet. tests/image/test_release_workflow.py runs its commands up to the signing, against a
+# local registry.
 name: release
 on:
   push:
@@ -20,47 +20,51 @@ jobs:
       packages: write # ghcr.io
       id-token: write # the OIDC identity for cosign
     env:
-      IMAGE: ghcr.io/${{ github.repository_owner }}/spegel-gossip
-      REGISTRY_AUTH_FILE: /tmp/auth.json # for skopeo and buildah
+      REGISTRY: ghcr.io
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git python3 python3-venv skopeo buildah mmdebstrap curl
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Check that the tag matches the version
+      - name: Check that the tag matches the version, and name the image
         run: |
           version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' spegel_gossip/version.py)
           [ "v$version" = "$GITHUB_REF_NAME" ] || { echo "the tag is $GITHUB_REF_NAME, but the version is $version"; exit 1; }
-          echo "VERSION=$version" >>"$GITHUB_ENV"
+          # An account's name can have capitals, but a repository's cannot.
+          owner=$(echo "$GITHUB_REPOSITORY_OWNER" | tr '[:upper:]' '[:lower:]')
+          printf '%s\n' "VERSION=$version" "IMAGE=$REGISTRY/$owner/spegel-gossip" "CHARTS=$REGISTRY/$owner/charts" >>"$GITHUB_ENV"
       - name: Build one wheel for both images
         run: |
-          python3 -m venv /tmp/wheel
-          /tmp/wheel/bin/pip wheel --quiet --no-deps -w dist .
+          python3 -m venv "$RUNNER_TEMP/wheel"
+          "$RUNNER_TEMP/wheel/bin/pip" wheel --quiet --no-deps -w dist .
           echo "WHEEL=$(echo "$PWD"/dist/spegel_gossip-*.whl)" >>"$GITHUB_ENV"
       # Nothing runs inside the image while it is built, so arm64 needs no emulator.
-      - run: sh scripts/image amd64
-      - run: sh scripts/image arm64
+      - name: Build the images
+        run: for arch in amd64 arm64; do sh scripts/image "$arch"; done
       - uses: sigstore/cosign-installer@v3
       - uses: azure/setup-helm@v4
       - name: Push
         env:
           TOKEN: ${{ secrets.GITHUB_TOKEN }}
         run: |
-          echo "$TOKEN" | skopeo login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-          buildah --storage-driver vfs manifest create release
+          # Only for this step: buildah fails if the file does not exist yet.
+          export REGISTRY_AUTH_FILE="$RUNNER_TEMP/auth.json"
+          storage="--root $RUNNER_TEMP/storage --runroot $RUNNER_TEMP/run --storage-driver vfs"
+          echo "$TOKEN" | skopeo login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin
+          buildah $storage manifest create release
           for arch in amd64 arm64; do
             skopeo copy --preserve-digests --digestfile "dist/digest-$arch" \
               "oci-archive:dist/spegel-gossip-$VERSION-$arch.tar" "docker://$IMAGE:$VERSION-$arch"
-            buildah --storage-driver vfs manifest add release "docker://$IMAGE@$(cat "dist/digest-$arch")"
+            buildah $storage manifest add release "docker://$IMAGE@$(cat "dist/digest-$arch")"
           done
-          buildah --storage-driver vfs manifest push --digestfile dist/digest release "docker://$IMAGE:$VERSION"
-          echo "$TOKEN" | helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
+          buildah $storage manifest push --digestfile dist/digest release "docker://$IMAGE:$VERSION"
+          echo "$TOKEN" | helm registry login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin
           helm package deploy/chart --version "$VERSION" --app-version "$VERSION" --destination dist
-          helm push "dist/spegel-gossip-$VERSION.tgz" "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
+          helm push "dist/spegel-gossip-$VERSION.tgz" "oci://$CHARTS"
       - name: Sign, and attest the SBOMs
         env:
           TOKEN: ${{ secrets.GITHUB_TOKEN }}
         run: |
-          echo "$TOKEN" | cosign login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
+          echo "$TOKEN" | cosign login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin
           cosign sign --yes --recursive "$IMAGE@$(cat dist/digest)"
           for arch in amd64 arm64; do
             cosign attest --yes --type cyclonedx --predicate "dist/spegel-gossip-$VERSION-$arch.cdx.json" \

@@ -2,8 +2,10 @@
 
 import io
 import json
+import re
 import stat
 import tarfile
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -61,5 +63,8 @@ def test_the_sbom_lists_the_installed_packages() -> None:
     assert listed["trio"]["purl"].startswith("pkg:pypi/trio@")
     assert listed["libc6"]["purl"].startswith("pkg:deb/debian/libc6@")
     assert "aiohttp" not in listed
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    names = {name.lower().replace("_", "-") for name in listed}
+    assert {re.split(r"[\[>=]", requirement)[0] for requirement in project["dependencies"]} <= names
     references = [entry["bom-ref"] for entry in document["components"]]
     assert len(references) == len(set(references))
